@@ -36,7 +36,7 @@ from kvcore.http.routes.history import HistoryController
 from kvcore.http.routes.keys import KeysController
 from kvcore.http.routes.kv import JsonValueController, RawValueController
 from kvcore.http.routes.pages import OpenApiJson, SwaggerUi, explain_problem, page_handlers
-from kvcore.http.routing import RouteTable
+from kvcore.http.routing import KEY_PATH, RouteTable
 from kvcore.node.runtime import Instance, Node, WorkerInstance
 from kvcore.registry import PluginRegistry
 
@@ -147,6 +147,9 @@ def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAP
         logging_config=None,
     )
     app.get_logger = logging.getLogger  # for `request.logger`, which otherwise needs Litestar to configure logging
+    for route in app.routes:
+        if route.path == KEY_PATH:
+            route.path_format = RAW_PREFIX + "{key}"  # the path in the OpenAPI document
     return app
 
 

@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from kvcore.errors import ForbiddenError
-from kvcore.http.routing import ANY_METHOD, RouteTable
+from kvcore.http.routing import RouteTable
 from kvcore.wire.problems import PROBLEMS
 from kvcore.wire.validation.errors import InvalidRequestError
 
@@ -116,8 +116,7 @@ class PageGuard:
         # Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost.
         if site is None and origin in _build_origins(headers.get(b"host", b"").lower()):
             return True
-        handlers = self._routes.find(path)
-        handler = handlers.get(method) or handlers.get(ANY_METHOD)
+        handler = self._routes.find_handler(method, path)
         if handler is not None and self._routes.is_of_plugin(handler):
             return False  # even its GET may change something
         if site is None and origin is None:

@@ -38,7 +38,7 @@ from kvcore.http.requests import (
     read_body,
 )
 from kvcore.http.responses import NO_STORE, json_response
-from kvcore.http.routing import DIRECT
+from kvcore.http.routing import WAITS_FOR_EVENTS, hide_key
 from kvcore.node.memory import acquire_room
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import NoQuery
@@ -101,7 +101,7 @@ def endpoint(
     headers: type[msgspec.Struct] = NoQuery,
     responses: Mapping[int, Any] | None = None,
     cache_control: bytes = NO_STORE,
-    direct: bool = False,
+    waits_for_events: bool = False,
 ) -> Callable[[Handler], HTTPRouteHandler]:
     """Turn a method of a controller into a route handler. It returns a Struct, sent as JSON with 200, or a response.
 
@@ -114,7 +114,7 @@ def endpoint(
         headers: The headers that the handler reads, for the OpenAPI document.
         responses: The type of the body for each status. The default is 200 with the first return type.
         cache_control: The header that is sent with a Struct.
-        direct: Let the middleware call the handler. This saves Litestar's dispatch, and skips its guards and hooks.
+        waits_for_events: The response may wait for a long time: see `kvcore.http.routing.WAITS_FOR_EVENTS`.
     """
 
     def decorate(function: Handler) -> HTTPRouteHandler:
@@ -128,17 +128,16 @@ def endpoint(
             headers=headers,
             body=_get_body_type(types),
         )
-        handler = _wrap(function, path, types, cache_control, dependencies if direct else ())
-        injected = () if direct else dependencies
-        _set_signature(handler, function, injected)
+        handler = _wrap(function, path, types, cache_control)
+        _set_signature(handler, function, dependencies)
         return HTTPRouteHandler(
-            path,
+            hide_key(path),
             http_method=method,
             status_code=200,
             operation_id=operation_id,
             operation_class=operation,
-            dependencies=build_providers(set(injected) - PUBLIC_DEPENDENCIES),
-            opt={"access": access, "open_if": open_if, DIRECT: direct},
+            dependencies=build_providers(set(dependencies) - PUBLIC_DEPENDENCIES),
+            opt={"access": access, "open_if": open_if, WAITS_FOR_EVENTS: waits_for_events},
         )(handler)
 
     return decorate
@@ -148,17 +147,13 @@ def _get_body_type(types: Mapping[str, Any]) -> Any:
     return get_args(types["body"])[0] if "body" in types else types.get("data")
 
 
-def _wrap(
-    function: Handler, path: str, types: Mapping[str, Any], cache_control: bytes, direct_dependencies: tuple[str, ...]
-) -> Handler:
+def _wrap(function: Handler, path: str, types: Mapping[str, Any], cache_control: bytes) -> Handler:
     """Return a handler that parses the request, calls the function and encodes its result."""
     prefix = path.partition("{")[0].encode()
     query_type, body_type = types.get("query", NoQuery), _get_body_type(types)
 
     async def handle(self: object, request: AnyRequest, **arguments: Any) -> Any:
         scope = request.scope
-        for name in direct_dependencies:
-            arguments[name] = get_dependency(scope, name)
         if "path" in types:
             arguments["path"] = types["path"](parse_path_suffix(scope["raw_path"], prefix))
         query = parse_query(scope["query_string"], query_type)

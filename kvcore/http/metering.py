@@ -11,7 +11,7 @@ from kvcore.http.problems import problem_response
 from kvcore.http.responses import Response, asgi_headers
 from kvcore.node.memory import SMALL_BYTES, MemoryReservation
 
-__all__ = ("cover_response", "meter_receive", "meter_send", "watch_send")
+__all__ = ("meter_receive", "meter_send", "watch_send")
 
 _BODY_COPIES: Final = 2
 """A body, and the values that are taken from it."""

@@ -7,12 +7,11 @@ import itertools
 import logging
 import re
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache, partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
-from litestar import Request
+from litestar.handlers import BaseRouteHandler
 from litestar.types import ASGIApp, HTTPScope, Message, Receive, Send
 
 from kvcore.backends.tracer import (
@@ -29,11 +28,11 @@ from kvcore.http.auth import RequestAuthorizer, get_request_key
 from kvcore.http.cors import Cors
 from kvcore.http.dependencies import DEPENDENCIES
 from kvcore.http.headers import http_date
-from kvcore.http.metering import cover_response, meter_receive, meter_send, watch_send
+from kvcore.http.metering import meter_receive, meter_send, watch_send
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.responses import Response, asgi_headers
-from kvcore.http.routing import ANY_METHOD, DIRECT, MAX_PATH_CHARS, RouteTable
+from kvcore.http.routing import MAX_PATH_CHARS, WAITS_FOR_EVENTS, RouteTable, hide_key
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.node.logs import log_fields
 from kvcore.node.memory import MemoryReservation
@@ -47,8 +46,6 @@ __all__ = (
     "ORIGINAL_METHOD",
     "REQUESTER",
     "SAMPLED",
-    "SEND_RESPONSE",
-    "LongLivedResponse",
     "Middleware",
     "build_common_headers",
     "internal_error",
@@ -57,8 +54,6 @@ __all__ = (
 
 logger = logging.getLogger(__name__)
 
-SEND_RESPONSE: Final = "kvcore.send_response"
-"""In the scope: a function of our server that sends a `Response` with more headers."""
 EVICT: Final = "kvcore.evict"
 """In the scope: a function of our server that ends the connection, and drops what the client has not read."""
 DROP_PIPELINED: Final = "kvcore.drop_pipelined"
@@ -73,42 +68,13 @@ ORIGINAL_METHOD: Final = "kvcore.original_method"
 """In the scope of a HEAD request that the handler of GET serves. The server leaves out the body."""
 _CLIENT_CLOSED: Final = 499
 """For logs and metrics, as in NGINX: the client disconnected before the response."""
-_OPERATION: Final = "kvcore.operation"
 _REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}")
 _SECURITY_HEADERS: Final = b"cross-origin-resource-policy: same-origin\r\nx-content-type-options: nosniff\r\n"
 """No page of another site can load a response without CORS, and a browser does not guess its type."""
 
 
-class LongLivedResponse(ABC):
-    """A response that waits for events.
-
-    It does not count as work in progress, and is cancelled if the client disconnects.
-    """
-
-    @abstractmethod
-    async def respond(self, receive: Receive, send: Send) -> None:
-        """Send the response."""
-
-    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        """Run `respond` while the client is connected."""
-
-        async def cancel_on_disconnect() -> None:
-            while (await receive())["type"] != "http.disconnect":
-                pass
-            response_task.cancel()
-
-        async with asyncio.TaskGroup() as tasks:
-            response_task = tasks.create_task(self.respond(receive, send))
-            disconnect_task = tasks.create_task(cancel_on_disconnect())
-            response_task.add_done_callback(lambda _: disconnect_task.cancel())
-
-
 class Middleware:
-    """The outermost application. `kvcore.http.server.fast_path` shares its authorizer, limits, ids, metrics and log.
-
-    It calls direct handlers itself. Litestar takes as long to call a handler as these need to respond, and would take
-    apart the keys in paths.
-    """
+    """The outermost application. `kvcore.http.server.fast_path` shares its authorizer, limits, ids, metrics and log."""
 
     def __init__(
         self,
@@ -186,30 +152,28 @@ class Middleware:
             await send(message)
 
         server_scope = scope
+        scope["path"] = hide_key(scope["path"])
         scope = self._route_head(scope) if method == "HEAD" else scope
         scope[DEPENDENCIES] = self._dependencies
-        tracked_receive = self._track_receive(meter_receive(reservation, scope, receive), scope["path"])
         self.begin_requests(1)
         try:
-            response = await self._dispatch(scope, tracked_receive, reservation)
-            if isinstance(response, Response) and SEND_RESPONSE in scope:
-                response = cover_response(reservation, scope, len(response.body)) or response
-                status = response.status
-                reservation.release()  # the connection counts what the client does not take
-                scope[SEND_RESPONSE](response, self._build_headers(scope, request_id))
-            elif isinstance(response, LongLivedResponse):
-                waited_s = await self._await_long_lived(response(scope, receive, send_with_id))
+            handler = self._routes.find_handler(scope["method"], scope["path"])
+            if refusal := await self._admit(scope, handler, reservation):
+                await refusal(scope, receive, send_with_id)
+            elif handler and handler.opt.get(WAITS_FOR_EVENTS):
+                waited_s = await self._wait_for_events(scope, receive, send_with_id)
                 status = status or _CLIENT_CLOSED
             else:
+                tracked_receive = self._track_receive(meter_receive(reservation, scope, receive), scope["path"])
                 metered_send = meter_send(reservation, scope, send_with_id)
-                await _run_app(response, scope, tracked_receive, metered_send, server_scope=server_scope)
+                await _run_app(self._app, scope, tracked_receive, metered_send, server_scope=server_scope)
         except asyncio.CancelledError:  # the node stops at once
             if not status:
                 await shutdown_response()(scope, receive, send_with_id)
         finally:
             self.end_requests(1)
             status = status or 500
-            operation = scope.get(_OPERATION) or _get_operation_id(scope.get("route_handler"))
+            operation = _get_operation_id(scope.get("route_handler"))
             seconds = time.perf_counter() - started_at
             self.durations(operation, status).observe(seconds - waited_s)
             if self.logs_requests:
@@ -228,12 +192,21 @@ class Middleware:
         uses_get = "GET" in handlers and "HEAD" not in handlers
         return scope | {"method": "GET", ORIGINAL_METHOD: "HEAD"} if uses_get else scope
 
-    async def _await_long_lived(self, response: Awaitable[None]) -> float:
-        """Await a response without counting it as in progress. Return how long it took."""
+    async def _wait_for_events(self, scope: Any, receive: Receive, send: Send) -> float:
+        """Serve a long poll or an event stream while its client is connected. Return how many seconds that took."""
+
+        async def cancel_on_disconnect() -> None:
+            while (await receive())["type"] != "http.disconnect":
+                pass
+            response_task.cancel()
+
         started_at = time.perf_counter()
         self.end_requests(1)
         try:
-            await response
+            async with asyncio.TaskGroup() as tasks:
+                response_task = tasks.create_task(_run_app(self._app, scope, receive, send, server_scope=scope))
+                disconnect_task = tasks.create_task(cancel_on_disconnect())
+                response_task.add_done_callback(lambda _: disconnect_task.cancel())
         finally:
             self.begin_requests(1)
         return time.perf_counter() - started_at
@@ -247,8 +220,10 @@ class Middleware:
             parse_traceparent(traceparents[0]) if len(traceparents) == 1 else "",
         )
 
-    async def _dispatch(self, scope: HTTPScope, receive: Receive, reservation: MemoryReservation) -> ASGIApp:
-        """Authorize a request and call its handler. Return the response, or the Litestar app for other routes."""
+    async def _admit(
+        self, scope: HTTPScope, handler: BaseRouteHandler | None, reservation: MemoryReservation
+    ) -> Response | None:
+        """Check the limits and the token of a request. Return None if Litestar may serve it, or else its response."""
         path = scope["path"]
         # Before the limits: a page can read the error of its request, but not that of the preflight.
         if scope["method"] == "OPTIONS" and (preflight := self.cors.get_preflight_response(scope)):
@@ -259,18 +234,14 @@ class Middleware:
             grant = await self.authorizer.authorize(scope)
             self.limiter.check_token(grant)
             reservation.caller = grant.name
-            handlers = self._routes.find(path)
-            handler = handlers.get(scope["method"]) or handlers.get(ANY_METHOD)
-            if handler is None:
-                return _method_not_allowed(scope["method"], handlers) if handlers else _not_found(path)
-            if not handler.opt.get(DIRECT):
-                return self._app
-            scope[_OPERATION] = _get_operation_id(handler)  # type: ignore[typeddict-unknown-key]  # applications may add keys
-            return cast("ASGIApp", await handler.fn(Request(scope, receive)))
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
         except Exception as error:  # noqa: BLE001 - it is logged
             return internal_error(get_request_key(scope), error)
+        if handler is None:
+            handlers = self._routes.find(path)
+            return _method_not_allowed(scope["method"], handlers) if handlers else _not_found(path)
+        return None
 
     def _track_receive(self, receive: Receive, path: str) -> Receive:
         """Return a `receive` that counts the request as served only when its body is complete.

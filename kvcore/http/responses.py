@@ -32,14 +32,9 @@ class Response(msgspec.Struct, frozen=True, gc=False):
     before: bytes = b""
     after: bytes = b""
 
-    @property
-    def closes_connection(self) -> bool:
-        """True if the connection must end with this response. Its first header says so."""
-        return self.headers.startswith(CLOSE)
-
     def encode(self, extra_headers: bytes, keep_alive: bool) -> tuple[bytes, ...]:
         """Return the response in HTTP/1.1: as one part, or as several if joining them would copy a large body."""
-        end = b"\r\n" if keep_alive or self.closes_connection else CLOSE + b"\r\n"
+        end = b"\r\n" if keep_alive else CLOSE + b"\r\n"
         parts = (_STATUS_LINES[self.status], self.headers, extra_headers, end, self.before, self.body, self.after)
         return parts if len(self.body) > LARGE_RESPONSE_BYTES else (b"".join(parts),)
 

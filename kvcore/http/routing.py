@@ -1,6 +1,7 @@
-"""Finds the handlers of a path.
+"""Tells the middleware which handler Litestar will choose for a request.
 
-Authorization and dispatch share this, so they agree on which handler serves a request.
+The access rule of a request is that of its handler, and is checked before Litestar gets the request. `RouteTable` asks
+Litestar's own router, so the two always agree.
 """
 
 from __future__ import annotations
@@ -17,43 +18,63 @@ from litestar.utils.path import normalize_path
 
 from kvcore.http.requests import RAW_PREFIX
 
-__all__ = ("ANY_METHOD", "DIRECT", "MAX_PATH_CHARS", "RouteTable")
+__all__ = ("KEY_PATH", "MAX_PATH_CHARS", "WAITS_FOR_EVENTS", "RouteTable", "hide_key")
 
-ANY_METHOD: Final = "*"
-DIRECT: Final = "kvcore.direct"
-"""In the `opt` of a handler: True if the middleware calls it without Litestar."""
+_ANY_METHOD: Final = "*"
+"""Stands for the method of an ASGI handler, which takes every method."""
+WAITS_FOR_EVENTS: Final = "kvcore.waits_for_events"
+"""In the `opt` of a handler: True for a long poll or an event stream.
+
+Such a request does not count as in progress, and is cancelled when its client disconnects. Its handler must limit the
+number of these requests, and count their memory.
+"""
 MAX_PATH_CHARS: Final = 1024
-"""The maximum length of a path that is not a key. Routers cache the last thousand paths."""
+"""A longer path gets 404 without a search, because the routers keep the last thousand paths in memory."""
+KEY_PATH: Final = RAW_PREFIX + "key"
+"""The only path under which Litestar knows the handlers of `/kv/{key}`.
+
+It has no parameter, so it takes precedence over a plugin's mount at `/k`, which gets every other path with that prefix.
+"""
+
+
+def hide_key(path: str) -> str:
+    """Return the path by which a request is routed. It is the same for all keys of `/kv/{key}`.
+
+    Litestar's router merges slashes, so it would take `/kv//` for `/kv`, and it would keep keys of 64 KiB in its cache.
+    The handlers read the key from `raw_path` instead.
+    """
+    return KEY_PATH if path.startswith(RAW_PREFIX) else path
 
 
 class RouteTable:
-    """The routes of a Litestar application. `plugin_paths` are those of its paths that plugins have added."""
+    """The routes of a Litestar application. `plugin_paths` are the paths that plugins have added to it."""
 
     def __init__(self, app: Litestar, plugin_paths: Collection[str] = ()) -> None:
         self._router = app.asgi_router
-        self._direct: dict[str, dict[str, BaseRouteHandler]] = {}
-        self._own_handlers: set[BaseRouteHandler] = set()
-        for path, handlers in app.route_handler_method_map.items():
-            if path not in plugin_paths:
-                self._own_handlers.update(handlers.values())
-            for method, handler in handlers.items():
-                if handler.opt.get(DIRECT):
-                    self._direct.setdefault(_strip_key(path), {})[method] = handler
+        self._own_handlers = {
+            handler
+            for path, handlers in app.route_handler_method_map.items()
+            if path not in plugin_paths
+            for handler in handlers.values()
+        }
         self._search_cached = lru_cache(1024)(self._search)
 
     def find(self, path: str) -> Mapping[str, BaseRouteHandler]:
-        """Return the handlers of a path by method; none if it is unknown. An ASGI handler has `ANY_METHOD`."""
-        if direct := self._direct.get(_strip_key(path)):
-            return direct
+        """Return the handlers of a path by method. The result is empty if the path is unknown."""
         return self._search_cached(path) if len(path) <= MAX_PATH_CHARS else {}
 
+    def find_handler(self, method: str, path: str) -> BaseRouteHandler | None:
+        """Return the handler that serves a request, or None if there is none."""
+        handlers = self.find(path)
+        return handlers.get(method) or handlers.get(_ANY_METHOD)
+
     def is_of_plugin(self, handler: BaseRouteHandler) -> bool:
-        """Return True if a handler that `find` has returned is not one of kvcore's own."""
+        """Return True if a plugin has added this handler."""
         return handler not in self._own_handlers
 
     def _search(self, path: str) -> dict[str, BaseRouteHandler]:
         try:
-            return {ANY_METHOD: self._get_handler(path, ANY_METHOD)}
+            return {_ANY_METHOD: self._get_handler(path, _ANY_METHOD)}
         except NotFoundException:
             return {}
         except MethodNotAllowedException as error:
@@ -70,7 +91,3 @@ class RouteTable:
 
     def _get_handler(self, path: str, method: Any) -> BaseRouteHandler:
         return self._router.handle_routing(path=normalize_path(path), method=method)[1]
-
-
-def _strip_key(path: str) -> str:
-    return RAW_PREFIX if path.startswith(RAW_PREFIX) else path

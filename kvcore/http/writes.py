@@ -1,4 +1,4 @@
-"""The steps of `PUT` and `PATCH`, which the handlers and the fast path share. Batches share the responses.
+"""The steps of `PUT`, `DELETE` and `PATCH`, which the handlers and the fast path share. Batches share the responses.
 
 Each kind of request has a step before its body is read (`check_…_head`), and one after (`build_…`). All authorization
 is in these steps. They raise `ForbiddenError` or `InvalidRequestError`.
@@ -26,6 +26,7 @@ from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
 
 __all__ = (
+    "build_delete",
     "build_json_write",
     "build_patch",
     "build_patch_response",
@@ -42,7 +43,7 @@ __all__ = (
 
 _encode: Final = msgspec.json.Encoder().encode
 
-# --- PUT --------------------------------------------------------------------------------------------------------------
+# --- PUT and DELETE ---------------------------------------------------------------------------------------------------
 
 
 def check_json_write_head(grant: Grant) -> None:
@@ -80,6 +81,20 @@ def build_raw_write(
     if media_type == JSON:
         check_json(value)
     return Write(key, value, media_type, ttl_s, headers.condition, headers.idempotency_key, traceparent, requester)
+
+
+def build_delete(
+    key: str, grant: Grant, headers: WriteHeaders, traceparent: str = "", requester: Requester | None = None
+) -> Write:
+    """Return the write that a `DELETE` requests, in any of its three forms."""
+    grant.check("write", key)
+    return Write(
+        key,
+        condition=headers.condition,
+        idempotency_key=headers.idempotency_key,
+        traceparent=traceparent,
+        requester=requester,
+    )
 
 
 def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Response:

@@ -77,7 +77,6 @@ class BatchController(Controller):
         access="token",
         headers=BatchHeaders,
         responses={200: BatchResults},
-        direct=True,
     )
     async def run_batch(
         self,

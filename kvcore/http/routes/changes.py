@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 from litestar import Controller
-from litestar.types import Receive, Send
+from litestar.types import ASGIApp, Receive, Send
 
 from kvcore.backends import ScanPage
 from kvcore.backends.authenticator import Grant
@@ -16,7 +16,7 @@ from kvcore.backends.wrapper import find_unreadable, strip_labels
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
-from kvcore.http.middleware import LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
+from kvcore.http.middleware import LONG_LIVED, ORIGINAL_METHOD, internal_error
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.requests import AnyRequest
@@ -66,7 +66,7 @@ class ChangesController(Controller):
         access="token",
         headers=StreamHeaders,
         responses={200: ChangePage},
-        direct=True,
+        waits_for_events=True,
     )
     async def list_changes(
         self,
@@ -77,7 +77,7 @@ class ChangesController(Controller):
         grant: Grant,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
-    ) -> LongLivedResponse:
+    ) -> ASGIApp:
         """Watch the keys that begin with a prefix.
 
         Send the `cursor` of each response as `after` in the next request. With `Accept: text/event-stream`, the
@@ -99,7 +99,7 @@ class _Page(NamedTuple):
     more: bool
 
 
-class _WatchResponse(LongLivedResponse):
+class _WatchResponse:
     """One request for changes.
 
     Raises:
@@ -136,7 +136,7 @@ class _WatchResponse(LongLivedResponse):
         self._position, self._is_listing = Position.parse(position), bool(separator)
         self._last_listed_key = decode_cursor(self._query.prefix, listing) if separator else None
 
-    async def respond(self, receive: Receive, send: Send) -> None:
+    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Send a page, or a stream that ends with the reason."""
         response = _DRAINING
         RESERVATION.set(None)  # the feed makes few reads at once, and the finished pages count

@@ -39,6 +39,7 @@ from kvcore.http.requests import (
 )
 from kvcore.http.responses import NO_CACHE, Response, make_response
 from kvcore.http.writes import (
+    build_delete,
     build_json_write,
     build_patch,
     build_patch_response,
@@ -73,7 +74,7 @@ from kvcore.wire.validation.strict_json import check_json
 
 __all__ = ("JsonValueController", "RawValueController", "build_read_response")
 
-_RAW_PATH: Final = RAW_PREFIX + "{key:path}"
+_RAW_PATH: Final = RAW_PREFIX + "{key}"
 _encode = msgspec.json.Encoder().encode
 _CACHE_STATUS: Final = {
     "hit": b"cache-status: kvcore; hit\r\n" + NO_CACHE,
@@ -105,7 +106,6 @@ class JsonValueController(Controller):
         access="token",
         headers=WriteConditions,
         responses=_PUT_RESPONSES,
-        direct=True,
     )
     async def put_value(
         self, request: AnyRequest, query: WriteQuery, body: Body[PutBody], service: KeyValueService, parser: BodyParser
@@ -127,7 +127,6 @@ class JsonValueController(Controller):
         access="token",
         headers=ReadConditions,
         responses={200: ValueResponse, 304: None},
-        direct=True,
     )
     async def get_value(self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService) -> Response:
         """Read a JSON value.
@@ -143,7 +142,6 @@ class JsonValueController(Controller):
         access="token",
         headers=WriteConditions,
         responses=_DELETE_RESPONSES,
-        direct=True,
     )
     async def delete_value(self, request: AnyRequest, query: KeyDeleteQuery, service: KeyValueService) -> Response:
         """Delete a key.
@@ -159,7 +157,6 @@ class JsonValueController(Controller):
         access="token",
         headers=WriteConditions,
         responses={200: PatchResponse},
-        direct=True,
     )
     async def patch_value(
         self,
@@ -196,7 +193,6 @@ class RawValueController(Controller):
         access="token",
         headers=WriteConditions,
         responses=_PUT_RESPONSES,
-        direct=True,
     )
     async def put_raw_value(
         self,
@@ -222,7 +218,6 @@ class RawValueController(Controller):
         access="token",
         headers=RawReadHeaders,
         responses={200: bytes, 206: bytes, 304: None},
-        direct=True,
     )
     async def get_raw_value(
         self,
@@ -244,7 +239,6 @@ class RawValueController(Controller):
         access="token",
         headers=WriteConditions,
         responses=_DELETE_RESPONSES,
-        direct=True,
     )
     async def delete_raw_value(
         self, request: AnyRequest, path: KeyPath, query: DeleteQuery, service: KeyValueService
@@ -262,7 +256,6 @@ class RawValueController(Controller):
         access="token",
         headers=WriteConditions,
         responses={200: PatchResponse},
-        direct=True,
     )
     async def patch_raw_value(
         self,
@@ -303,7 +296,6 @@ class RawValueController(Controller):
         access="token",
         headers=WriteConditions,
         responses=_PUT_RESPONSES,
-        direct=True,
     )
     async def put_raw_value_by_query(
         self,
@@ -327,7 +319,6 @@ class RawValueController(Controller):
         access="token",
         headers=RawReadHeaders,
         responses={200: bytes, 206: bytes, 304: None},
-        direct=True,
     )
     async def get_raw_value_by_query(
         self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService
@@ -345,7 +336,6 @@ class RawValueController(Controller):
         access="token",
         headers=WriteConditions,
         responses=_DELETE_RESPONSES,
-        direct=True,
     )
     async def delete_raw_value_by_query(
         self, request: AnyRequest, query: KeyDeleteQuery, service: KeyValueService
@@ -452,10 +442,9 @@ async def _put_raw(
 
 
 async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack | None) -> Response:
-    headers = parse_write_headers(scope["headers"])
-    grant = _authorize(scope, "write", key)
-    write = Write(key, condition=headers.condition, idempotency_key=headers.idempotency_key)
-    return await _write(service, write, ack, grant)
+    grant, headers = get_grant(scope), parse_write_headers(scope["headers"])
+    set_request_key(scope, key)
+    return await _write(service, build_delete(key, grant, headers), ack, grant)
 
 
 async def _write(service: KeyValueService, write: Write, ack: Ack | None, grant: Grant) -> Response:

@@ -51,6 +51,7 @@ from kvcore.http.responses import Response
 from kvcore.http.routes.batch import BatchRunner, parse_batch
 from kvcore.http.routes.kv import build_read_response
 from kvcore.http.writes import (
+    build_delete,
     build_json_write,
     build_patch,
     build_patch_response,
@@ -73,7 +74,7 @@ from kvcore.node.requester import CURRENT_REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import ReadResult, TransactionRequest, Write, WriteResult
 from kvcore.node.tiers.batcher import linger
-from kvcore.wire.kv import RawPutQuery, ReadQuery, WriteQuery
+from kvcore.wire.kv import DeleteQuery, RawPutQuery, ReadQuery, WriteQuery
 
 __all__ = ("FastPath", "FastRequest")
 
@@ -89,20 +90,24 @@ _STREAMING_HEADERS: Final = frozenset((b"expect", b"transfer-encoding"))
 _UNSUPPORTED_HEADERS: Final = {
     b"GET": _STREAMING_HEADERS | READ_OPTION_HEADERS,
     b"PUT": _STREAMING_HEADERS,
+    b"DELETE": _STREAMING_HEADERS,
     b"PATCH": _STREAMING_HEADERS,
     b"POST": _STREAMING_HEADERS,
 }
 _OPTION_HEADERS: Final = {
     b"GET": _UNSUPPORTED_HEADERS[b"GET"] | {b"if-none-match", b"cache-control"},
     b"PUT": _STREAMING_HEADERS | WRITE_OPTION_HEADERS,
+    b"DELETE": _STREAMING_HEADERS | WRITE_OPTION_HEADERS,
     b"PATCH": _STREAMING_HEADERS | WRITE_OPTION_HEADERS,
     b"POST": _STREAMING_HEADERS,
 }
 """The headers that are unsupported or must be parsed. One test finds that a request has none, as most do."""
 _KEY: Final = rb"((?<=/)[!->@-~]*+|(?<==)[!-%'-~]*+)"
 """A key in ASCII: after a slash up to the query, or after `key=` up to the next parameter."""
+_KEY_TARGET: Final = re.compile(rb"(/kv/|/kv\?key=|/raw\?key=)%s(?:[?&](.{1,200}))?" % _KEY).fullmatch
 _TARGETS: Final = {
-    b"GET": re.compile(rb"(/kv/|/kv\?key=|/raw\?key=)%s(?:[?&](.{1,200}))?" % _KEY).fullmatch,
+    b"GET": _KEY_TARGET,
+    b"DELETE": _KEY_TARGET,
     b"PUT": re.compile(rb"(/kv/|/raw\?key=|/kv(?=\?|$))(?:(?<=v)|%s)(?:[?&](.{1,200}))?" % _KEY).fullmatch,
 }
 """They find the form (all that comes before the key), the key, and the other parameters."""
@@ -117,6 +122,9 @@ _OPERATIONS: Final = {
     (b"PUT", b"/kv"): "putValue",
     (b"PUT", b"/kv/"): "putRawValue",
     (b"PUT", b"/raw?key="): "putRawValueByQuery",
+    (b"DELETE", b"/kv?key="): "deleteValue",
+    (b"DELETE", b"/kv/"): "deleteRawValue",
+    (b"DELETE", b"/raw?key="): "deleteRawValueByQuery",
     (b"PATCH", b"/kv"): "patchValue",
     (b"POST", b"/batch"): "runBatch",
 }
@@ -139,9 +147,9 @@ class ResponseWriter(Protocol):
         """Drop the requests that wait behind the oldest one."""
 
 
-_GroupKey = tuple[bytes, bytes, bytes, bool, bytes | None, bytes | None, bytes, object]
-"""What the requests of a group share: method, form, query, whether they may wait for a version, `Host`,
-`Authorization`, `Content-Type` and, for a browser, where the page is from. Reads need not share the query.
+_GroupKey = tuple[bytes, bytes, bytes, bool, bool, bytes | None, bytes | None, bytes, object]
+"""What the requests of a group share: method, form, query, whether they may wait for a version, `no-cache`,
+`Host`, `Authorization`, `Content-Type` and, for a browser, where the page is from. Reads need not share the query.
 
 A read with `min_version` and a conditional `PUT` may wait, so they never join those that do not.
 """
@@ -223,17 +231,20 @@ class FastPath:
         if b"content-length" in header_map and not self._is_small_body(method, header_map[b"content-length"]):
             return None
         form, raw_key, query = match.groups(b"")
-        min_version, wait_s, may_wait = ZERO, 0.0, False
+        min_version, wait_s, may_wait, from_store = ZERO, 0.0, False, False
         read_headers, write_headers = None, _NO_OPTIONS
         try:
             if not _OPTION_HEADERS[method].isdisjoint(header_map):
                 if (options := _parse_options(method, header_map)) is None:
                     return None
                 read_headers, write_headers = options
-                may_wait = method == b"PUT" and write_headers.condition is not None
+                may_wait = method != b"PATCH" and write_headers.condition is not None
+                from_store = read_headers is not None and read_headers.from_store
             if query and method == b"GET":
                 min_version, wait_s = _parse_read_query(query)
                 query, may_wait = b"", min_version != ZERO
+            elif query and method == b"DELETE":
+                _parse_shared_query(query, DeleteQuery)
             elif query:
                 _parse_shared_query(query, RawPutQuery if form in _RAW_FORMS else WriteQuery)
         except KvcoreError:
@@ -243,6 +254,7 @@ class FastPath:
             form,
             query,
             may_wait,
+            from_store,
             header_map.get(b"host"),
             header_map.get(b"authorization"),
             header_map.get(b"content-type", b""),
@@ -270,7 +282,7 @@ class FastPath:
     def _is_small_body(self, method: bytes, length: bytes) -> bool:
         """Return True if a body is short enough to wait for it, and to parse it in the event loop."""
         limit = self.limits.batch_bytes if method == b"POST" else self.service.validator.limits.max_value_bytes
-        max_bytes = 0 if method == b"GET" else min(LARGE_BODY_BYTES, limit)
+        max_bytes = 0 if method in (b"GET", b"DELETE") else min(LARGE_BODY_BYTES, limit)
         return len(length) < 10 and int(length) <= max_bytes
 
     def add(self, request: FastRequest) -> None:
@@ -317,7 +329,9 @@ class _RequestGroup:
         self.requests: list[FastRequest] = []
         self._fast_path = fast_path
         self._middleware = fast_path.middleware
-        self._method, self._form, self._query, self._may_wait, _, _, self._content_type, _ = first.group_key
+        self._method, self._form, self._query, self._may_wait, self._from_store, _, _, self._content_type, _ = (
+            first.group_key
+        )
         self._scope = first.scope()
         self._cors_headers = self._middleware.cors.get_headers(self._scope)
         self._is_raw = self._form in _RAW_FORMS
@@ -340,7 +354,10 @@ class _RequestGroup:
         if self._method == b"GET":
             await self._read(requests, grant)
         elif self._method == b"PUT":
-            await self._write(requests, grant)
+            writes, ack = self._raw_writes(requests, grant) if self._is_raw else self._json_writes(requests, grant)
+            await self._write(requests, grant, writes, ack)
+        elif self._method == b"DELETE":
+            await self._write(requests, grant, *self._deletes(requests, grant))
         elif self._method == b"PATCH":
             await self._patch(requests, grant)
         else:
@@ -416,20 +433,24 @@ class _RequestGroup:
                 min_versions.append(request.min_version)
         requests, has_min_versions = allowed, self._may_wait
         # The other keys are looked up again, which is too slow for all reads of a cache on another server.
-        if has_min_versions or service.cache_is_in_process:
+        if not self._from_store and (has_min_versions or service.cache_is_in_process):
             requests = self._send_ready(requests, await service.read_hits(keys, min_versions))
         if has_min_versions:
             for request in requests:
                 self._serve_alone(request, partial(self._read_one, request))
         elif requests:
             with self._reserve_for(requests) as reservation:
-                async for results in service.iter_reads([request.key for request in requests]):
+                async for results in service.iter_reads(
+                    [request.key for request in requests], from_store=self._from_store
+                ):
                     reservation.release()  # each request takes the room for its own value
                     requests = self._send_ready(requests, [results.get(request.key) for request in requests])
 
     async def _read_one(self, request: FastRequest) -> Response:
         service = self._fast_path.service
-        (result,) = await service.read([request.key], min_version=request.min_version, wait_s=request.wait_s)
+        (result,) = await service.read(
+            [request.key], min_version=request.min_version, wait_s=request.wait_s, from_store=self._from_store
+        )
         return await self._build_in_turn(request, unwrap(result))
 
     async def _build_in_turn(self, request: FastRequest, result: ReadResult) -> Response:
@@ -479,8 +500,7 @@ class _RequestGroup:
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
-    async def _write(self, requests: list[FastRequest], grant: Grant) -> None:
-        writes, ack = self._raw_writes(requests, grant) if self._is_raw else self._json_writes(requests, grant)
+    async def _write(self, requests: list[FastRequest], grant: Grant, writes: list[Write], ack: Ack | None) -> None:
         if len(writes) < len(requests):
             requests = _filter_pending(requests)
 
@@ -519,6 +539,17 @@ class _RequestGroup:
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
         return writes, query.ack
+
+    def _deletes(self, requests: list[FastRequest], grant: Grant) -> tuple[list[Write], Ack | None]:
+        writes = []
+        for request in requests:
+            try:
+                key = request.key = self._decode_key(request.raw_key)
+                headers, requester = request.write_headers, request.connection.requester
+                writes.append(build_delete(key, grant, headers, request.traceparent(), requester))
+            except KvcoreError as error:
+                self.fail(request, error)
+        return writes, _parse_shared_query(self._query, DeleteQuery).ack
 
     # --- patches and batches ------------------------------------------------------------------------------------------
 
@@ -683,8 +714,7 @@ def _parse_options(method: bytes, headers: dict[bytes, bytes]) -> tuple[ReadHead
         return None
     if method != b"GET":
         return None, parse_write_headers(headers.items())
-    read_headers = parse_read_headers(headers.items())
-    return None if read_headers.from_store else (read_headers, _NO_OPTIONS)
+    return parse_read_headers(headers.items()), _NO_OPTIONS
 
 
 @lru_cache(maxsize=256)

@@ -12,7 +12,7 @@ from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrad
 
 from kvcore.errors import OverloadedError
 from kvcore.http.headers import http_date
-from kvcore.http.middleware import DROP_PIPELINED, EVICT, LONG_LIVED, REQUESTER, SAMPLED, SEND_RESPONSE
+from kvcore.http.middleware import DROP_PIPELINED, EVICT, LONG_LIVED, REQUESTER, SAMPLED
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
@@ -205,7 +205,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         version = self.parser.get_http_version()
         scope = self.build_scope(self.parser.get_method().decode(), version, self.headers)
         scope["path"], scope["raw_path"], scope["query_string"] = _split_target(self.url)
-        scope[SEND_RESPONSE], scope[EVICT] = self._send_handler_response, self.evict_for_memory
+        scope[EVICT] = self.evict_for_memory
         scope[DROP_PIPELINED], scope[REQUESTER] = self.drop_pipelined, self.requester
         if is_sampled is not None:
             scope[SAMPLED] = is_sampled
@@ -275,19 +275,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
             self._is_serving = True
             self.manager.fast_path.add(request)
 
-    def _send_handler_response(self, response: Response, extra_headers: bytes) -> None:
-        """Write the response of a handler, with extra headers.
-
-        Through ASGI, it would be taken apart and joined again.
-        """
-        request = cast("AsgiRequest", self._pending[0])
-        request.mark_responded()
-        request.keep_alive &= not response.closes_connection
-        if request.scope["method"] == "HEAD":
-            response = Response(response.status, response.headers)
-        self.send_response(request, response.encode(extra_headers, request.keep_alive))
-
-    def send_response(self, request: FastRequest | AsgiRequest, parts: tuple[bytes, ...]) -> None:
+    def send_response(self, request: FastRequest, parts: tuple[bytes, ...]) -> None:
         """Write the whole response to the oldest request, and continue with the next one."""
         if not (request.disconnected or self.transport.is_closing()):
             if len(parts) > 1 or len(parts[0]) > UNCOUNTED_BYTES:

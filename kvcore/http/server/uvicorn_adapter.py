@@ -209,10 +209,6 @@ class AsgiRequest(RequestResponseCycle):
         self.disconnected = True
         self.message_event.set()
 
-    def mark_responded(self) -> None:
-        """Record that the response is written without ASGI."""
-        self.response_started = self.response_complete = True
-
 
 class _ResponseTransport:
     """The transport to which uvicorn writes one response.

@@ -13,7 +13,7 @@ from kvcore.errors import ForbiddenError, UnauthenticatedError, UnavailableError
 from kvcore.http.app import _get_core_litestar
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.browsers import PageGuard
-from kvcore.http.routing import RouteTable
+from kvcore.http.routing import KEY_PATH, RouteTable
 from kvcore.wire.validation.errors import InvalidRequestError
 
 ROUTES = RouteTable(_get_core_litestar())
@@ -120,7 +120,8 @@ async def test_a_failure_of_the_authenticator_shows_no_token(caplog: pytest.LogC
         ("GET", "/health/live", ANYONE),
         ("GET", "/health//ready/", ANYONE),
         ("PUT", "/kv", ANY_TOKEN),
-        ("GET", "//kv/a", ANY_TOKEN),
+        ("GET", KEY_PATH, ANY_TOKEN),
+        ("GET", "//kv/a", {"read"}),
         ("DELETE", "/keys", ANY_TOKEN),
         ("GET", "/cache/stats", ANY_TOKEN),
         ("POST", "/admin/cache/clear", {"admin"}),

@@ -51,6 +51,7 @@ TOKENS = json.dumps(
 OLD, NEWER, FUTURE = version_at(EPOCH_MS - 5000), version_at(EPOCH_MS - 1000), version_at(2 * EPOCH_MS)
 HOST, TOKEN = "Host: localhost", "Authorization: Bearer all"
 JSON_TYPE = "Content-Type: application/json"
+NO_CACHE = "Cache-Control: no-cache"
 TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
 
 
@@ -188,7 +189,7 @@ UNUSUAL_HEADERS = [
     *(
         HOST,
         TOKEN,
-        "Cache-Control: no-cache",
+        NO_CACHE,
         "If-None-Match: *",
         "If-Match: *",
         "Idempotency-Key: OWN",
@@ -235,7 +236,7 @@ def biased_choice(usual: Any, others: list[Any]) -> st.SearchStrategy[Any]:
 @st.composite
 def requests(draw: st.DrawFn) -> bytes:
     """Return a request for one key."""
-    method = draw(biased_choice(draw(st.sampled_from(["GET", "PUT", "PATCH", "POST"])), ["DELETE", "HEAD"]))
+    method = draw(biased_choice(draw(st.sampled_from(["GET", "PUT", "DELETE", "PATCH", "POST"])), ["HEAD"]))
     key = draw(biased_choice("a", [*UNUSUAL_KEYS, quote(draw(st.text(max_size=3)))]))
     key = draw(
         biased_choice(
@@ -264,7 +265,7 @@ def requests(draw: st.DrawFn) -> bytes:
         draw(biased_choice(JSON_TYPE, [""])) if method == "POST" else "",
         *draw(st.lists(st.sampled_from(UNUSUAL_HEADERS), max_size=2)),
     )
-    if method in ("PUT", "PATCH") and draw(st.booleans()):
+    if method in ("PUT", "DELETE", "PATCH") and draw(st.booleans()):
         headers += (draw(st.sampled_from(CONDITIONS)), draw(st.sampled_from(IDEMPOTENCY_KEYS)))
     target = f"{path}?{'&'.join(filter(None, query))}".removesuffix("?")
     return request(f"{method} {target}", body, tuple(filter(None, headers)), draw(biased_choice("1.1", ["1.1", "1.0"])))
@@ -372,6 +373,8 @@ def test_both_paths_give_the_same_responses(examples: int) -> None:
         ("PUT /kv", b'{"data":{"key":"OWN","value":2}}'),
         ("GET /raw?key=OWN", None),
         ("PUT /raw?key=OWN&ttl=9", b"2"),
+        ("DELETE /kv/OWN", None),
+        ("DELETE /raw?key=OWN&ttl=9", None),
         ("PATCH /kv", b'{"data":{"key":"OWN","increment":1}}'),
         ("POST /batch", batch_body(("OWN", b'"patch","increment":1'))),
     ],
@@ -420,10 +423,40 @@ def test_both_paths_write_alike_with_every_condition(settings: dict[str, str]) -
     assert set(re.findall(r"HTTP/1.1 (\d+)", str(results[1]))) == {"200", "201", "400", "412", "422"}
 
 
+DELETE_FORMS = ("DELETE /kv?key=%s", "DELETE /kv/%s", "DELETE /raw?key=%s")
+
+
+@pytest.mark.parametrize("settings", SETTINGS[1:], ids=["direct", "queue"])
+def test_both_paths_delete_alike(settings: dict[str, str]) -> None:
+    """With each condition, idempotency key, query and token: on a missing and an existing key, and retried."""
+    variants: list[tuple[str, tuple[str, ...]]] = []
+    variants += [("", (TOKEN, condition, key)) for condition in CONDITIONS for key in IDEMPOTENCY_KEYS]
+    variants += [(query, (TOKEN,)) for query in UNUSUAL_QUERIES[:11]]
+    variants += [("", (f"Authorization: Bearer {token}",)) for token in ("read", "write", "a", "wrong")]
+    scripts = []
+    for number, (query, headers) in enumerate(variants):
+        line = DELETE_FORMS[number % 3] % "OWN"
+        line += query and ("&" if "?" in line else "?") + query
+        delete = request(line, None, (HOST, *filter(None, headers)))
+        rest = [delete, delete, request("GET /kv/OWN")]
+        scripts += [Script(rest, 1, "waits"), Script([request("PUT /kv/OWN?ack=stored", b"0"), *rest], 1, "waits")]
+    results = []
+    for fast_path in (False, True):
+        with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner, patch("time.time", return_value=EPOCH_MS / 1000):
+            results.append(runner.run(run_scripts(scripts, settings, store_fails=False, fast_path=fast_path)))
+    assert results[0] == results[1]
+    assert set(re.findall(r"HTTP/1.1 (\d+)", str(results[1]))) >= {"200", "400", "401", "403", "404", "412"}
+
+
 async def test_both_paths_decode_keys_alike() -> None:
     """In a path and in a query. Random requests could miss one."""
     payload = [
-        [request(f"PUT {form}OWN{key}", b"1"), request(f"GET {form}OWN{key}"), request(f"GET /kv?key=OWN{key}")]
+        [
+            request(f"PUT {form}OWN{key}", b"1"),
+            request(f"GET {form}OWN{key}"),
+            request(f"GET /kv?key=OWN{key}"),
+            request(f"DELETE {form}OWN{key}"),
+        ]
         for form in ("/kv/", "/raw?key=")
         for key in UNUSUAL_KEYS
     ]
@@ -453,6 +486,8 @@ def test_both_paths_read_alike_in_every_state_of_a_key(in_process: bool) -> None
     variants = [(query, "X-Empty:") for query in UNUSUAL_QUERIES]
     variants += [("wait=1", header) for header in UNUSUAL_HEADERS if header.startswith(("If-", "Cache-", "Range"))]
     variants += [(f"min_version={OLD}", f'If-None-Match: "{OLD}"')]
+    variants += [(f"min_version={version}&wait=20", NO_CACHE) for version in (OLD, NEWER, FUTURE)]
+    variants += [("wait=1", NO_CACHE), ("wait=1", f'{NO_CACHE}\r\nIf-None-Match: "{OLD}"')]
 
     async def run(fast_path: bool) -> list[Any]:
         async with open_server(fast_path=fast_path, in_process=in_process) as server:
@@ -499,6 +534,8 @@ async def test_both_paths_count_and_log_alike(
     headers = (HOST, "X-Request-Id: mine", f"traceparent: {TRACEPARENT}")
     payload = request("PUT /raw?key=a" if "?" in read else "PUT /kv/a", b"1", (*headers, TOKEN, condition))
     payload += request(f"GET {read}", None, (*headers, TOKEN))
+    payload += request(f"GET {read}", None, (*headers, TOKEN, NO_CACHE))
+    payload += request(f"DELETE {read}", None, (*headers, TOKEN))
     results = []
     for fast_path in (False, True):
         async with open_server(
@@ -509,7 +546,7 @@ async def test_both_paths_count_and_log_alike(
             samples = [sample for family in server.node.metrics.registry.collect() for sample in family.samples]
         counts = [sample for sample in samples if re.fullmatch("kvcore_.*_(count|total)", sample.name)]
         logged = [line | {"time": 0, "duration_ms": 0, "version": 0} for line in log_lines]
-        assert [line["trace_id"] for line in logged] == ["a1" * 16] * 4
+        assert [line["trace_id"] for line in logged] == ["a1" * 16] * 7
         results.append((counts, logged))
         log_lines.clear()
     assert results[0] == results[1]
@@ -529,6 +566,58 @@ async def test_requests_that_arrive_together_need_one_task() -> None:
         await server.wait_until_idle()
         assert len({json.loads(transport.written.split()[-1])["data"]["version"] for transport in transports}) == 50
         assert (server.store.faults.calls["apply"], server.store.entries["a"].value) == (1, b"49")
+
+
+@pytest.mark.parametrize("form", DELETE_FORMS)
+async def test_deletes_are_grouped(form: str) -> None:
+    """They need one task and one call to the store. Those with a condition have a group of their own."""
+    keys = [f"k{number}" for number in range(20)]
+    async with open_server() as server:
+        fill(server, *keys, "c")
+        conditional = request(form % "c", None, (HOST, f'If-Match: "{OLD}"'))
+        transports = server.send(*(request(form % key) for key in keys), conditional)
+        assert len(server.harness.connections.tasks) == 2
+        await server.wait_until_idle()
+        assert [transport.count_responses(200) for transport in transports] == [1] * 21
+        assert server.store.faults.calls["apply"] == 1
+        assert {entry.value for entry in server.store.entries.values()} == {None}
+
+
+@pytest.mark.parametrize("in_process", [False, True])
+async def test_reads_without_the_cache_are_grouped_apart(in_process: bool) -> None:
+    """They share one call to the store, and a read that arrives with them still gets the cached value."""
+    async with open_server(in_process=in_process) as server:
+        fill(server, "a")
+        server.store.entries["a"] = Entry(NEWER, b"2")
+        transports = server.send(request("GET /kv/a"), *[request("GET /kv/a", None, (HOST, NO_CACHE))] * 5)
+        assert len(server.harness.connections.tasks) == 2
+        await server.wait_until_idle()
+        assert [transport.written[-1:] for transport in transports] == [b"1"] + [b"2"] * 5
+        assert server.store.faults.calls["get"] == 1
+
+
+@pytest.mark.parametrize("in_flight", ["1", "2"])
+async def test_a_read_without_the_cache_joins_no_earlier_call(in_flight: str) -> None:
+    """The store has read the old value for the first request, and its reply is slow. Then the key changes."""
+    real_get, has_read = FakeStore.get, asyncio.Event()
+
+    async def get_slowly(store: FakeStore, keys: Any) -> Any:
+        entries = await real_get(store, keys)
+        has_read.set()
+        await asyncio.sleep(0.01)  # virtual time
+        return entries
+
+    read = request("GET /kv/a", None, (HOST, NO_CACHE))
+    with patch.object(FakeStore, "get", get_slowly):
+        async with open_server(store__in_flight=in_flight) as server:
+            fill(server, "a")
+            has_read.clear()
+            (earlier,) = server.send(read)
+            await has_read.wait()
+            server.store.entries["a"] = Entry(NEWER, b"2")
+            (later,) = server.send(read)
+            await server.wait_until_idle()
+    assert (earlier.written[-1:], later.written[-1:]) == (b"1", b"2")
 
 
 @pytest.mark.parametrize("header", ["Cache-Control: no-store", "Cache-Control: max-age=0"])
@@ -715,6 +804,8 @@ async def test_each_request_needs_its_own_token() -> None:
         assert await server.statuses(*conditional_puts) == [200, 401, 403, 200, 403] * 2
         gets = [request(f"GET /kv/{key}", None, headers) for key, headers in heads]
         assert await server.statuses(*gets) == [200, 401, 200, 200, 403]
+        deletes = [request(form % key, None, headers) for form in DELETE_FORMS for key, headers in heads]
+        assert await server.statuses(*deletes) == [200, 401, 403, 200, 403] * 3
 
 
 @pytest.mark.parametrize(
@@ -806,6 +897,8 @@ async def test_the_server_of_a_node_serves_all_forms_on_the_fast_path() -> None:
             request(f"GET /raw?key=a&min_version={OLD}&wait=0"),
             request("PUT /raw?key=a&ttl=5&ack=stored", b"1"),
             *put_forms("a", b"1", "If-Match: *"),
+            *(request(form % "a") for form in DELETE_FORMS),
+            request("GET /kv/a", None, (HOST, NO_CACHE)),
         ]
         for payload in forms * 3:
             protocol = HttpProtocol(server.config, server.connections, {})

@@ -184,6 +184,9 @@ async def test_the_rule_of_a_plugin_opens_no_core_route(handler: Any) -> None:
         assert (await client.get("/anything")).status_code == 200
         for path in ("/kv?key=a", "/kv/a", "/keys/", "/changes", "/batch", "/admin/config", "/admin//config/"):
             assert (await client.get(path)).status_code == 401, path
+        for path in ("/kv/a", "/kv//", "/kv/" + "k" * 2000):
+            response = await client.get(path, headers={"authorization": "Bearer read"})
+            assert response.json()["type"] == "/problems/key-not-found", path
 
 
 @pytest.mark.parametrize(

@@ -136,19 +136,6 @@ async def test_keep_alive_can_be_turned_off_later() -> None:
     assert [call[0] for call in connection.method_calls] == ["close", "on_response_complete"]
 
 
-@pytest.mark.parametrize("has_responded", [True, False])
-async def test_only_a_missing_response_becomes_500(has_responded: bool) -> None:
-    """After `mark_responded`, the application may return without using `send`."""
-    request, connection = make_request()
-
-    async def app(*_: Any) -> None:
-        if has_responded:
-            request.mark_responded()
-
-    await request.run_asgi(app)
-    assert connection.transport.count_responses(500) == connection.close.call_count == (0 if has_responded else 1)
-
-
 async def test_send_waits_while_writing_is_paused() -> None:
     """A client that does not read stops its response."""
     harness = ProtocolHarness()

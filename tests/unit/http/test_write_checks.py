@@ -16,6 +16,7 @@ import pytest
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError
 from kvcore.http.app import build_routes
+from kvcore.http.routing import KEY_PATH
 from kvcore.http.server.fast_path import FastPath
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.auth.tokens import hash_token
@@ -148,7 +149,7 @@ async def test_every_way_to_write_is_refused(fast_path: bool) -> None:
     plugins = load_plugins()
     routes = build_routes(plugins, resolve_mapping(plugins, {})).route_handler_method_map
     unsafe = {
-        f"{method} {path.replace(':path', '')}"
+        f"{method} {path.replace(KEY_PATH, '/kv/{key}')}"
         for path, handlers in routes.items()
         for method in handlers.keys() - {"GET", "HEAD", "OPTIONS"}
     }
