@@ -6,7 +6,6 @@ notes which clients have gone. It waits for nothing but the checks of plugins.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -19,10 +18,8 @@ from kvcore.errors import (
     ClockSkewError,
     FailedCondition,
     KeyNotFoundError,
-    RefusedByPluginError,
     RequestError,
     ResponseTooLargeError,
-    TooMuchWorkError,
     UnavailableError,
     UnreadableValueError,
     WrongTypeError,
@@ -30,9 +27,9 @@ from kvcore.errors import (
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.rows import list_name
-from kvcore.node.memory import MemoryReservation, response_bytes
+from kvcore.node.memory import MemoryReservation, NoRoomError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
-from kvcore.node.transactions.json_values import JsonWork
+from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
 from kvcore.node.transactions.operations import (
     Check,
     Get,
@@ -62,37 +59,18 @@ _UNCOUNTED_BYTES: Final = 1024
 
 _NEVER_WRITTEN: Final = Entry(ZERO)
 
-# Work on JSON, in the steps of `json_values`.
-_REQUEST_STEPS: Final = 32 << 20
-"""A request that needs more is refused: about 0.1 s at worst. The limit rises with the size of the values."""
-_STEPS_PER_BYTE: Final = 4
-"""Enough to merge into all the values that a request may update."""
-_GROUP_STEPS: Final = 8 << 20
-"""A group ends after this much."""
-_SHARED_STEPS: Final = 512 << 10
-"""What the first requests of an ordinary group may use together, before any becomes costly."""
-_CHEAP_STEPS: Final = 16 << 10
-"""What each request of an ordinary group may use. It takes about as long as the rest of a request."""
-_STEPS_PER_S: Final = 10 * _REQUEST_STEPS
-"""Converts the time that the checks of plugins take, so that it ends a group too."""
-_MAX_CHECK_S: Final = 1.0
-"""A request is refused if its checks take longer, because they hold the store's locks."""
-
 
 class Deferral(msgspec.Struct, frozen=True):
-    """A request must run again, usually because the store lacks accepted writes that it must see.
+    """A request cannot run yet, because the store must first catch up with accepted writes that the request must see.
 
     Attributes:
-        cached: The versions that the cache has of them.
-        expected: The versions that its conditions name. They may be in the queue, even if the cache has lost them.
-        is_costly: It needs more work on JSON than the others in its group should wait for.
-        needed_bytes: The node has no room for the values that it returns. They need this much.
+        cached: The versions of these writes in the cache, by key.
+        expected: The versions that the request's conditions name and the store lacks. They may be in the queue, even if
+            the cache has lost them.
     """
 
-    cached: Mapping[str, Version] = {}
-    expected: Mapping[str, Version] = {}
-    is_costly: bool = False
-    needed_bytes: int = 0
+    cached: Mapping[str, Version]
+    expected: Mapping[str, Version]
 
     @property
     def needs_workers(self) -> bool:
@@ -104,26 +82,19 @@ class ResponseBudget:
     """How many bytes of values the requests that share one response may still return.
 
     Attributes:
-        is_costly: There is a limit, and one of the requests has turned out costly. Then all count as costly. Otherwise
-            the store would read every value once before the first is returned and charged.
         reservation: Where the values count in the memory of the node.
     """
 
     def __init__(self, max_bytes: int | None, reservation: MemoryReservation | None) -> None:
         self.reservation = reservation
         self.remaining_bytes = _UNLIMITED_BYTES if max_bytes is None else max_bytes
-        self.is_costly = False
-        self._has_limit = max_bytes is not None
 
     def charge(self, result: TransactionResult | Deferral) -> None:
         """Subtract the values of a result."""
-        if isinstance(result, list):
-            if size_bytes := sum(map(_size_bytes, result)):
-                self.remaining_bytes -= size_bytes
-                if size_bytes > _UNCOUNTED_BYTES and self.reservation is not None:
-                    self.reservation.add(response_bytes(size_bytes))
-        elif isinstance(result, Deferral) and result.is_costly:
-            self.is_costly = self._has_limit
+        if isinstance(result, list) and (size_bytes := sum(map(_size_bytes, result))):
+            self.remaining_bytes -= size_bytes
+            if size_bytes > _UNCOUNTED_BYTES and self.reservation is not None:
+                self.reservation.add(response_bytes(size_bytes))
 
 
 class PendingTransaction:
@@ -133,7 +104,7 @@ class PendingTransaction:
         deadline_at: The event loop time after which it must not start.
         is_batch: Whether error messages include the index of the operation.
         may_defer: It may still wait for accepted writes. Afterwards it sees all that were acknowledged before it began.
-        is_costly: It has been deferred as costly. It may now use all the work on JSON that a request is allowed.
+        is_large: It brings so much data that it is committed apart from other requests, like a large value.
         in_doubt: An earlier attempt may have been committed.
         write_keys: The keys that it may write.
         read_keys: The keys on whose state it depends. Writes to other keys are blind.
@@ -186,7 +157,7 @@ class PendingTransaction:
             if not is_blind(operation):
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
-        self.is_costly = self.size_bytes > LARGE_VALUE_BYTES  # others must not wait behind it
+        self.is_large = self.size_bytes > LARGE_VALUE_BYTES
 
 
 def is_blind(operation: Operation) -> bool:
@@ -212,7 +183,7 @@ def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: i
             _readable(patch.key, current)
             raise WrongTypeError(f"the value has the media type {current.media_type}, and this update needs {JSON}")
         value, expires_at_ms = current.value or b"", current.expires_at_ms
-    value = json.increment(value, patch.increment or 0) if patch.merge is None else json.merge(value, patch.merge)
+    value = increment_counter(value, patch.increment or 0) if patch.merge is None else json.merge(value, patch.merge)
     return Entry(version, value, JSON, expires_at_ms)
 
 
@@ -279,7 +250,7 @@ class Evaluation:
         self._checks = checks
         self._max_bytes = max_bytes
         self._request_bytes = 0
-        self._group_steps = 0
+        self._max_parsed_bytes = max_parsed_bytes(validator.limits.max_value_bytes)
         self._returned_bytes: dict[MemoryReservation, int] = {}
         self._all_returned_bytes = 0
 
@@ -289,7 +260,7 @@ class Evaluation:
 
     def run(self, group: Sequence[PendingTransaction], loop_time: float) -> None:
         """Run requests in order, until the group has done enough work for one commit."""
-        group_bytes = 0
+        group_bytes = parsed_bytes = 0
         poll_requesters([pending.requester for pending in group])
         for pending in group:
             self._request_bytes = 0
@@ -298,29 +269,14 @@ class Evaluation:
             elif pending.requester.is_gone and pending.write_keys:
                 self.results.append(abandoned_error())
             elif pending.value_keys:
-                self.results.append(self._run_with_json(pending))
+                self._json = JsonWork(self._max_parsed_bytes)
+                self.results.append(self._run_once(pending))
+                parsed_bytes += self._json.parsed_bytes
             else:
                 self.results.append(self._run_once(pending))
             group_bytes += self._request_bytes
-            if group_bytes >= self._max_bytes or self._group_steps >= _GROUP_STEPS:
+            if group_bytes >= self._max_bytes or parsed_bytes >= self._max_parsed_bytes:
                 return
-
-    def _run_with_json(self, pending: PendingTransaction) -> TransactionResult | Deferral:
-        """Run a request that may work on JSON. Only a costly one is refused, so no refusal depends on the group."""
-        if pending.is_costly:
-            max_steps = max(_REQUEST_STEPS, _STEPS_PER_BYTE * self._max_bytes)
-        elif any(self._entries.get(key, _NEVER_WRITTEN).is_large for key in pending.value_keys & pending.write_keys):
-            return Deferral(is_costly=True)  # even a new TTL writes the whole value
-        else:
-            max_steps = max(_CHEAP_STEPS, _SHARED_STEPS - self._group_steps)
-        self._json = JsonWork(max_steps)
-        try:
-            return self._run_once(pending)
-        except TooMuchWorkError:
-            self._request_bytes = 0  # it returns and writes nothing, so the group can go on
-            return Deferral(is_costly=True)
-        finally:
-            self._group_steps += self._json.steps
 
     def _saved_result(self, digest: bytes) -> bytes | None:
         saved = self.saved_results.get(digest)
@@ -339,19 +295,22 @@ class Evaluation:
             first_result = find_unreadable_result(saved) or decode_result(
                 saved, pending.request, pending.fingerprint, self._read_for_retry, is_batch=pending.is_batch
             )
-            return self._take_room(pending, first_result) or first_result
+            return self._count_response(pending, first_result) or first_result
         if pending.may_defer and (deferral := self._find_deferral(pending)):
             return deferral
         try:
             result = pending.refusal or self._run_request(pending)
         except (ClockSkewError, UnreadableValueError) as error:
             return error  # not final: another node may succeed
-        if pending.digest and not isinstance(result, Deferral):
+        if pending.digest and not isinstance(result, NoRoomError):  # a retry may find enough memory
             self.saved_results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
         return result
 
-    def _take_room(self, pending: PendingTransaction, result: TransactionResult) -> Deferral | None:
-        """Defer a request if the node has no room for the values of its result. They are charged after the commit."""
+    def _count_response(self, pending: PendingTransaction, result: TransactionResult) -> NoRoomError | None:
+        """Return an error if the values of a result do not fit into the memory budget.
+
+        This thread must not change the budget, so the values are only added up here, and charged after the commit.
+        """
         reservation = pending.budget.reservation
         if reservation is None or not (pending.value_keys and isinstance(result, list)):
             return None
@@ -363,7 +322,7 @@ class Evaluation:
             own_bytes > reservation.own_spare_bytes
             and self._all_returned_bytes + size_bytes > reservation.budget.spare_bytes
         ):
-            return Deferral(needed_bytes=size_bytes)
+            return NoRoomError(size_bytes)
         self._returned_bytes[reservation] = own_bytes
         self._all_returned_bytes += size_bytes
         return None
@@ -384,7 +343,7 @@ class Evaluation:
         entry = self._entries.get(key)
         return version is not None and version > (self._snapshot.purge_horizon if entry is None else entry.version)
 
-    def _run_request(self, pending: PendingTransaction) -> TransactionResult | Deferral:
+    def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all succeed."""
         for key in pending.history_keys:  # a list that cannot be read must fail only this request
             _readable(key, self._entries.get(list_name(key), _NEVER_WRITTEN))
@@ -401,16 +360,14 @@ class Evaluation:
                     stored = self._live_or_none(self._entries.get(key))
                     failures.append(FailedCondition(index, key, None if stored is None else stored.version))
             except RequestError as error:
-                if isinstance(error, TooMuchWorkError) and not pending.is_costly:
-                    raise
                 if not failures:  # a failed condition takes precedence: it may guard against this error
                     return operation_error(error, index, is_batch=pending.is_batch)
         if failures:
             return conditions_error(failures, is_batch=pending.is_batch)
         if self._checks is not None and (refusal := self._check(self._checks, pending, written)):
             return refusal
-        if deferral := self._take_room(pending, entries):
-            return deferral
+        if overload := self._count_response(pending, entries):
+            return overload
         self._keep_writes(pending, written)
         return entries
 
@@ -421,23 +378,15 @@ class Evaluation:
 
         Plain writes could be checked earlier. But a retry must find its saved result first, whatever plugins say now.
         """
-        started_at = time.perf_counter()
-        try:
-            for key, entry in written.items():
-                if time.perf_counter() - started_at > _MAX_CHECK_S:
-                    return RefusedByPluginError(
-                        "the plugins need too long to check this transaction: use fewer operations"
-                    )
-                if refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, pending.caller, self._now_ms)):
-                    index = max(
-                        index
-                        for index, operation in enumerate(pending.operations)
-                        if operation.key == key and isinstance(operation, Write | Patch)
-                    )
-                    return operation_error(refusal, index, is_batch=pending.is_batch)
-            return None
-        finally:
-            self._group_steps += int((time.perf_counter() - started_at) * _STEPS_PER_S)
+        for key, entry in written.items():
+            if refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, pending.caller, self._now_ms)):
+                index = max(
+                    index
+                    for index, operation in enumerate(pending.operations)
+                    if operation.key == key and isinstance(operation, Write | Patch)
+                )
+                return operation_error(refusal, index, is_batch=pending.is_batch)
+        return None
 
     def _keep_writes(self, pending: PendingTransaction, written: Mapping[str, Entry]) -> None:
         for key, entry in written.items():

@@ -1,20 +1,14 @@
 """Transactions, patches and conditional writes. Concurrent requests form a group, which is one commit of the store.
 
 `evaluation` decides what a group writes. This module does the I/O before and after.
-
-Work on JSON holds the store's locks, and the event loop. So an ordinary group does only a little of it, and defers a
-request that needs more as *costly*. Costly requests wait apart from all others. Their groups run one at a time, callers
-take turns, and a pause follows each group. So they take at most half of the time, however many there are.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import takewhile
 from typing import Final
-from weakref import WeakValueDictionary
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -38,7 +32,7 @@ from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.rows import CommitBuilder, record_versions
-from kvcore.node.memory import RESERVATION, response_bytes
+from kvcore.node.memory import RESERVATION
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import bisect
@@ -129,7 +123,7 @@ class TransactionPath:
         self._observer = observer
         refusals = (ResponseTooLargeError, RejectedByStoreError)
         self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
-        self._transact_costly = store.without_breaker().guarded(
+        self._transact_large = store.without_breaker().guarded(
             "transact", store.backend.transact, deadline_s=settings.limits.write_deadline_s, refusals=refusals
         )
         # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
@@ -150,18 +144,14 @@ class TransactionPath:
 
         # Readers have their own groups, so they never wait for a lock.
         self._readers, self._writers = build_batcher(), build_batcher()
-        self._build_batcher = build_batcher
-        # By caller, and by whether they only read. Each has one group at a time that waits for its turn.
-        self._costly: WeakValueDictionary[tuple[str, bool], _GroupBatcher] = WeakValueDictionary()
-        self._costly_turn = asyncio.Lock()
-        self._pause_ends_at = 0.0
+        # Large requests wait apart and are committed one group at a time, so that other writes do not wait behind them.
+        self._large_writers = build_batcher(in_flight=1)
 
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._readers.aclose()
         await self._writers.aclose()
-        for batcher in list(self._costly.values()):
-            await batcher.aclose()
+        await self._large_writers.aclose()
 
     async def run(
         self,
@@ -191,7 +181,7 @@ class TransactionPath:
                 waiting[position] = pending
                 if self._history.settings.prefixes:
                     pending.history_keys = self._history.with_history(sorted(pending.write_keys))
-                    pending.is_costly |= len(pending.history_keys) > self._history.page_keys
+                    pending.is_large |= len(pending.history_keys) > self._history.page_keys
             else:
                 call.results[position] = []
         await self._submit(call, waiting)
@@ -210,49 +200,53 @@ class TransactionPath:
         (batcher,) = parts
         outcomes = await batcher.many(list(waiting.values()), call.deadline_at)
         deferred: dict[int, tuple[PendingTransaction, Deferral]] = {}
+        repeated: dict[int, PendingTransaction] = {}
         for (position, pending), outcome in zip(waiting.items(), outcomes, strict=True):
             if isinstance(outcome, Deferral):
-                pending.is_costly |= outcome.is_costly
                 deferred[position] = pending, outcome
+            elif isinstance(outcome, UnavailableError) and self._should_repeat(pending, outcome):
+                pending.in_doubt = True
+                repeated[position] = pending
             else:
                 call.finish(position, pending, outcome)
-        if deferred:
+        if deferred or repeated:
             call.deliver_early()
             # A version that only the queue has, or nobody, must not delay the requests that the cache can serve.
             slow = {position: pair for position, pair in deferred.items() if pair[1].needs_workers}
-            large = {position: pair for position, pair in deferred.items() if pair[1].needed_bytes}
-            fast = {
-                position: pair for position, pair in deferred.items() if not (position in slow or position in large)
-            }
-            await asyncio.gather(*(self._resume(call, part) for part in (fast, slow, large) if part))
+            fast = {position: pair for position, pair in deferred.items() if position not in slow}
+            await asyncio.gather(
+                self._submit(call, repeated), *(self._resume(call, part) for part in (fast, slow) if part)
+            )
 
     def _batcher_of(self, pending: PendingTransaction) -> _GroupBatcher:
-        if not pending.is_costly:
-            return self._readers if is_read_only(pending) else self._writers
-        key = pending.caller, is_read_only(pending)
-        return self._costly.get(key) or self._costly.setdefault(key, self._build_batcher(in_flight=1))
+        if is_read_only(pending):
+            return self._readers
+        return self._large_writers if pending.is_large else self._writers
+
+    def _should_repeat(self, pending: PendingTransaction, error: UnavailableError) -> bool:
+        """Return True if a request should run a second time, because the connection broke during its commit.
+
+        That is safe only with an idempotency key: if the commit has succeeded, the second run finds the saved result.
+        A request that failed late has probably timed out, and repeating it would only add load to a slow store.
+        """
+        if error.outcome == "not-applied" or not pending.digest or pending.in_doubt:
+            return False
+        age_s = asyncio.get_running_loop().time() - (pending.deadline_at - self._limits.write_deadline_s)
+        return age_s < self._settings.store.deadline_s / 2
 
     async def _resume(self, call: _Call, deferred: Mapping[int, tuple[PendingTransaction, Deferral]]) -> None:
-        """Bring the store up to date or wait for room, and run requests again.
-
-        They wait outside their groups, which hold locks.
-        """
+        """Bring the store up to date, and run deferred requests again. No lock of the store is held meanwhile."""
         waiting = {position: pending for position, (pending, _) in deferred.items()}
         cached = _newest(deferral.cached for _, deferral in deferred.values())
         expected = _newest(deferral.expected for _, deferral in deferred.values())
-        needed_bytes = sum(deferral.needed_bytes for _, deferral in deferred.values())
         try:
             await self._backlog.catch_up(cached, expected, call.deadline_at)
-            if needed_bytes and (reservation := RESERVATION.get()) is not None:
-                # The patches of a batch stop soon after the limit, so they need no room for all their values.
-                await reservation.reserve(min(needed_bytes, response_bytes(2 * self._max_bytes)))
         except UnavailableError as error:
             for position, pending in waiting.items():
                 call.finish(position, pending, copy_error(error))
             return
-        for pending, deferral in deferred.values():
-            if deferral.cached or deferral.expected:
-                pending.may_defer = False
+        for pending in waiting.values():
+            pending.may_defer = False
         await self._submit(call, waiting)
 
     def _check_request(self, request: TransactionRequest, *, is_batch: bool) -> None:
@@ -294,13 +288,7 @@ class TransactionPath:
 
     async def _run_group(self, group: _Group) -> _GroupResults:
         """Return the results of the first requests, or of all."""
-        return await bisect(self._commit_in_turn if group[0].is_costly else self._commit, group, self._recover)
-
-    async def _commit_in_turn(self, group: _Group) -> _GroupResults:
-        """Commit a group of costly requests, after those that came first and their pause."""
-        async with self._costly_turn:
-            await asyncio.sleep(self._pause_ends_at - asyncio.get_running_loop().time())
-            return await self._commit(group)
+        return await bisect(self._commit, group, self._recover)
 
     async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
         """Return the results of a group that has failed. None: the store changed nothing, and may accept a part."""
@@ -319,26 +307,13 @@ class TransactionPath:
             for pending in group:
                 pending.in_doubt = True
             return None  # one value may trigger a bug in the store
-        return [self._repeat_once(pending) or copy_error(error) for pending in group]
-
-    def _repeat_once(self, pending: PendingTransaction) -> Deferral | None:
-        """Let a request with an idempotency key outlive a broken connection.
-
-        After a timeout, a repeat only adds load.
-        """
-        age_s = asyncio.get_running_loop().time() - (pending.deadline_at - self._limits.write_deadline_s)
-        if not pending.digest or pending.in_doubt or age_s >= self._settings.store.deadline_s / 2:
-            return None
-        pending.in_doubt = True
-        return Deferral()
+        return [copy_error(error) for _ in group]
 
     async def _commit(self, group: _Group) -> _GroupResults:
         """Look at the keys in the cache, run the group in the store, and refresh the cache."""
         if over_budget := list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group)):
             # Not a RequestError: that is final, but an earlier copy of the request may have been applied.
             return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
-        if group[0].budget.is_costly and not group[0].is_costly:
-            return [Deferral(is_costly=True) for _ in takewhile(lambda pending: pending.budget.is_costly, group)]
         group = list(takewhile(lambda pending: pending.budget.remaining_bytes >= 0, group))
         keys = sorted({operation.key for pending in group for operation in pending.operations})
         transaction = Transaction(
@@ -378,11 +353,9 @@ class TransactionPath:
         validator = EntryValidator(self._validator.limits)
         evaluation: Evaluation | None = None
         builder: CommitBuilder | None = None
-        busy_s = 0.0
 
         def decide(snapshot: Snapshot) -> Commit:
-            nonlocal evaluation, builder, busy_s
-            started_at = time.perf_counter()
+            nonlocal evaluation, builder
             evaluation = Evaluation(
                 snapshot,
                 cached,
@@ -399,20 +372,16 @@ class TransactionPath:
                 builder = CommitBuilder(snapshot, clock)
                 record_versions(builder, evaluation.history, self._history.settings, transaction.value_keys)
                 writes += builder.rows.values()
-            busy_s += time.perf_counter() - started_at
             return Commit(writes, evaluation.saved_results)
 
         try:
-            await (self._transact_costly if group[0].is_costly else self._transact)(transaction, decide)
+            await (self._transact_large if group[0].is_large else self._transact)(transaction, decide)
         except UnavailableError as error:
             if not transaction.read_only:
                 self._cache.record_failed_write(error)
             raise
         finally:
             self._clock.absorb(clock)
-            if group[0].is_costly:
-                # Another request needs many iterations of the event loop, and must not meet such a group in each.
-                self._pause_ends_at = loop_time() + busy_s
         if evaluation is None:
             raise BackendError("the store did not run the transaction")
         if builder is not None:

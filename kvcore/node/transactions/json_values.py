@@ -1,7 +1,8 @@
-"""Increments, merges and compares JSON values, within a limit on the work. No number passes through a float.
+"""Increments, merges and compares JSON values. No number passes through a float, so no digit is lost.
 
-The work is counted in *steps*, not measured, so that a request is refused on every node or on none. A step is about the
-time that the parser needs to pass over one byte, at worst: 3 ns. docs/understand/limits.md has the weights.
+Merges and comparisons run while the store holds locks, and a small request can make them parse a large value many
+times. So each request may parse only a limited number of bytes. The limit is on bytes and not on time, so that every
+node gives a request the same answer, whatever its load.
 """
 
 from __future__ import annotations
@@ -13,22 +14,16 @@ from typing import Any, Final
 import msgspec
 
 from kvcore.errors import CounterOverflowError, TooMuchWorkError, WrongTypeError
+from kvcore.model import LARGE_VALUE_BYTES
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.validation.strict_json import call_without_gc
 
-__all__ = ("COUNTER_RANGE", "JsonWork")
+__all__ = ("COUNTER_RANGE", "JsonWork", "increment_counter", "max_parsed_bytes")
 
 COUNTER_RANGE: Final = range(-(2**63), 2**63)
 
-_MEMBER_STEPS: Final = 100
-"""To read a member of a value or of a merge patch."""
-_CHANGE_STEPS: Final = 100
-"""To apply a member of a merge patch."""
-_OBJECT_STEPS: Final = 200
-"""To apply an object of a merge patch."""
-_COMPARED_BYTE_STEPS: Final = 4
-_COMPARED_ITEM_STEPS: Final = 32
-
+_MIN_OBJECT_BYTES: Final = 128
+"""A smaller object counts as this much. Otherwise merging a million empty objects would take seconds."""
 _MAX_COUNTER_LENGTH: Final = len(str(COUNTER_RANGE.start))
 _INTEGER: Final = re.compile(rb"[ \t\r\n]*+(-?(?:0|[1-9][0-9]*+))[ \t\r\n]*+")
 _OBJECT_START: Final = re.compile(rb"[ \t\r\n]*+\{")
@@ -42,117 +37,108 @@ _decode_exact: Final = json_decoder(float_hook=Decimal).decode
 _encode: Final = msgspec.json.Encoder().encode
 _encode_sorted: Final = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
-_Document = bytes | msgspec.Raw | dict[str, Any]
-"""A JSON text, or an object that a merge has opened. Its members are documents again."""
+
+def max_parsed_bytes(max_value_bytes: int) -> int:
+    """Return how many bytes of JSON one request may parse. That is always enough for a value and a merge patch."""
+    return 2 * max(max_value_bytes, LARGE_VALUE_BYTES)
+
+
+def increment_counter(value: bytes, amount: int) -> bytes:
+    """Return the sum of a JSON integer and an amount.
+
+    Raises:
+        WrongTypeError: the value is not an integer.
+        CounterOverflowError: the value or the sum is not a signed 64-bit integer.
+    """
+    match = _INTEGER.fullmatch(value)
+    if match is None:
+        raise WrongTypeError("the value is not a JSON integer, so it cannot be incremented")
+    if len(match[1]) > _MAX_COUNTER_LENGTH or (count := int(match[1])) not in COUNTER_RANGE:
+        raise CounterOverflowError("the value is outside the range of a signed 64-bit integer")
+    if count + amount not in COUNTER_RANGE:
+        raise CounterOverflowError("the counter would leave the range of a signed 64-bit integer")
+    return b"%d" % (count + amount)
 
 
 class JsonWork:
-    """The work of one request on JSON values.
+    """The merges and comparisons of one request, which together may parse `max_bytes`.
 
-    Each method raises `TooMuchWorkError` if it needs more than `max_steps`. `steps` is the work that was done. It can
-    exceed the limit by one object, whose members are known only when it has been opened.
+    Attributes:
+        parsed_bytes: The bytes that the request has parsed so far.
     """
 
-    def __init__(self, max_steps: int) -> None:
-        self.steps = 0
-        self._max_steps = max_steps
-        self._merged: dict[int, tuple[bytes, _Document]] = {}  # by the id of the text, which the tuple keeps alive
-
-    def increment(self, value: bytes, amount: int) -> bytes:
-        """Return the sum of a JSON integer and an amount.
-
-        Raises:
-            WrongTypeError: the value is not an integer.
-            CounterOverflowError: the value or the sum is not a signed 64-bit integer.
-        """
-        self._reserve(len(value))
-        match = _INTEGER.fullmatch(value)
-        if match is None:
-            raise WrongTypeError("the value is not a JSON integer, so it cannot be incremented")
-        if len(match[1]) > _MAX_COUNTER_LENGTH or (count := int(match[1])) not in COUNTER_RANGE:
-            raise CounterOverflowError("the value is outside the range of a signed 64-bit integer")
-        if count + amount not in COUNTER_RANGE:
-            raise CounterOverflowError("the counter would leave the range of a signed 64-bit integer")
-        return b"%d" % (count + amount)
+    def __init__(self, max_bytes: int) -> None:
+        self.parsed_bytes = 0
+        self._max_bytes = max_bytes
 
     def merge(self, value: bytes, patch: bytes) -> bytes:
-        """Apply a valid JSON merge patch (RFC 7396). The values of other members keep their exact text.
-
-        Only the objects that the patch names are opened. They stay open for the next merge into the result.
+        """Apply a valid JSON merge patch (RFC 7396). Members that the patch does not name keep their exact text.
 
         Raises:
             WrongTypeError: the value is an object that cannot be parsed.
+            TooMuchWorkError: the request would exceed its limit.
         """
         if not _OBJECT_START.match(patch):
             return patch
-        _, document = self._merged.pop(id(value), (value, value))
         try:
-            document = self._merge_object(document, patch)
+            return _encode(self._merge_object(value, patch))
         except _DECODE_ERRORS:
             raise WrongTypeError("the value is not valid JSON, so it cannot be merged") from None
-        result = _encode(document)
-        self._count(len(result))
-        self._merged[id(result)] = result, document
-        return result
 
     def is_same(self, value: bytes, expected: bytes) -> bool:
         """Return True if two documents differ only in whitespace, member order, and the spelling of their content.
 
-        `value` is parsed only if `expected` is large enough to be the same. It must not repeat a member.
+        Neither document may repeat a member.
+
+        Raises:
+            TooMuchWorkError: the request would exceed its limit, or one of the documents is a large value.
         """
-        self._reserve(size_bytes := len(value) + len(expected))
-        value_items, expected_items = _count_items(value), _count_items(expected)
-        if value_items > expected_items + expected.count(rb"\u"):  # a mark in a string may be escaped
+        # A value with more items than `expected` must differ, so a tiny request cannot make the node parse a big value.
+        # Punctuation inside strings counts as items too, and `expected` may spell it as an escape such as \u002c.
+        if _count_items(value) > _count_items(expected) + expected.count(rb"\u"):
             return False
-        self._reserve((_COMPARED_BYTE_STEPS - 1) * size_bytes + _COMPARED_ITEM_STEPS * (value_items + expected_items))
+        if max(len(value), len(expected)) > LARGE_VALUE_BYTES:  # its Python objects can take 30 times its size
+            raise TooMuchWorkError(
+                f"a value of more than {LARGE_VALUE_BYTES} bytes is too large to compare as JSON: use if_match"
+            )
+        self._count(size_bytes := len(value) + len(expected))
         try:
             return call_without_gc(size_bytes, _has_same_content, value, expected)
         except _DECODE_ERRORS:
             return False
 
-    def _merge_object(self, target: _Document, patch: bytes | msgspec.Raw) -> dict[str, Any]:
-        members = target if isinstance(target, dict) else self._open(target)
-        self._reserve(len(patch))
-        changes = _decode_members(patch)
-        self.steps += _MEMBER_STEPS * len(changes)
-        self._reserve(_CHANGE_STEPS * len(changes) + _OBJECT_STEPS)
-        for name, change in changes.items():
+    def _merge_object(self, target: bytes | msgspec.Raw, patch: bytes | msgspec.Raw) -> dict[str, Any]:
+        members = self._parse_members(target) if _OBJECT_START.match(target) else {}
+        for name, change in self._parse_members(patch).items():
             if change == _NULL:
                 members.pop(name, None)
             elif _OBJECT_START.match(change):
-                members[name] = self._merge_object(members.get(name, {}), change)
+                members[name] = self._merge_object(members.get(name, _NULL), change)
             else:
                 members[name] = change
         return members
 
-    def _open(self, text: bytes | msgspec.Raw) -> dict[str, Any]:
-        """Return the members of an object as texts, or none for any other value.
+    def _parse_members(self, text: bytes | msgspec.Raw) -> dict[str, Any]:
+        """Return the members of an object, each as unparsed text.
 
-        The parser passes over a member to find its end, and builds nothing. So the bytes of a nested object count again
-        at each level that is opened.
+        The parser must pass over a nested object to find its end. So if the merge descends into that object, its bytes
+        count a second time.
         """
-        self._reserve(len(text))
-        members = _decode_members(text) if _OBJECT_START.match(text) else {}
-        self._count(_MEMBER_STEPS * len(members))
-        return members
+        self._count(max(len(text), _MIN_OBJECT_BYTES))
+        return _decode_members(text)
 
-    def _count(self, steps: int) -> None:
-        """Count work that has been done."""
-        self.steps += steps
-        self._reserve(0)
-
-    def _reserve(self, steps: int) -> None:
-        """Count work before it is done."""
-        if self.steps + steps > self._max_steps:
+    def _count(self, size_bytes: int) -> None:
+        """Count bytes before they are parsed."""
+        if self.parsed_bytes + size_bytes > self._max_bytes:
             raise TooMuchWorkError(
-                f"the request needs more than {self._max_steps} steps of work on JSON: use fewer operations, smaller"
+                f"the request needs to parse more than {self._max_bytes} bytes of JSON: use fewer operations, smaller"
                 " values or a merge with fewer levels, or replace the value with if_match"
             )
-        self.steps += steps
+        self.parsed_bytes += size_bytes
 
 
 def _count_items(text: bytes) -> int:
-    """Return about how many values and names a document has. Marks in strings count too."""
+    """Return about how many values and names a document has. It counts punctuation, even inside strings."""
     return len(text) - len(text.translate(None, _ITEM_MARKS))
 
 

@@ -47,6 +47,7 @@ REQUESTS = {
     "transaction": encode("POST /batch", {"operations": [COUNT, GET], "atomic": True}),
     "listing": encode("GET /keys?values=true"),
 }
+TRANSACTIONS = ("patch", "batch of patches", "transaction")
 
 
 async def fill(server: Server) -> MemoryReservation:
@@ -58,7 +59,7 @@ async def fill(server: Server) -> MemoryReservation:
 
 
 @pytest.mark.parametrize("fast_path", [True, False])
-@pytest.mark.parametrize("name", REQUESTS)
+@pytest.mark.parametrize("name", [name for name in REQUESTS if name not in TRANSACTIONS])
 async def test_large_requests_wait_for_room(name: str, fast_path: bool) -> None:
     """They hold no values meanwhile, and each takes effect once."""
     async with open_server(fast_path=fast_path) as server:
@@ -75,12 +76,10 @@ async def test_large_requests_wait_for_room(name: str, fast_path: bool) -> None:
         await server.wait_until_idle()
         assert [transport.count_responses(200) for transport in transports] == [1] * 3
         assert not any(b'"status":503' in transport.written for transport in transports)
-        if name == "transaction":
-            assert server.store.entries["counter"].value == b"3"
 
 
 @pytest.mark.parametrize("fast_path", [True, False])
-@pytest.mark.parametrize("name", REQUESTS)
+@pytest.mark.parametrize("name", [name for name in REQUESTS if name not in TRANSACTIONS])
 async def test_a_request_that_finds_no_room_is_refused(name: str, fast_path: bool) -> None:
     """It has changed nothing, and the requests behind it do not wait as long again."""
     async with open_server(fast_path=fast_path, limits__read_deadline_s="0.05") as server:
@@ -92,6 +91,26 @@ async def test_a_request_that_finds_no_room_is_refused(name: str, fast_path: boo
         assert transport.count_responses(503) == transport.written.count(b"HTTP/1.1 ") == 1
         assert all(part in transport.written for part in (b"\r\nretry-after: 1\r\n", b'"not-applied"', CLOSE))
         assert server.store.entries == before
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+@pytest.mark.parametrize("name", TRANSACTIONS)
+async def test_a_transaction_whose_response_does_not_fit_is_refused(name: str, fast_path: bool) -> None:
+    """It has changed nothing. The refusal is not saved, so a retry with the same idempotency key succeeds."""
+    header = b"" if name == "batch of patches" else b"Idempotency-Key: first\r\n"
+    request = REQUESTS[name].replace(b"Host:", header + b"Host:")
+    async with open_server(fast_path=fast_path) as server:
+        holder = await fill(server)
+        before = dict(server.store.entries)
+        (refused,) = server.send(request)
+        await server.wait_until_idle()
+        holder.close()
+        assert all(part in refused.written for part in (b'"status":503', b'"not-applied"'))
+        assert server.store.entries == before
+        (retry,) = server.send(request)
+        await server.wait_until_idle()
+        assert retry.count_responses(200) == 1
+        assert b'"status":503' not in retry.written
 
 
 async def test_a_group_parses_only_the_batches_that_have_room() -> None:

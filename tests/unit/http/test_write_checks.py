@@ -206,7 +206,7 @@ async def test_an_undo_skips_the_keys_that_are_refused() -> None:
 
 
 async def test_an_undo_holds_no_locks_while_plugins_check_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page has up to 1,000 keys. With the time limit of a transaction, it might never be restored."""
+    """A page has up to 1,000 keys. Other writes must not wait while each of them is checked."""
     async with open_guarded(lambda write: None) as (node, _, guard):
         deletion_id = (await node.service.delete_prefix("", limit=10)).deletion_id or ""
         history, checks_in_commits = node.service.deletions._store, list[int]()

@@ -2,32 +2,18 @@
 
 from __future__ import annotations
 
-import json
-from typing import Any
-
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from kvcore.errors import CounterOverflowError, TooMuchWorkError, WrongTypeError
-from kvcore.node.transactions.json_values import JsonWork
+from kvcore.model import LARGE_VALUE_BYTES
+from kvcore.node.transactions.json_values import JsonWork, increment_counter
 
-MAX_STEPS = 1 << 30
-DOCUMENTS = st.recursive(
-    st.sampled_from([None, True, 1, 1.5, "a,b", [1, {"a": None}]]),
-    lambda members: st.dictionaries(st.sampled_from("abé"), members),
-    max_leaves=8,
-)
+MAX_BYTES = 1 << 30
 
 
 def merge_patch(value: bytes, patch: bytes) -> bytes:
     """Merge in a request of its own."""
-    return JsonWork(MAX_STEPS).merge(value, patch)
-
-
-def increment_counter(value: bytes, amount: int) -> bytes:
-    """Increment in a request of its own."""
-    return JsonWork(MAX_STEPS).increment(value, amount)
+    return JsonWork(MAX_BYTES).merge(value, patch)
 
 
 @pytest.mark.parametrize(
@@ -109,43 +95,30 @@ def test_a_counter_has_64_bits() -> None:
 )
 def test_json_compares_by_content(left: bytes, right: bytes, is_same: bool) -> None:
     """Spelling does not matter, but types and every digit do."""
-    assert JsonWork(MAX_STEPS).is_same(left, right) is is_same
-
-
-@given(DOCUMENTS, st.lists(st.tuples(DOCUMENTS, st.booleans()), max_size=5))
-def test_open_objects_do_not_change_a_result(document: Any, patches: list[tuple[Any, bool]]) -> None:
-    """Merges of one request give the same bytes as separate ones, also if a result is dropped."""
-    work, value = JsonWork(MAX_STEPS), json.dumps(document).encode()
-    for patch, is_kept in patches:
-        result = work.merge(value, text := json.dumps(patch).encode())
-        assert result == merge_patch(value, text)
-        value = result if is_kept else value
-
-
-def test_merges_open_an_object_once() -> None:
-    """A further merge into the result only reads its patch and writes the value."""
-    work, patch = JsonWork(MAX_STEPS), b'{"a":{"0":2}}'
-    value = work.merge(json.dumps({"a": dict.fromkeys(range(1000), 1)}).encode(), patch)
-    first_steps = work.steps
-    work.merge(value, patch)
-    assert first_steps > 100_000
-    assert work.steps - first_steps < len(value) + 1000
+    assert JsonWork(MAX_BYTES).is_same(left, right) is is_same
 
 
 def test_a_comparison_with_a_smaller_document_parses_nothing() -> None:
     """The caller must send as much as the node parses."""
-    work, value = JsonWork(MAX_STEPS), b"[%s]" % b",".join([b"[[]]"] * 1000)
+    work, value = JsonWork(MAX_BYTES), b"[%s]" % b",".join([b"[[]]"] * 1000)
     assert not work.is_same(value, b"[1]")
-    assert work.steps == len(value) + 3
+    assert work.parsed_bytes == 0
 
 
 def test_work_beyond_the_limit_does_not_begin() -> None:
-    """This includes the whitespace around a counter, and the digits of a number."""
+    """This includes the digits of a number."""
     work = JsonWork(1000)
-    with pytest.raises(TooMuchWorkError):
-        work.increment(b"1" + b" " * 1000, 1)
     with pytest.raises(TooMuchWorkError):
         work.is_same(b"0." + b"1" * 1000, b"1")
     with pytest.raises(TooMuchWorkError):
         work.merge(b'{"a":"%s"}' % (b"x" * 1000), b"{}")
-    assert work.steps == 0
+    assert work.parsed_bytes == 0
+
+
+def test_a_comparison_parses_no_large_value() -> None:
+    """Its Python objects could exhaust the memory, however high the limit of the request is."""
+    work, large = JsonWork(MAX_BYTES), b"[%s0]" % (b"0," * (LARGE_VALUE_BYTES // 2))
+    assert not work.is_same(large, b"1")
+    for value in (b"1", large + b" "):
+        with pytest.raises(TooMuchWorkError, match="too large to compare"):
+            work.is_same(value, large)

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
-from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.config.settings import CacheSettings, LimitSettings
 from kvcore.errors import UnavailableError, ValueTooLargeError
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Limits, Mutation
-from kvcore.node.service import ABSENT, Patch
+from kvcore.node.service import ABSENT
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
 from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, make_settings
@@ -84,26 +83,6 @@ async def test_large_writes_that_time_out_leave_the_store_open_to_others(fields:
             await cluster.service.put("large", bytes(LARGE_VALUE_BYTES + 1), **fields)
     cluster.heal()
     assert (await cluster.service.put("small", b"1", ack="stored")).stored
-
-
-async def test_renewing_a_large_value_has_a_commit_of_its_own() -> None:
-    """It writes the whole value. A small patch that arrives with it does not wait for that."""
-    commits: list[list[str]] = []
-
-    class RecordingStore(RoomyStore):
-        async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
-            def record(snapshot: Snapshot) -> Commit:
-                commit = decide(snapshot)
-                commits.append([write.key for write in commit.writes])
-                return commit
-
-            await super().transact(transaction, record)
-
-    service = FakeCluster(settings=SETTINGS, store=RecordingStore()).service
-    await service.put("large", bytes(LARGE_VALUE_BYTES + 1))
-    commits.clear()
-    await asyncio.gather(*(service.batch.patch([patch]) for patch in (Patch("large", ttl_s=60), Patch("small", 1))))
-    assert commits == [["small"], ["large"]]
 
 
 async def test_a_deadline_that_passes_while_the_node_is_busy_opens_no_breaker() -> None:
