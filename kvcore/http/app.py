@@ -65,7 +65,7 @@ _CONTROLLERS: Final[Sequence[type[Controller]]] = (
 def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) -> Middleware:
     """Return the application of a node: kvcore's own handlers and those of the plugins.
 
-    `is_mounted`: another server runs it, so `http.host` is not its address.
+    With `is_mounted`, another server runs the application, so `http.host` is not its address.
     """
     app = build_routes(plugins, node.resolved)
     plugin_paths = app.route_handler_method_map.keys() - _get_core_litestar().route_handler_method_map.keys()
@@ -128,7 +128,7 @@ def _add_middleware(
 def _get_core_litestar() -> Litestar:
     """Return the application without plugins.
 
-    It is slow to build and holds no node, so all nodes of a process share it.
+    The application is slow to build and does not refer to a node, so all nodes of a process share it.
     """
     return _build_node_litestar(())
 

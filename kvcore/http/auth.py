@@ -36,13 +36,15 @@ __all__ = (
 logger = logging.getLogger(__name__)
 
 AccessRule = Literal["open", "token", "admin", "all-keys"]
-"""`opt["access"]` of a route.
+"""`opt["access"]` of a route: the token that a request needs.
 
-In this order: no token; any valid token, since the handler checks each key; a token with the scope admin for all keys;
-a token for all keys.
+    open      no token
+    token     any valid token; the handler checks each key
+    admin     a token with the scope admin for all keys
+    all-keys  a token that may read all keys (for GET, HEAD and OPTIONS) or write all keys (for other methods)
 """
 OpenSetting = Literal["open_console", "open_docs", "open_health", "open_metrics"]
-"""`opt["open_if"]` of a route: the setting in `[auth]` that opens it."""
+"""`opt["open_if"]` of a route: if this setting in `[auth]` is true, the route needs no token."""
 
 _GRANT: Final = "kvcore.grant"
 _KEY: Final = "kvcore.key"
@@ -54,7 +56,7 @@ _READ_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 
 
 class RequestAuthorizer:
-    """Checks every request: its token, or on a node without tokens, that no foreign web page has caused it."""
+    """Checks the token of every request. On a node without tokens, it refuses the requests of foreign web pages."""
 
     def __init__(self, routes: RouteTable, auth: AuthSettings, checker: Authenticator | PageGuard) -> None:
         self._checker = checker
@@ -67,7 +69,7 @@ class RequestAuthorizer:
         Raises:
             InvalidRequestError: `Host` is missing or repeated, or is not a name of this node.
             UnauthenticatedError: the request needs a valid token.
-            ForbiddenError: the token does not allow anything at this path, or the request is that of a foreign page.
+            ForbiddenError: the token does not allow anything at this path, or a foreign page has sent the request.
             UnavailableError: the token cannot be checked now.
         """
         headers = dict(scope["headers"])
@@ -91,7 +93,8 @@ class RequestAuthorizer:
             raise _build_refusal(scope, str(error)) from None
         except KvcoreError:
             raise
-        except Exception as error:  # noqa: BLE001 - of a plugin; its message is not logged, since it may contain the token
+        except Exception as error:  # noqa: BLE001 - a plugin can raise anything
+            # The message of the error is not logged, because it may contain the token.
             stack = "".join(traceback.format_tb(error.__traceback__))
             logger.error("the authenticator failed with %s\n%s", type(error).__name__, stack)  # noqa: TRY400 - see above
             raise UnavailableError("tokens cannot be checked now", outcome="not-applied") from None
@@ -107,7 +110,8 @@ class RequestAuthorizer:
     def _find_rule(self, method: str, path: str) -> AccessRule:
         """Return the rule of the handler that serves a request.
 
-        Other methods get the rule that all its handlers share.
+        If the path has no handler for this method, return the rule that all handlers of the path share. Without a
+        declared rule, return the strict default.
         """
         handlers = self._routes.find(path)
         if method in handlers:
@@ -123,11 +127,12 @@ class RequestAuthorizer:
 
 
 def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool = False) -> RequestAuthorizer:
-    """Return the authorizer of a node or worker. `is_mounted`: another server chooses the address."""
+    """Return the authorizer of a node or worker. With `is_mounted`, another server chooses the address."""
     settings = instance.settings
     if instance.authenticator is not None:
         return RequestAuthorizer(routes, settings.auth, instance.authenticator)
-    # Programs on other machines use names that the process cannot know, such as that of a service in Kubernetes.
+    # `Host` can be checked for programs only if the process knows all its names. If other machines can reach it, they
+    # may use a name that it does not know, such as the name of a service in Kubernetes.
     if not isinstance(instance, Node):
         knows_names = is_loopback(settings.worker.host)
     elif is_mounted:
@@ -152,7 +157,7 @@ def set_request_key(scope: Any, key: str) -> None:
 
 
 def get_request_key(scope: Any) -> str:
-    """Return the key of a request, or "" if it has none, has many, or was refused before."""
+    """Return the key of a request, or "" if it has no key, has many, or was refused before the key was read."""
     key: str = scope.get(_KEY, "")
     return key
 
@@ -166,7 +171,7 @@ def _check_host_count(scope: HTTPScope) -> None:
 def _build_refusal(scope: HTTPScope, message: str) -> UnauthenticatedError:
     """Return the error for a request without a valid token.
 
-    A challenge for Basic would make a browser ask for a password.
+    Only programs get a challenge for Basic authentication, because a browser would ask its user for a password.
     """
     is_browser = is_from_browser(dict(scope["headers"]))
     return UnauthenticatedError(message) if is_browser else ProgramUnauthenticatedError(message)
@@ -180,7 +185,8 @@ def _extract_token(scope: HTTPScope) -> str:
     """
     credentials = [value for name, value in scope["headers"] if name == b"authorization"]
     if not credentials and scope["path"] == "/changes":
-        # EventSource cannot send headers. This path only reads, and other sites cannot read its responses.
+        # EventSource cannot send headers, so this path takes the token from a cookie. That is safe because the path
+        # changes nothing, and other sites cannot read its responses.
         cookies = b"; ".join(value for name, value in scope["headers"] if name == b"cookie")
         credentials = [b"Bearer " + token for token in _COOKIE.findall(cookies)]
     if len(credentials) != 1 or len(credentials[0]) > _MAX_TOKEN_CHARS:

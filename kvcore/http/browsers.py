@@ -3,7 +3,8 @@
 A browser that knows Basic credentials adds them to every request for the node, whichever page causes it. So a node
 never asks a browser for them, and accepts them only if the browser says that no other origin is involved.
 
-A node without tokens trusts every client, and a browser connects for any page. `PageGuard` refuses foreign pages.
+A node without tokens trusts every client, but any web page can make a browser connect to the node. So `PageGuard`
+refuses the requests of foreign pages.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ def is_from_browser(headers: Mapping[bytes, bytes]) -> bool:
     """Return True if a browser may have sent a request with these headers."""
     if b"origin" in headers or b"sec-fetch-site" in headers:
         return True
-    # Without TLS, an image or a link has neither header. A page of another origin cannot change `User-Agent` without
-    # sending `Origin`.
+    # Without TLS, the request for an image or a link has neither header, so `User-Agent` decides. If a page of another
+    # origin changes `User-Agent`, the browser also sends `Origin`.
     agent = headers.get(b"user-agent", b"")
     return agent[:8] == b"Mozilla/" and b"PowerShell/" not in agent
 
@@ -54,8 +55,8 @@ class PageGuard:
     """Refuses the requests of foreign web pages to a node or worker without tokens.
 
     A page has two ways in. It can point its own name at the node (DNS rebinding), which `Host` shows. Or it can send a
-    request to another origin. It cannot read the response then, but a form, an image or a link needs no preflight, and
-    the handler would run.
+    request to the node as another origin. The page cannot read the response then, but a form, an image or a link needs
+    no preflight, so the handler would run.
 
     Args:
         routes: The routes of the node.
@@ -87,10 +88,10 @@ class PageGuard:
             ForbiddenError: the request may come from a page of another origin.
         """
         if path == PROBLEMS["unknown-host"].uri:
-            return  # a constant text, for exactly those who use an unknown name
+            return  # this constant page explains the error to clients that use an unknown name
         is_browser = is_from_browser(headers)
         if is_browser or not self._programs_use_any_host:
-            host = headers.get(b"host", b"localhost")  # only HTTP/1.0 has none
+            host = headers.get(b"host", b"localhost")  # only HTTP/1.0 may omit Host
             if len(host) > _MAX_HOST_BYTES or not self._is_own_host_cached(host):
                 raise InvalidRequestError(
                     "this node requires no tokens, so it responds only to localhost, to addresses, and to the names in"
@@ -118,10 +119,11 @@ class PageGuard:
             return True
         handler = self._routes.find_handler(method, path)
         if handler is not None and self._routes.is_of_plugin(handler):
-            return False  # even its GET may change something
+            return False  # even a GET of a plugin may change something
         if site is None and origin is None:
-            # A person has typed the address, or a page hides where it is from. Our own GET changes nothing, and the
-            # page cannot read the response. Old browsers send a form like this too. Other methods need a preflight.
+            # A person has typed the address, or a page hides where it is from. A GET is safe, because it changes
+            # nothing and the page cannot read the response. A POST is not, because old browsers send forms without
+            # these headers. A foreign page cannot send other methods without a preflight.
             return method != "POST"
         # Other sites may link to the pages that are public on a node with tokens.
         is_public = handler is not None and bool(handler.opt.get("open_if") or handler.opt.get("access") == "open")

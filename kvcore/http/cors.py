@@ -1,7 +1,7 @@
 """CORS: lets the web pages of some other origins use the API (https://fetch.spec.whatwg.org/#http-cors-protocol).
 
-No response allows credentials, so a page cannot use the cookies or passwords of the browser. It sends a token of its
-own.
+No response allows credentials, so a page cannot use the cookies or passwords of the browser. The page must send
+its own token.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _PREFLIGHT_RESPONSE: Final = Response(204, "".join(f"{n}: {v}\r\n" for n, v in P
 
 
 class Cors:
-    """The CORS headers for some origins. Without origins, there are none."""
+    """The CORS headers for the allowed origins. If no origin is allowed, responses get no such headers."""
 
     def __init__(self, origins: Iterable[str]) -> None:
         allow = b"vary: origin\r\naccess-control-allow-origin: %s\r\naccess-control-expose-headers: *\r\n"
         self._headers = {origin: allow % origin for origin in map(str.encode, origins)}
-        # Other responses need `Vary` too, or a cache could give them to the page of an allowed origin.
+        # Responses to other origins need `Vary` too. Otherwise a cache could give them to a page of an allowed origin.
         self._vary = b"vary: origin\r\n" if self._headers else b""
 
     def get_headers(self, scope: HTTPScope) -> bytes:
@@ -37,7 +37,7 @@ class Cors:
         return self._vary and self._headers.get(dict(scope["headers"]).get(b"origin", b""), self._vary)
 
     def get_preflight_response(self, scope: HTTPScope) -> Response | None:
-        """Return the response if an OPTIONS request is the preflight of an allowed origin. It never has a token."""
+        """Return the response if an OPTIONS request is the preflight of an allowed origin, or else None."""
         headers = dict(scope["headers"])
         is_allowed = headers.get(b"origin") in self._headers and b"access-control-request-method" in headers
         return _PREFLIGHT_RESPONSE if is_allowed else None

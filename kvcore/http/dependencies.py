@@ -18,7 +18,7 @@ __all__ = ("DEPENDENCIES", "PUBLIC_DEPENDENCIES", "build_providers", "get_depend
 DEPENDENCIES: Final = "kvcore.dependencies"
 """In the scope: the dependencies of the node by name. `kvcore.http.app` lists them."""
 PUBLIC_DEPENDENCIES: Final = frozenset(("service", "grant"))
-"""The routes of plugins get only these. All other names stay free for their own parameters."""
+"""The routes of plugins get only these dependencies, so plugins can use all other names for their own parameters."""
 
 
 def get_dependency(scope: Any, name: str) -> Any:

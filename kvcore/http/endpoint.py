@@ -54,7 +54,7 @@ _Dependency: TypeAlias = NamedDependency[Any]
 
 _NOT_DEPENDENCIES: Final = frozenset(("path", "query", "data", "body", "request", "return"))
 _MAX_DATA_BYTES: Final = 512 << 10
-"""For a body without values. It is parsed in the event loop, and then takes up to 15 times its size."""
+"""The limit for a body without values. Such a body is parsed in the event loop, and then needs 15 times its size."""
 
 
 class Body(Generic[T]):
@@ -66,7 +66,7 @@ class Body(Generic[T]):
     async def read(
         self, max_bytes: int, *, too_large: ProblemName = "body-too-large", source: str = "limits.batch_bytes"
     ) -> bytes:
-        """Return the bytes. The error for more than `max_bytes` names `source`, where this limit comes from."""
+        """Return the bytes. If there are more than `max_bytes`, the error names `source` as the origin of the limit."""
         return await read_body(
             self._request.receive, self._request.scope["headers"], max_bytes, too_large=too_large, source=source
         )
@@ -103,7 +103,9 @@ def endpoint(
     cache_control: bytes = NO_STORE,
     waits_for_events: bool = False,
 ) -> Callable[[Handler], HTTPRouteHandler]:
-    """Turn a method of a controller into a route handler. It returns a Struct, sent as JSON with 200, or a response.
+    """Turn a method of a controller into a route handler.
+
+    The method returns a response, or a Struct, which is sent as JSON with the status 200.
 
     Args:
         method: The HTTP method.

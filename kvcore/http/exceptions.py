@@ -21,7 +21,7 @@ __all__ = ("handle_exception",)
 logger = logging.getLogger(__name__)
 
 _CLIENT_LEFT: Final = "client disconnected prematurely"
-"""Litestar calls this an internal error. Logging it would let any client fill the log."""
+"""Litestar reports a client that leaves as an internal error. It is not logged, or any client could fill the log."""
 _PROBLEMS_BY_STATUS: Final = {
     PROBLEMS[name].status: PROBLEMS[name]
     for name in (
@@ -39,12 +39,15 @@ _PROBLEMS_BY_STATUS: Final = {
 
 
 def handle_exception(request: AnyRequest, error: Exception) -> Any:
-    """Return the response to an exception. Register this for `Exception` only, so that the handlers of plugins win."""
+    """Return the response to an exception.
+
+    Register this only for `Exception`, so that the more specific exception handlers of plugins take precedence.
+    """
     if isinstance(error, KvcoreError):
         return problem_response(error)
     if isinstance(error, HTTPException) and not isinstance(error, ImproperlyConfiguredException):
         return _http_exception_response(error)
-    # Litestar prefers a handler for Exception to a plugin's handler for the status 500.
+    # Litestar prefers this function to a plugin's handler for the status 500, so call the plugin's handler here.
     route_handler: Any = request.scope.get("route_handler")  # missing if routing failed
     if route_handler is not None and (fallback := route_handler.resolve_exception_handlers().get(500)):
         return fallback(request, error)

@@ -1,4 +1,4 @@
-"""Strict reading of headers. A condition that cannot be met is refused, and never ignored."""
+"""Strict reading of headers. A condition that kvcore does not support is refused, and never ignored."""
 
 from __future__ import annotations
 
@@ -84,13 +84,13 @@ def split_if_match(headers: RawHeaders) -> tuple[str | None, RawHeaders]:
     etags = b",".join(values).decode("latin-1")
     if not _ETAGS.fullmatch(etags):
         raise InvalidRequestError("If-Match must have ETags of this service (versions in quotes), or *")
-    # Browsers resume a download with both, and If-Match overrides the date (RFC 9110, section 13.1.4).
+    # Browsers resume a download with If-Match and If-Unmodified-Since. The date is then ignored (RFC 9110, 13.1.4).
     return etags, [header for header in headers if header[0] not in (b"if-match", b"if-unmodified-since")]
 
 
 def matches_strongly(etags: str, version: Version) -> bool:
     """Return True if a valid If-Match is `*`, or has this version without `W/`."""
-    # Without a loop over the ETags: a head has room for 125,000 of them.
+    # A loop over the ETags would be too slow, because a request can have 125,000 of them.
     return etags == "*" or etags.count(f'"{version}"') > etags.count(f'W/"{version}"')
 
 
@@ -100,7 +100,7 @@ def bypasses_cache(headers: RawHeaders) -> bool:
 
 
 def _is_no_cache(value: bytes) -> bool:
-    # Without a loop over the directives: a head has room for 250,000 of them.
+    # A loop over the directives would be too slow, because a request can have 250,000 of them.
     return b",no-cache," in b",%s," % value.lower().translate(None, b" \t")
 
 
@@ -118,7 +118,7 @@ _SINGLETON_HEADERS: Final = frozenset(
     )
 )
 WRITE_OPTION_HEADERS: Final = (_SINGLETON_HEADERS - {b"content-type"}) | {b"content-range"}
-"""A write without these has no condition and no idempotency key, and `parse_write_headers` cannot refuse it."""
+"""A write without these headers has no condition and no idempotency key, and `parse_write_headers` cannot refuse it."""
 _IDEMPOTENCY_KEY: Final = re.compile(rb'("?)([!#-~]{1,255})\1').fullmatch
 _STRONG_ETAG: Final = re.compile(rb'"(?!%s")(%s)"' % (ZERO.encode(), VERSION_PATTERN.encode())).fullmatch
 
@@ -198,11 +198,12 @@ def is_idempotency_key(text: str) -> bool:
 
 
 def check_json_headers(headers: RawHeaders, subject: str) -> None:
-    """Check the headers of a request for many keys, or for none.
+    """Check the headers of a request with a JSON body that is not about a single key. Errors call it `subject`.
+
+    Requiring JSON keeps foreign web pages out, because a browser sends JSON to another site only after a preflight.
 
     Raises:
-        InvalidRequestError: there is a condition, or another Content-Type than JSON. A web page cannot make a browser
-            send JSON to another site.
+        InvalidRequestError: there is a condition, or Content-Type is not JSON.
     """
     parsed = parse_write_headers(headers)
     parsed.refuse_condition(subject)

@@ -16,9 +16,9 @@ from kvcore.node.requester import Requester
 __all__ = ("serve_mounted",)
 
 _LITESTAR_KEYS: Final = frozenset(("app", "litestar_app", "path_params", "path_template", "route_handler", "state"))
-"""What an outer Litestar application has put into the scope. Ours would take it for its own."""
-_DISCONNECT_TURNS: Final = 5
-"""uvicorn needs up to this many turns of the event loop to report a FIN that has arrived with the request."""
+"""What an outer Litestar application has put into the scope. kvcore's Litestar would mistake these for its own."""
+_DISCONNECT_ITERATIONS: Final = 5
+"""uvicorn needs up to this many iterations of the event loop to report a FIN that has arrived with a request."""
 
 
 class _DisconnectWatcher:
@@ -45,8 +45,8 @@ class _DisconnectWatcher:
     async def start(self) -> None:
         """Begin to watch, and give the server time to report a client that has left already."""
         self._task = asyncio.create_task(self._watch())
-        for _ in range(_DISCONNECT_TURNS):
-            await asyncio.sleep(0)  # one turn
+        for _ in range(_DISCONNECT_ITERATIONS):
+            await asyncio.sleep(0)  # one iteration
 
     def stop(self) -> None:
         """Stop watching."""
@@ -65,7 +65,8 @@ class _DisconnectWatcher:
 
 async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) -> None:
     """Pass an HTTP request to `app`, without the path that it is mounted at."""
-    # Litestar adds and merges slashes in `path`, which changes keys. Some test clients leave the query in `raw_path`.
+    # Use `raw_path`, because Litestar adds and merges slashes in `path`, which changes keys. Some test clients leave
+    # the query in `raw_path`.
     full_path = (scope.get("raw_path") or quote(scope["path"]).encode()).partition(b"?")[0]
     prefix, raw_path = _split_path(scope, full_path)
     watcher = _DisconnectWatcher(receive)
@@ -93,14 +94,14 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
         inner_scope: Any = {name: value for name, value in scope.items() if name not in _LITESTAR_KEYS} | {
             "path": unquote(raw_path),
             "raw_path": raw_path,
-            "root_path": "",  # Litestar would remove it again, and route by another path than the authorized one
+            "root_path": "",  # else Litestar would strip it again, and route another path than was authorized
             "app_root_path": quote(prefix),
             "client": scope.get("client"),
             "headers": list(scope["headers"]),  # ASGI allows any iterable
             REQUESTER: watcher.requester,
         }
         try:
-            if scope["method"] == "DELETE":  # its handler reads no body
+            if scope["method"] == "DELETE":  # the handler reads no body, so `receive` would never start the watcher
                 await watcher.start()
             await app(inner_scope, receive_with_defaults, send_with_prefix)
         finally:
@@ -108,7 +109,7 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
 
 
 def _split_path(scope: Any, full_path: bytes) -> tuple[str, bytes | None]:
-    """Return the path that kvcore is mounted at, and the rest of `full_path`: None if it is not below that path."""
+    """Return the path that kvcore is mounted at, and the rest of `full_path`, or None if it is not below."""
     root_path = scope.get("root_path", "").rstrip("/")
     mount_paths = [""]
     if handler := scope.get("route_handler"):

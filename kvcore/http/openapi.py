@@ -1,4 +1,4 @@
-"""The OpenAPI document: Litestar makes it from the handlers, and msgspec the schemas from their types.
+"""The OpenAPI document: Litestar makes it from the handlers, and msgspec makes the schemas from their types.
 
 Litestar could also derive parameters and bodies from the signature of a handler. But then it would read the requests
 itself, and less strictly than `kvcore.http.requests`.
@@ -59,7 +59,7 @@ _EXACTLY_ONE_VALUE: Final[Schema] = {
 }
 """The rule for requests with an `EmbeddedValue`.
 
-Client generators ignore it; they would make a class for each option of a `oneOf`.
+It is not written as a `oneOf`, because client generators would make a class for each option. They ignore `if`.
 """
 
 
@@ -173,7 +173,7 @@ def _parameters(type_: type[msgspec.Struct], location: str) -> list[Schema]:
 def _describe_response(status: int, type_: Any) -> Schema:
     response: Schema = {"description": HTTPStatus(status).phrase}
     if type_ is bytes:
-        # Some generators do not support `*/*`. It has no schema, since a JSON value need not be a string.
+        # The first type is for generators that do not support `*/*`. `*/*` has no schema, as the value may be JSON.
         response["content"] = {"application/octet-stream": _BYTES, "*/*": {}}
     elif type_ is str:
         response["content"] = {"text/plain": {"schema": {"type": "string"}}}

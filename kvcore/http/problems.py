@@ -40,7 +40,7 @@ _BEARER: Final = b'www-authenticate: Bearer realm="kvcore"\r\n'
 
 
 class BodyTooLargeError(InvalidRequestError):
-    """A body of more than `limit_bytes`, the limit of `source`. The rest is not read, so the connection is closed."""
+    """A body is larger than `limit_bytes`, which `source` sets. The rest is not read, so the connection is closed."""
 
     def __init__(self, limit_bytes: int, *, problem: ProblemName, source: str) -> None:
         super().__init__(f"the body is larger than {limit_bytes} bytes ({source})", problem=problem)
@@ -59,7 +59,7 @@ def problem_body(name: str, detail: str, **members: Any) -> bytes:
 
 
 def explain(name: str) -> bytes:
-    """Return the text that the `type` of a problem opens."""
+    """Return the explanation of a type of problem, which is served at the URL in its `type`."""
     type_ = PROBLEMS[name]
     paragraphs = (
         f"{type_.title} (HTTP {type_.status})",

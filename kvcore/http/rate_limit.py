@@ -20,7 +20,7 @@ from kvcore.node.metrics.families import Metrics
 __all__ = ("ClientAddressResolver", "Limiter", "RateLimit")
 
 _EXEMPT_PATHS: Final = frozenset(("/health/live", "/health/ready"))
-"""Load balancers ask these. They would take a node that refuses them out of service for being busy."""
+"""Load balancers ask these paths. If a busy node refused them, it would be taken out of service."""
 _MAX_CALLERS: Final = 65_536
 _EPSILON_S: Final = 1e-9
 _IPV6_PREFIX: Final = 64
@@ -32,7 +32,7 @@ class RateLimit:
     """A token bucket for each caller: `rate_per_s` calls per second, and `burst` at once after a pause.
 
     The state of a bucket is the time at which it will be full again (GCRA, the generic cell rate algorithm). A full
-    bucket is forgotten, and so is the least recently used one when there are too many.
+    bucket is forgotten. If there are too many buckets, the least recently used bucket is forgotten too.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class RateLimit:
         self._full_at: OrderedDict[str, float] = OrderedDict()
 
     def take(self, caller: str) -> float:
-        """Take one call from the bucket of a caller. Return 0, or the seconds until there is one again."""
+        """Take one call from the bucket of a caller. Return 0, or the seconds until the caller may call again."""
         now = self._clock()
         if caller not in self._full_at:
             self._evict_buckets(now)
@@ -137,8 +137,8 @@ def _rate_limit(rate_per_s: float | None, burst: int | None) -> RateLimit | None
 class ClientAddressResolver:
     """Finds the caller behind trusted proxies.
 
-    Each proxy appends the address that asked it to `X-Forwarded-For`. So the header is read from its end, as long as
-    the addresses are those of trusted proxies. The client controls anything before them.
+    Each proxy appends the address of its client to `X-Forwarded-For`. So the header is read from its end, up to the
+    first address that is not a trusted proxy. The addresses before that one could be forged.
     """
 
     def __init__(self, trusted_proxies: Iterable[str] = ()) -> None:
@@ -146,7 +146,7 @@ class ClientAddressResolver:
         self._classify_cached = lru_cache(4096)(self._classify)
 
     def caller(self, scope: HTTPScope) -> str:
-        """Return the address or network that a request counts for."""
+        """Return the address or IPv6 network whose rate limit applies to a request."""
         client = scope["client"]
         caller, is_trusted = self._classify_cached(client[0] if client else "")
         if is_trusted:
@@ -161,7 +161,7 @@ class ClientAddressResolver:
         return caller
 
     def _classify(self, text: str) -> tuple[str, bool]:
-        """Return what an address counts for, and True if it is a trusted proxy."""
+        """Return the caller that an address belongs to, and True if the address is a trusted proxy."""
         address = _parse_address(text)
         if address is None:
             return text, False

@@ -43,12 +43,12 @@ __all__ = (
 RAW_PREFIX: Final = "/kv/"
 """The path of a key, without the key."""
 _MAX_BATCH_DEPTH: Final = MAX_DEPTH + 1
-"""Bodies with many values have one more level around each value."""
+"""A body with many values has one more level of JSON around each value."""
 _ENVELOPE_BYTES: Final = 4096
 _MAX_ESCAPE_BYTES: Final = 6
 """JSON needs up to six bytes for one byte of a key: \\u0001."""
 _MAX_UNCOUNTED_OBJECTS: Final = 20_000
-"""Building more operations than this would block other requests, so they are counted first."""
+"""If a body has more objects, its operations are counted before they are built, which would block other requests."""
 _OPERATION_BYTES: Final = 2048
 """The memory of an operation in progress, and of its result, without the key and the value."""
 
@@ -71,7 +71,7 @@ def parse_query(raw: bytes, schema: type[Q]) -> Q:
         InvalidRequestError: a parameter is unknown, repeated, missing or invalid.
     """
     parameters: dict[str, str] = {}
-    # If there are more parameters than fields, one of these is unknown or repeated.
+    # One part more than the schema has fields is enough to find a parameter that is unknown or repeated.
     max_parts = len(schema.__struct_fields__) + 1
     for part in raw.split(b"&", max_parts)[:max_parts] if raw else ():
         raw_name, _, raw_value = part.partition(b"=")
@@ -106,7 +106,7 @@ def _describe_query_error(
     return f"in the query: {truncate_message(error)}"
 
 
-@lru_cache(maxsize=256)  # the names are those of fields
+@lru_cache(maxsize=256)  # `name` is a field of the schema, so clients cannot fill the cache
 def _describe_requirement(schema: type[msgspec.Struct], name: str) -> str:
     """Return what a query parameter must be."""
     parameter = msgspec.json.schema_components([schema])[1][schema.__name__]["properties"][name]
@@ -153,7 +153,8 @@ def percent_decode(raw: bytes, component: str = "path") -> str:
     if _PERCENT in raw:
         if _BROKEN_ESCAPE.search(raw):
             raise InvalidRequestError(f"the {component} has a % without two hex digits after it: write %25 for a %")
-        # Quoted-printable only uses = instead of %, and its decoder is fast: urllib needs 40 ms for a key of 64 KiB.
+        # Quoted-printable is the same encoding with = instead of %. Its decoder is fast, while urllib needs 40 ms for a
+        # key of 64 KiB.
         raw = a2b_qp(raw.replace(b"=", b"%3D").replace(b"%", b"="))
     try:
         return raw.decode()
@@ -293,7 +294,7 @@ def decode_many(body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> 
     _check_count(len(getattr(document, name)), name, limits)
     if len(body) <= limits.max_value_bytes:
         check_content(body)
-    else:  # in parts, so that the event loop never waits longer than for one value
+    else:  # check it in parts, so that the thread never blocks the event loop for longer than one value takes
         members: dict[str, Any] = _BATCH_PARTS_DECODER.decode(body)
         check_parts(body, members[name], limits.max_value_bytes, len(members))
     return document
@@ -315,7 +316,8 @@ _OBJECTS_DECODER: Final = json_decoder(list[_AnyObject])
 def _count_items(body: bytes, name: str) -> int:
     """Count the items of a list without building them."""
     items = bytes(getattr(decode_unchecked(body, _LISTS_DECODER, _MAX_BATCH_DEPTH), name))
-    # The decoder would also build an earlier list with the same name. So objects outside of the last one count too.
+    # If the body has the member twice, `items` is only the last list, but the real decoder would build both. So the
+    # objects outside of `items` count too.
     others = body.count(b"{") - items.count(b"{") - 1
     return len(decode_unchecked(items, _OBJECTS_DECODER, _MAX_BATCH_DEPTH)) + others
 

@@ -21,9 +21,9 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 class Response(msgspec.Struct, frozen=True, gc=False):
-    """Status, headers and body. `headers` are lines as they are sent, each with CRLF at its end.
+    """Status, headers and body. `headers` are the header lines as they are sent, each with CRLF at its end.
 
-    `before` and `after` are sent around `body`. So a large value needs no copy to get an envelope.
+    `before` and `after` are sent around `body`, so the fast path need not copy a large value into its JSON envelope.
     """
 
     status: int

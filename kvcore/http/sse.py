@@ -18,7 +18,7 @@ STREAM_HEADERS: Final = (
 _ACCEPTS: Final = re.compile(rb"text/event-stream(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
 _ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
 _UNICODE_BREAKS: Final = [(end.encode(), b"\\u%04x" % ord(end)) for end in "\x85\u2028\u2029"]
-"""Some clients, such as httpx and requests, split lines at these too."""
+"""Some clients, such as httpx and requests, also split lines at these characters, so they are escaped."""
 
 
 def accepts_events(scope: Any) -> bool:
@@ -46,7 +46,10 @@ def retry_line() -> bytes:
 
 
 def adapt_for_event_source(scope: Any, response: Response) -> Response:
-    """Turn a temporary failure into an event if a stream reconnects. EventSource gives up after any status but 200."""
+    """Return a temporary failure as an event if an event stream reconnects. Return other responses unchanged.
+
+    EventSource gives up after any status but 200, while it connects again after a stream that has ended.
+    """
     if response.status in (429, 503) and scope["path"] == "/changes" and accepts_events(scope) and last_event_id(scope):
         body = retry_line() + format_event(response.body, name=b"problem")
         return Response(200, b"%scontent-length: %d\r\n" % (STREAM_HEADERS, len(body)), body)

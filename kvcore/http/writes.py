@@ -1,4 +1,4 @@
-"""The steps of `PUT`, `DELETE` and `PATCH`, which the handlers and the fast path share. Batches share the responses.
+"""The steps of `PUT`, `DELETE` and `PATCH`, which the handlers and the fast path share. Batches use some too.
 
 Each kind of request has a step before its body is read (`check_…_head`), and one after (`build_…`). All authorization
 is in these steps. They raise `ForbiddenError` or `InvalidRequestError`.
@@ -111,7 +111,7 @@ def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Res
 
 
 def write_status(write: Write, result: WriteResult) -> Literal[200, 201, 202]:
-    """Return the status of a write. 201: its condition was that the key does not exist."""
+    """Return the status of a write. It is 201 if the write had the condition that the key does not exist."""
     if write.condition is not None and not write.condition.exists and write.value is not None:
         return 201
     return 200 if result.stored else 202
@@ -148,7 +148,7 @@ def convert_patch(
     """Convert the body of a patch, or an operation of a batch, to a `Patch`. Its JSON must have been checked.
 
     Raises:
-        InvalidRequestError: it changes nothing, or has both `increment` and `merge`.
+        InvalidRequestError: the patch changes nothing, or has both `increment` and `merge`.
     """
     increment = None if isinstance(data.increment, UnsetType) else data.increment
     merge = bytes(data.merge) if isinstance(data.merge, Raw) else None
@@ -170,7 +170,10 @@ def build_patch_response(patch: Patch, result: Entry | KvcoreError) -> Response:
 
 
 def embed_entry(entry: Entry) -> dict[str, Any]:
-    """Return the members of a response that describe an entry with its value. A retry may find that value gone."""
+    """Return the members of a response that describe an entry with its value.
+
+    If a large value has changed since the first attempt of a request, the response to a retry leaves the value out.
+    """
     if entry.value is None:
         return {"version": entry.version, "value_gone": True}
     return {

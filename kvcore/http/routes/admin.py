@@ -54,7 +54,7 @@ async def _check_headers(connection: ASGIConnection[Any, Any, Any, Any], _: Base
         check_json_headers(connection.scope["headers"], "a request to /admin")
 
 
-@lru_cache(maxsize=1)  # it blocks other requests for 10 ms
+@lru_cache(maxsize=1)  # describing the settings blocks other requests for 10 ms
 def _describe_settings(plugins: PluginRegistry) -> dict[str, str]:
     return {setting.path: setting.description for setting in describe(plugins)}
 
@@ -185,7 +185,7 @@ class DeadLetterController(_AdminController):
         self, request: AnyRequest, query: wire.DeadLettersQuery, administration: Administration
     ) -> Data[list[wire.DeadLetter]]:
         """List the writes that the store rejected, oldest first."""
-        if request.scope["raw_path"].startswith(b"/admin/dead-letters/"):  # an id that has only slashes
+        if request.scope["raw_path"].startswith(b"/admin/dead-letters/"):  # an id of only slashes is routed here
             raise _dead_letter_not_found()
         letters = await administration.dead_letters(query.limit)
         return Data([_dead_letter(letter, with_value=False) for letter in letters])

@@ -123,7 +123,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
             raise InvalidRequestError("a batch cannot have a condition as a header: add it to an operation")
         check_json_type(parsed.content_type)
         if "write" not in self.grant.scopes:
-            self.grant.check_scope("read")  # enough until the operations are known
+            self.grant.check_scope("read")  # each operation is checked later, when the body is parsed
         return parsed.idempotency_key
 
     async def run(
@@ -151,7 +151,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
             except ForbiddenError as error:
                 raise error.with_message(f"operation {index}: {error}") from None
         if "write" not in self.grant.scopes:
-            idempotency_key = b""  # saving the result would let this token fill the store and lock keys
+            idempotency_key = b""  # if its result were saved, a read-only token could fill the store and lock keys
         return TransactionRequest(operations, idempotency_key, self.grant.name, requester)
 
     def build_transaction_response(
@@ -188,7 +188,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
             calls.append(self.service.write([*writes.values()], ack=self.ack, caller=caller))
         if patches:
             calls.append(self.service.patch(patches.values(), caller=caller, max_bytes=max_bytes))
-        # Most batches have one kind of operation, which needs no task.
+        # Most batches have only one kind of operation. A single call needs no task of its own.
         returned = await calls[0] if len(calls) == 1 else chain.from_iterable(await asyncio.gather(*calls))
         for index, result in zip([*keys, *writes, *patches], returned, strict=True):
             results[index] = result.entry if isinstance(result, ReadResult) else result
@@ -248,7 +248,7 @@ def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreErro
 
 
 def _build_error_result(key: str, response: Response) -> BatchResult:
-    """Return the result of an operation that failed, from the response that it would have had alone."""
+    """Return the result of an operation that failed, from the response that it would get as a request."""
     return BatchResult(status=response.status, key=key, problem=Raw(response.body))
 
 
@@ -260,7 +260,7 @@ def _get_name(operation: Operation) -> str:
 
 
 def parse_batch(body: bytes, limits: LimitSettings, idempotency_key: bytes = b"") -> tuple[list[Operation], bool]:
-    """Return the operations of a batch, and True if it is atomic. `idempotency_key` is that of the header.
+    """Return the operations of a batch, and True if it is atomic. `idempotency_key` is from the header.
 
     Raises:
         InvalidRequestError: the batch is invalid.

@@ -43,7 +43,7 @@ __all__ = ("ChangesController",)
 _HEARTBEAT_S: Final = 3.0
 """Well below 5 seconds, the default read timeout of httpx."""
 _REAUTHORIZE_INTERVAL_S: Final = 1.0
-"""For this time after a check, a token counts as valid."""
+"""A watcher's token is checked again before each page, but at most once in this time."""
 _PIECE_BYTES: Final = 32 << 10
 """Watchers share the bytes of a page. It is sent in pieces of this size, so that no connection copies all of it."""
 _LISTING_SEPARATOR: Final = "_"
@@ -92,7 +92,7 @@ class ChangesController(Controller):
 
 
 class _Page(NamedTuple):
-    """Changes, each as its cursor and its JSON or event; the cursor after them; and whether there are more."""
+    """A page of the feed. Each change is its cursor and its encoded form: JSON, or an event of a stream."""
 
     changes: Sequence[tuple[str, bytes]]
     cursor: str
@@ -100,7 +100,7 @@ class _Page(NamedTuple):
 
 
 class _WatchResponse:
-    """One request for changes.
+    """The response to one request for changes: a single page, or a stream of events.
 
     Raises:
         RequestError: the cursor is not valid.
@@ -137,7 +137,7 @@ class _WatchResponse:
         self._last_listed_key = decode_cursor(self._query.prefix, listing) if separator else None
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        """Send a page, or a stream that ends with the reason."""
+        """Send a page, or a stream. The last event of a stream is a problem that says why it ends."""
         response = _DRAINING
         RESERVATION.set(None)  # the feed makes few reads at once, and the finished pages count
         try:
@@ -229,9 +229,10 @@ class _WatchResponse:
         return _Page([change.encoded[form] for change in page.changes], str(page.position), page.more)
 
     async def _next_listing_page(self) -> _Page:
-        """Return existing keys.
+        """Return a page of the keys that exist, for a watcher that starts at the beginning.
 
-        The position is from before the listing, so the log has everything that the listing misses.
+        The position in the change log is taken before the listing begins. So if a key changes after the listing has
+        passed it, the watcher gets that change from the log afterwards.
         """
         prefix = self._query.prefix
         # Get a position, or check that ours has not expired.
@@ -273,7 +274,7 @@ class _WatchResponse:
     def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
         if entry.value is None:
             change = Change(key, entry.version, True, None, None, None, cursor)
-        elif error := find_unreadable(key, entry):  # failing the page would stop its watchers at this key
+        elif error := find_unreadable(key, entry):  # an error instead would stop all watchers at this key
             change = Change(key, entry.version, False, *strip_labels(entry), to_datetime(entry.expires_at_ms), cursor)
             if self._query.values:
                 change = msgspec.structs.replace(change, unreadable=str(error))

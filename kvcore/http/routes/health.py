@@ -27,7 +27,10 @@ _SCRAPE_BURST: Final = 20
 
 
 class MetricsPage:
-    """The metrics as text. Generating it blocks other requests for milliseconds, and anybody may ask for it."""
+    """The metrics as text.
+
+    Generating the text blocks other requests for milliseconds, and may need no token. So it has a rate limit.
+    """
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._registry = registry
@@ -35,7 +38,7 @@ class MetricsPage:
         self._text = b""
 
     def render(self) -> bytes:
-        """Return the current text, or the previous one if there are too many calls."""
+        """Return the current text, or the previous text if the rate limit is reached."""
         if not self._text or not self._limit.take(""):
             self._text = generate_latest(self._registry)
         return self._text
@@ -95,7 +98,7 @@ class HealthController(Controller):
 
 
 class ClusterMetricsController(Controller):
-    """The metrics of all nodes and workers. They have no addresses or versions, so the rules of `/metrics` apply."""
+    """The metrics of all nodes and workers. They reveal no addresses, so they are as public as `/metrics`."""
 
     tags = ("operations",)
 

@@ -94,7 +94,7 @@ class HistoryController(Controller):
             idempotency_key=headers.idempotency_key,
             caller=grant.name,
         )
-        # A retry may not know the value, so only the condition decides between 200 and 201.
+        # The value is a placeholder, because a retry may not know it. Only the condition decides between 200 and 201.
         return build_write_response(Write(data.key, b"", condition=headers.condition), result)
 
     @endpoint("GET", "/deletions", operation_id="listDeletions", access="token")
@@ -103,7 +103,7 @@ class HistoryController(Controller):
     ) -> wire.DeletionPage:
         """List the deletions by prefix that can be undone, newest first.
 
-        The token sees those whose prefix it may read. A page can be empty. Continue until `cursor` is null.
+        The token sees the deletions whose prefix it may read. A page can be empty. Continue until `cursor` is null.
         """
         parse_read_headers(request.scope["headers"])
         grant.check_scope("read")
@@ -136,10 +136,10 @@ class HistoryController(Controller):
         grant: Grant,
         limits: LimitSettings,
     ) -> wire.UndoPage:
-        """Restore the keys of a deletion by prefix.
+        """Bring back the keys of a deletion by prefix.
 
-        Each request restores one page, with the media types and expiry times that the keys had. Continue until `cursor`
-        is null. Keys that were written since are skipped. Repeating a request is safe.
+        Each request brings back one page, with the media types and expiry times that the keys had. Continue until
+        `cursor` is null. Keys that were written since are skipped. Repeating a request is safe.
         """
         check_json_headers(request.scope["headers"], "an undo")
         grant.check_scope("write")

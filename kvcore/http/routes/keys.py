@@ -40,7 +40,7 @@ __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 
 _DIGEST_BYTES: Final = 6
 _MAX_GROWTH_BYTES: Final = 8 << 20
-"""By this much, the values of a page may be larger than the scan has found them."""
+"""Values can grow between the scan and the read. If those of a page grow by more than this, the request gets 503."""
 _WRONG_CURSOR: Final = (
     "the cursor does not belong to this prefix, range, direction or delimiter:"
     " send it unchanged, or start again without it"
@@ -84,7 +84,7 @@ class KeysController(Controller):
         """Delete the keys that begin with a prefix.
 
         Each request deletes one page. Continue until `cursor` is null. Together, the pages cover every write that was
-        acknowledged before the first request. `POST /undo` restores the keys, unless `undo` is false.
+        acknowledged before the first request. `POST /undo` brings the keys back, unless `undo` is false.
         """
         headers = parse_write_headers(request.scope["headers"])
         if headers.condition is not None:
@@ -132,7 +132,7 @@ async def _list_folder(
 def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanPage:
     """Return the first keys that have at most `max_bytes` together, but at least one.
 
-    Values count only `with_values`.
+    The sizes of the values count only if `with_values` is true.
     """
     total = 0
     for count, metadata in enumerate(page.items):
@@ -174,9 +174,9 @@ async def _read_items_with_values(service: KeyValueService, listed: Sequence[Key
 
 # --- cursors ----------------------------------------------------------------------------------------------------------
 
-# A cursor has a digest of the parameters, and a position without the prefix. It does not depend on the node, and does
-# not expire. The position is the last key. With a delimiter it is the bound of the remaining range, because a key would
-# not tell whether its folder was listed.
+# A cursor has a digest of the parameters, and a position without the prefix. It works on any node, and does not
+# expire. The position is the last key of the page. With a delimiter, the position is the bound of the remaining range
+# instead, because the last key would not tell whether its folder has been listed.
 
 
 def _parse_position(query: ListQuery) -> str | None:
@@ -188,13 +188,13 @@ def _build_cursor(query: ListQuery, position: str | None) -> str | None:
 
 
 def _encode_options(query: ListQuery) -> bytes:
-    """Return what a cursor depends on besides the prefix. The defaults add nothing, so saved cursors stay valid."""
+    """Return the parameters that a cursor depends on besides the prefix. With the defaults, the result is empty."""
     options = (query.start, query.end, query.reverse, query.delimiter, query.other_delimiter)
     return b"" if options == ("", None, False, None, None) else b"\0" + _encode(options)
 
 
 def _build_deletion_cursor(prefix: str, position: DeletionPosition) -> str:
-    """Return the cursor of a deletion. It begins with the id, if there is one."""
+    """Return the cursor of a deletion. It begins with the id of the deletion, if that can be undone."""
     if position.deletion_id is None:
         return encode_cursor(prefix, position.key)
     return f"{position.deletion_id}.{encode_cursor(prefix, position.key, position.deletion_id.encode())}"

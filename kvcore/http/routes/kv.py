@@ -1,6 +1,6 @@
 """One key: `/kv` with JSON values, and `/kv/{key}` or `/raw` with any bytes.
 
-`/kv/{key}` reads the key from the undecoded path. Routers do not distinguish `//` from `/`, or `%2F` from `/`.
+`/kv/{key}` reads the key from the undecoded path. A router would take `//` and `%2F` for `/`, and so change the key.
 """
 
 from __future__ import annotations
@@ -383,7 +383,8 @@ def build_read_response(
 ) -> Response:
     """Return the response to a read of `/kv` or, if `is_raw`, of `/kv/{key}`.
 
-    `not_modified`: the client has this version. `part`: it asks for these bytes of a raw value.
+    `now_s` is the Unix time. With `not_modified`, the client has this version already. `part` is the range of bytes
+    that the client wants of a raw value.
     """
     entry, headers = result.entry, _CACHE_STATUS[result.cache]
     if entry is None or entry.value is None:
@@ -418,7 +419,7 @@ def _build_part_response(value: bytes, part: range, media_type: str, headers: by
 def _validator_headers(version: Version, now_s: int) -> bytes:
     """Return `ETag` and `Last-Modified`.
 
-    The time is never in the future, although another node's clock can be ahead.
+    `Last-Modified` is never later than `now_s`, even if the clock of the node that wrote the version was ahead.
     """
     if not version.isalnum():
         raise ValueError("the entry has a damaged version")
@@ -436,7 +437,7 @@ async def _put_raw(
     media_type = check_raw_write_head(key, headers.content_type, grant)
     value = await _read_value(body, service)
     arguments = (value, key, media_type, query.ttl, headers)
-    # Other values are not parsed, so even a large one needs no thread.
+    # Only JSON is parsed, so a large value of another type needs no thread.
     write = await parser(build_raw_write, *arguments) if media_type == JSON else build_raw_write(*arguments)
     return await _write(service, write, query.ack, grant)
 
@@ -453,7 +454,7 @@ async def _write(service: KeyValueService, write: Write, ack: Ack | None, grant:
 
 
 def _authorize(scope: HTTPScope, required_scope: Scope, key: str) -> Grant:
-    """Return what a request may do. Raise ForbiddenError unless that includes its key."""
+    """Return what a request may do. Raise ForbiddenError if it lacks `required_scope` for this key."""
     set_request_key(scope, key)
     grant = get_grant(scope)
     grant.check(required_scope, key)

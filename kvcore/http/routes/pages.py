@@ -42,7 +42,8 @@ _MEDIA_TYPES: Final = {
     ".svg": b"image/svg+xml",
 }
 _INLINE_SCRIPT: Final = re.findall("<script>(.*)</script>", (_STATIC / "console" / _PAGE).read_text("utf-8"))[0]
-# The page runs only that script and these files, sends requests only to this node, and cannot be framed.
+# The page runs only its inline script and the console's files, sends requests only to this node, and cannot be
+# shown in a frame.
 _POLICY: Final = (
     b"default-src 'none'; script-src 'self' 'sha256-%s'; style-src 'self'; img-src 'self' data:; connect-src 'self';"
     b" base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
@@ -57,7 +58,7 @@ _ASSET_HEADERS: Final = b"cache-control: max-age=31536000, immutable\r\n"
 
 
 class SwaggerUi(OpenAPIRenderPlugin):
-    """Swagger UI from the files in this package. The plugin of Litestar loads them from another host."""
+    """Swagger UI from the files in this package. Litestar's own plugin would load them from another host."""
 
     def __init__(self) -> None:
         super().__init__(path="/")
@@ -92,7 +93,7 @@ def page_handlers() -> list[HTTPRouteHandler | Router]:
 
 @get("/problems/{name:str}", include_in_schema=False, opt={"access": "open"})
 async def explain_problem(request: Request[Any, Any, Any]) -> ASGIApp:
-    """Explain a type of problem. It needs no token, because a missing token is one of them."""
+    """Explain a type of problem. This needs no token, because one of the problems is a missing token."""
     name = request.path_params["name"]
     if name not in PROBLEMS:
         raise NotFoundException("no problem has this type: use the `type` of an error response")
@@ -100,7 +101,7 @@ async def explain_problem(request: Request[Any, Any, Any]) -> ASGIApp:
 
 
 def _refuse_unknown_asset(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:
-    # The file system raises errors for names that are too long or have a NUL.
+    # Without this guard, the file system would raise an error for a name that is too long or has a NUL.
     if str(connection.path_params.get("file_path", "")).lstrip("/") not in _SWAGGER_FILES:
         raise NotFoundException
 
