@@ -1,4 +1,4 @@
-"""The rows of the change log. There is one writer, so there is one partition."""
+"""The rows of the change log. SQLite allows one writer at a time, so the log needs only one partition."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _KEPT_BYTES: Final = 256 << 10
 
 
 def append(connection: apsw.Connection, record: ChangeRecord) -> None:
-    """Add a record in the open transaction, unless it is empty."""
+    """Add a record to the log in the open transaction. An empty record is not added."""
     if record:
         connection.execute(statement("log"), (time.time_ns() // 1000, len(record), msgspec.json.encode(record)))
 
@@ -37,6 +37,9 @@ def read_record(connection: apsw.Connection, number: int) -> ChangeRecord | None
 
 
 def shorten(connection: apsw.Connection) -> bool:
-    """Remove a few of the oldest records in the open transaction. Return False if only the newest are left."""
+    """Remove about 64 KiB of the oldest records, in the open transaction.
+
+    The newest 256 KiB of records always stay. Return False if there was nothing else to remove.
+    """
     connection.execute(statement("shorten_log"), {"bytes": _SHORTEN_BYTES, "kept_bytes": _KEPT_BYTES})
     return connection.changes() > 0

@@ -16,7 +16,7 @@ DatabaseOption = Annotated[
     typer.Option("--path", metavar="FILE", help="The database file. Default: store.sqlite.path."),
 ]
 
-# `kvctl --help` imports this module, also where the driver is not installed.
+# `kvctl --help` imports this module even if the driver is not installed, so the code that needs it is imported later.
 _check = LazyImport("kvcore_store_sqlite.maintenance:check", extra="embedded")
 _backup = LazyImport("kvcore_store_sqlite.maintenance:backup", extra="embedded")
 _restore = LazyImport("kvcore_store_sqlite.maintenance:restore", extra="embedded")

@@ -37,7 +37,8 @@ class DatabaseFile:
 
     def __init__(self, path: Path) -> None:
         _validate_path(path)
-        real_path = Path(os.path.realpath(path))  # SQLite names the WAL after the path that it is given
+        # Resolve links, because SQLite derives the name of the write-ahead log (WAL) from the path that it is given.
+        real_path = Path(os.path.realpath(path))
         with ExitStack() as stack:
             file = stack.enter_context(open_locked(real_path))
             disk_reserve = DiskReserve(real_path)
@@ -50,7 +51,8 @@ class DatabaseFile:
                 self.reader = stack.enter_context(
                     closing(apsw.Connection(str(real_path), flags=apsw.SQLITE_OPEN_READONLY))
                 )
-                # Open the WAL now, before somebody can remove it.
+                # SQLite opens the WAL at the first read. Read now, so that the reader has the WAL open even if somebody
+                # removes the file later.
                 self.reader.pragma("schema_version")
                 self._files = OpenFiles(path, file, self.writer)
             stack.callback(self._skip_unsafe_checkpoint)
@@ -66,7 +68,7 @@ class DatabaseFile:
         return True
 
     def begin(self) -> None:
-        """Begin a transaction of the writer. It may be open even if this raises an error.
+        """Begin a transaction on `writer`. If this raises, the transaction may be open, so the caller must roll back.
 
         Raises:
             ReadOnlyError: a file was removed, replaced or truncated, so a restart would lose the write.
@@ -74,7 +76,8 @@ class DatabaseFile:
         try:
             self._files.check_all_paths()
         except ReadOnlyError:
-            # This process still has a removed WAL: save it, since SIGKILL would lose it.
+            # This process can still read a removed WAL through its open descriptor, but SIGKILL would lose the writes
+            # in it. So copy them into the database file now.
             if self._files.is_wal_missing() and self._can_checkpoint():
                 self.writer.wal_checkpoint()
             raise
@@ -92,12 +95,12 @@ class DatabaseFile:
         self._close()
 
     def _skip_unsafe_checkpoint(self) -> None:
-        """Keep the WAL if the file was replaced. SQLite would write it into the new file."""
+        """Skip SQLite's checkpoint on close if a file was replaced or truncated, since it would mix two databases."""
         if not self._can_checkpoint():
             self.writer.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
 
     def _can_checkpoint(self) -> bool:
-        """Return True if the WAL can be moved into the file. Call this outside a transaction."""
+        """Return True if it is safe to move the WAL into the database file. Call this outside a transaction."""
         try:
             self._files.check_database_path()
             self._files.check_wal_size()
@@ -108,7 +111,7 @@ class DatabaseFile:
 
 
 def make_folder(path: Path) -> None:
-    """Create the folder of a database, for its owner only.
+    """Create the folder of a database, with access for its owner only.
 
     Raises:
         SettingsError: the folder cannot be created.
@@ -141,18 +144,22 @@ def _size(path: Path) -> int:
 
 @contextmanager
 def connect(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[tuple[apsw.Connection, int]]:
-    """Connect to a database, and yield the connection and its `schema_version`. `file` is a descriptor of its file.
+    """Connect to a database, and yield the connection and the number of the last applied migration.
+
+    `file` is an open descriptor of the database file.
 
     Raises:
-        SettingsError: this version cannot use the file, or its WAL belongs to another one. Neither is changed.
+        SettingsError: this version cannot use the file, or the WAL belongs to another database. Both stay unchanged.
     """
     has_wal = Path(f"{path}-wal").exists()
     with ExitStack() as stack:
         with translate_errors(lambda reason: path_error(path, reason)):
             connection = stack.enter_context(closing(apsw.Connection(str(path), flags=flags)))
-            # A backup may be reading while SQLite recovers the WAL.
+            # A running backup may hold a lock that SQLite needs to recover the WAL, so wait instead of failing.
             connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
-            # Closing would move the WAL into a file that is refused. Without a WAL, it only removes SQLite's new files.
+            # Closing a connection normally moves the WAL into the database file. Turn that off until the checks below
+            # have passed, so that a refused database stays unchanged. If there was no WAL, leave it on: closing then
+            # only removes the -wal and -shm files that SQLite has just created.
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
             with connection:
                 markers = WalMarkers.read(file, connection)
@@ -170,12 +177,13 @@ def read_schema_version(path: Path, file: int) -> int:
         SettingsError: as `connect`.
     """
     if not _size(path):
-        return 0  # SQLite would remove a WAL beside an empty file
+        # Do not connect, because SQLite deletes a WAL that it finds beside an empty database file.
+        return 0
     try:
         with DiskReserve(path).released(), connect(path, file) as (_, version):
             return version
     finally:
-        lock(path, file)  # closing the connection has released the lock
+        lock(path, file)  # closing the connection has released our lock too: see `locking`
 
 
 _FOREIGN_WAL: Final = (
@@ -190,13 +198,14 @@ def _prepare(path: Path, file: int, connection: apsw.Connection, version: int) -
         pass  # a pragma takes effect when its result is read
     if connection.pragma("journal_mode") != "wal":
         raise path_error(path, "the file system does not support a write-ahead log; use a local disk")
-    lock(path, file)  # SQLite may have released the lock
+    lock(path, file)  # SQLite may have released our lock before it was in WAL mode: see `locking`
     migrate_schema(connection, version)
-    # Give the file a marker that no older copy has.
+    # Write a new marker and move it into the database file, so that older copies of the file can be told from this
+    # file: see `wal_markers`.
     connection.wal_checkpoint()
     with connection:
         WalMarkers.read(file, connection).renew(connection)
     connection.wal_checkpoint()
-    # The event loop must not wait for other processes.
+    # From now on the event loop uses this connection, so fail at once if another process holds a lock.
     connection.set_busy_timeout(0)
     logger.info("%s the database %s", "opened" if version else "created", connection.filename)

@@ -1,4 +1,7 @@
-"""The file `<path>-reserve`. It has no data. It reserves space for use when the disk is full."""
+"""The *disk reserve*: the file `<path>-reserve`, which has no data and only occupies disk space.
+
+When the disk is full, the store shrinks this file to get space for starting and for deleting keys: see `space`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ _BLOCK_BYTES: Final = 4096
 
 
 class DiskReserve:
-    """The reserve of a database that this process has locked."""
+    """The disk reserve of a database. The caller must hold the lock on that database."""
 
     def __init__(self, database: Path) -> None:
         self._path = Path(f"{database}-reserve")
@@ -24,7 +27,7 @@ class DiskReserve:
             self.size_bytes = self._path.stat().st_size
 
     def resize(self, size_bytes: int) -> None:
-        """Set the size, or get as near to it as the disk allows."""
+        """Set the size of the file. If the disk is too full for that, make the file as large as possible."""
         if size_bytes == self.size_bytes == 0:
             return
         self.size_bytes = 0
@@ -43,7 +46,7 @@ class DiskReserve:
 
     @contextmanager
     def released(self, *, keep_bytes: int = 0) -> Iterator[None]:
-        """Release the space during the block, then reserve as much of it again as is free."""
+        """Shrink the file to `keep_bytes` during the block. Then grow it back, as far as the disk allows."""
         previous_size = self.size_bytes
         self.resize(keep_bytes)
         try:
@@ -53,6 +56,7 @@ class DiskReserve:
 
 
 def _resize(file: int, target_size: int) -> int:
+    """Resize an open file and return its new size. When the disk is full, go on in smaller and smaller steps."""
     size = min(os.fstat(file).st_size, target_size)
     step = target_size - size
     while step := min(step, target_size - size):

@@ -1,8 +1,9 @@
-"""A thread that waits for the disk.
+"""The thread that runs commits, so that the event loop does not wait for the disk.
 
-After a commit, the thread needs the GIL to return. A busy event loop releases the lock often, but too briefly: it took
-150 ms to learn of a commit of half a millisecond, and sometimes seconds. So the event loop waits for the thread for a
-moment, and pauses briefly from time to time while the commit takes longer.
+After a commit, the thread needs Python's global interpreter lock (GIL) to report the result. A busy event loop releases
+the GIL often, but too briefly for the thread to get it. In measurements, the result of a commit of 0.5 ms took 150 ms
+to arrive, and sometimes seconds. So the event loop hands over the GIL on purpose: it blocks for up to 1 ms after
+starting a job, and then for 0.1 ms in every millisecond until the job is done.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ T = TypeVar("T")
 
 
 class _Job(Generic[T]):
-    """A piece of work and its outcome. A future of `concurrent.futures` would cost more than writing a row does."""
+    """A function to run, and its outcome. A `concurrent.futures.Future` would cost more time than writing a row."""
 
     __slots__ = ("_error", "_result", "_running", "_work", "is_done", "on_done")
     _result: T
@@ -67,13 +68,18 @@ class DiskThread:
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[_Job[Any] | None] = SimpleQueue()
-        self._finished: asyncio.Event | None = None  # of the last job that the event loop did not wait for
+        # Belongs to the latest job that outlasted `_INITIAL_WAIT_S`, and is set when that job is done.
+        self._finished: asyncio.Event | None = None
         thread = threading.Thread(target=_run_jobs, args=(self._jobs,), name="kvcore-sqlite", daemon=True)
         thread.start()
-        weakref.finalize(self, _finish_jobs, self._jobs, thread)  # also when the process exits
+        weakref.finalize(self, _finish_jobs, self._jobs, thread)  # this also runs when the process exits
 
     async def wait_idle(self) -> None:
-        """Wait until the thread is idle. Then the caller may use the writer until it awaits anything but `run`."""
+        """Wait until the thread is idle.
+
+        The caller then has the write connection to itself, as long as it awaits nothing but `run`. Any other `await`
+        would let another task start a transaction.
+        """
         while self._finished is not None and not self._finished.is_set():
             await self._finished.wait()
 
@@ -83,7 +89,7 @@ class DiskThread:
         if not job.wait(_INITIAL_WAIT_S):
             finished = self._finished = asyncio.Event()
             job.on_done = partial(asyncio.get_running_loop().call_soon_threadsafe, finished.set)
-            self._release_gil(job, finished)  # also sees a job that has ended before it had `on_done`
+            self._release_gil(job, finished)  # this also notices a job that ended before `on_done` was set
             await finished.wait()
         return job.result()
 
@@ -92,6 +98,7 @@ class DiskThread:
         self._jobs.put(None)
 
     def _release_gil(self, job: _Job[Any], finished: asyncio.Event) -> None:
+        """Block the event loop for a moment so that the thread can get the GIL, and repeat until the job is done."""
         loop = asyncio.get_running_loop()
         if job.wait(_GIL_RELEASE_S):
             finished.set()
@@ -102,7 +109,7 @@ class DiskThread:
 def _run_jobs(jobs: SimpleQueue[_Job[Any] | None]) -> None:
     while job := jobs.get():
         job.run()
-        del job  # it may hold large values
+        del job  # free the job's values, which may be large, before waiting for the next job
 
 
 def _finish_jobs(jobs: SimpleQueue[_Job[Any] | None], thread: threading.Thread) -> None:

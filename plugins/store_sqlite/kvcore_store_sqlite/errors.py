@@ -72,12 +72,12 @@ def describe_error(error: apsw.Error) -> str:
 
 
 def unavailable(outcome: FailureOutcome) -> Callable[[str], UnavailableError]:
-    """Return a function that makes the error of a store that cannot serve now."""
+    """Return a function that turns a reason into an `UnavailableError` with this outcome."""
     return lambda reason: UnavailableError(f"the SQLite store cannot serve now: {reason}", outcome=outcome)
 
 
 def read_only(outcome: FailureOutcome) -> Callable[[str], ReadOnlyError]:
-    """Return a function that makes the error of a store that cannot write now."""
+    """Return a function that turns a reason into a `ReadOnlyError` with this outcome."""
     return lambda reason: ReadOnlyError(f"the SQLite store cannot write now: {reason}", outcome=outcome)
 
 
@@ -91,7 +91,7 @@ def translate_errors(make_error: Callable[[str], KvcoreError]) -> Iterator[None]
 
 
 def disk_full() -> DiskFullError:
-    """Return the error of a write that does not fit."""
+    """Return the error for a write that does not fit on the disk."""
     return DiskFullError(
         "the SQLite store cannot take new values: the disk is full. Delete keys, or free disk space. "
         "Small values free their space only after store.retention_s"
@@ -99,5 +99,9 @@ def disk_full() -> DiskFullError:
 
 
 def to_write_error(error: apsw.Error, outcome: FailureOutcome) -> KvcoreError:
-    """Translate an exception of the writer. A commit that did not fit lacks its last page, so it is never recovered."""
+    """Translate an exception of the write connection.
+
+    A full disk always means "not-applied", whatever `outcome` is: the last page of the commit did not reach the
+    write-ahead log, so SQLite will ignore the transaction even when it recovers the log after a crash.
+    """
     return disk_full() if isinstance(error, apsw.FullError) else read_only(outcome)(describe_error(error))

@@ -1,4 +1,4 @@
-"""Finds the fences of keys by index, however many fences there are."""
+"""Finds the prefix fences that cover a key. It uses an index, so it stays fast when there are many fences."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ __all__ = ("find_fences",)
 
 
 def find_fences(connection: apsw.Connection, bounds: Iterable[tuple[str, Version]]) -> dict[str, Version]:
-    """Return the highest fence of each key, if it is above the version that comes with the key."""
+    """Return the version of the highest prefix fence that covers each key.
+
+    `bounds` has pairs of a key and a version. A key is left out unless it has a fence above that version.
+    """
     newest = connection.execute(statement("newest_fence")).get
     if newest is None:
         return {}
@@ -26,7 +29,7 @@ def find_fences(connection: apsw.Connection, bounds: Iterable[tuple[str, Version
 
 
 def _find_fences(connection: apsw.Connection, key: str) -> Iterator[Version]:
-    """Yield the highest fence of each prefix of a key."""
+    """Yield the highest fence of each prefix of a key that has a fence, starting with the longest prefix."""
     while row := connection.execute(statement("nearest_fence"), (key,)).get:
         prefix, version = row
         if key.startswith(prefix):
@@ -35,5 +38,7 @@ def _find_fences(connection: apsw.Connection, key: str) -> Iterator[Version]:
                 return
             key = prefix[:-1]
         else:
-            # No fence sorts between the two, so every fence of the key covers both.
+            # `prefix` is the nearest fence before the key, but does not cover it. Any fence that covers the key sorts
+            # even earlier, so it must be a prefix of both. For example, if the key "a/c" finds the fence "a/b", the
+            # search continues with "a/".
             key = commonprefix((key, prefix))  # noqa: RUF071 - keys are not paths

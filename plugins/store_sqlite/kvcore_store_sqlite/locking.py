@@ -1,13 +1,14 @@
 """Locks a database, so that only one process uses it.
 
-The lock is a record lock on a byte of the database file that SQLite does not use. So it works through links, bind
-mounts and shared volumes. (`flock` would block SQLite's own locks on macOS and NFS.)
+The lock is a POSIX record lock (`fcntl`) on a byte of the database file that SQLite does not use. Because it is on the
+file itself, it works through links, bind mounts and shared volumes. (`flock` would block SQLite's own locks on macOS
+and NFS.)
 
-All record locks of a process on a file belong together:
+Record locks belong to the process, not to a descriptor. So other code in this process can release our lock:
 
-* Closing any descriptor of the file releases all of them. So this module never opens a file twice.
-* When SQLite releases its last lock, it releases all. In write-ahead-log mode it keeps one. So call `lock` again in
-  that mode.
+* Closing any descriptor of the file releases all locks on it. So this module never opens a file twice.
+* When SQLite gives up its own last lock, it unlocks the whole file. In write-ahead-log mode it always keeps a lock, so
+  this no longer happens. Callers therefore call `lock` again once the connection is in that mode.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def path_error(path: Path, reason: str) -> SettingsError:
 def open_locked(path: Path) -> Iterator[int]:
     """Lock a database and yield a descriptor of its file, which is created if it does not exist.
 
-    Other users lose access to the file and its log.
+    This also removes the permissions of other users from the database file and its -wal and -shm files.
 
     Raises:
         InUseError: another process uses the database.
@@ -79,7 +80,7 @@ def lock(path: Path, file: int) -> None:
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _LOCK_BYTE)
         if not os.path.samestat(os.fstat(file), path.stat()):
-            raise _in_use_error(path)  # `kvctl sqlite restore` has just replaced it
+            raise _in_use_error(path)  # `kvctl sqlite restore` has replaced the file since we opened it
     except (BlockingIOError, PermissionError, FileNotFoundError):
         raise _in_use_error(path) from None
     except OSError as error:

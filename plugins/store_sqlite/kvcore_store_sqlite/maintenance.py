@@ -63,7 +63,7 @@ def restore(file: Path, path: Path | None, config: Path | None, as_json: bool) -
         raise SettingsError(f"{file} is the database itself; choose a backup")
     make_folder(path)
     new_path, archive_path = Path(f"{path}.restoring"), Path(f"{path}.{datetime.now(UTC):replaced-%Y%m%dT%H%M%SZ}")
-    with open_locked(path) as old_file:  # no node can start meanwhile
+    with open_locked(path) as old_file:  # the lock keeps a node from starting during the restore
         _refuse_development_database(path, old_file)
         new_path.unlink(missing_ok=True)  # left by an interrupted restore
         keys = _check_and_copy(file, new_path)
@@ -76,13 +76,16 @@ def restore(file: Path, path: Path | None, config: Path | None, as_json: bool) -
 
 
 def _refuse_development_database(path: Path, file: int) -> None:
-    """Raise `DevelopmentDatabaseError` for one. No backup that this version can restore has its data."""
+    """Raise `DevelopmentDatabaseError` if a development version of kvcore has made the database.
+
+    Such a database must not be replaced, because no backup that this version can restore contains its data.
+    """
     try:
         read_schema_version(path, file)
     except (DevelopmentDatabaseError, InUseError):
         raise
     except SettingsError:
-        pass  # it is damaged, which is the reason for a restore
+        pass  # the database is damaged, which is what a restore is for
 
 
 def _check_and_copy(file: Path, new_path: Path) -> int:
@@ -96,12 +99,13 @@ def _check_and_copy(file: Path, new_path: Path) -> int:
         keys = _check_and_count(file, connection)
         if not keys:
             raise SettingsError(f"{file} has no keys and was not restored; {_FILE_COPY_WARNING}")
-        if connection.pragma("journal_mode") == "wal" and not has_wal:  # `backup` makes none with that mode
+        # `kvctl sqlite backup` never writes a file in WAL mode, so this file is a plain copy that lacks its WAL.
+        if connection.pragma("journal_mode") == "wal" and not has_wal:
             typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_FILE_COPY_WARNING}", err=True)
         with _create_file(new_path):
             connection.execute("VACUUM INTO ?", (str(new_path),))
             with closing(apsw.Connection(str(new_path))) as copy:
-                # Watchers may have seen what the backup does not have.
+                # Watchers may have seen changes that the backup lacks. A new epoch makes their cursors expire.
                 copy.execute("UPDATE kvcore_store SET epoch = random()")
     return keys
 
@@ -149,7 +153,8 @@ def _open_database(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READW
             if not version:
                 raise SettingsError(f"{path}: this database is empty")
             yield connection
-    except SettingsError as error:  # a backup is not a setting
+    # The path may be an argument of the command, so the message must not name the setting.
+    except SettingsError as error:
         raise SettingsError(str(error).removeprefix("store.sqlite.path: ")) from error
 
 
@@ -165,7 +170,7 @@ def _create_file(target: Path) -> Iterator[None]:
     try:
         yield
         os.fsync(file)
-    except BaseException:  # leave no partial file after Ctrl-C either; raised again
+    except BaseException:  # remove the partial file after Ctrl-C too; the error is raised again
         target.unlink()
         raise
     finally:

@@ -38,7 +38,9 @@ async def migrate(settings: SqliteSettings) -> Sequence[str]:
 
 
 def pending_migrations(settings: SqliteSettings) -> list[str]:
-    """Return the numbers of the migrations that a database lacks. A missing or empty one lacks none: a node creates it.
+    """Return the numbers of the migrations that a database lacks.
+
+    The list is empty for a missing or empty database, because the first node creates its whole schema.
 
     Raises:
         InUseError: a node uses the database.
@@ -53,7 +55,9 @@ def pending_migrations(settings: SqliteSettings) -> list[str]:
 
 
 async def accept(settings: SqliteSettings, tracker: IdentityTracker) -> str:
-    """Tell the identity of the database, so that the queue can go to it. A file has no timeline to go back on.
+    """Pass the identity of the database to `tracker`, so that `kvctl store accept` can bind the queue to this store.
+
+    The database is not changed. Unlike PostgreSQL, it has no failovers that an operator could overrule.
 
     Raises:
         SettingsError: there is no database that this version can use.
@@ -72,7 +76,11 @@ def _is_up_to_date(path: Path) -> bool:
 
 @contextmanager
 def _read_only(path: Path) -> Iterator[apsw.Connection]:
-    """Open a database that may be in use. The node may be this process, so only SQLite may open it: see `locking`."""
+    """Open a database for reading, even if a node is using it.
+
+    That node may run in this process, and would lose its lock if we opened and closed a descriptor of the file (see
+    `locking`). So only SQLite opens the file, which keeps its descriptors open while another connection has locks.
+    """
     with (
         translate_errors(lambda reason: path_error(path, reason)),
         closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as connection,

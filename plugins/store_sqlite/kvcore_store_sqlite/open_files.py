@@ -1,6 +1,7 @@
 """Notices if somebody removes, replaces or truncates a file of an open database.
 
-A process can go on using a removed file. SQLite raises no error, and all writes are lost when the process ends.
+A process can go on writing to a removed file. SQLite raises no error, but all these writes are lost when the process
+ends. So the store checks its files before each transaction, and refuses to write if they have changed.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ class OpenFiles:
         self._writer = writer
         self._page_bytes: int = writer.pragma("page_size")
         real_path = path.resolve()
-        # Each transaction checks these paths. With `Path`, that takes twice as long.
+        # These are strings, because every transaction checks them and `Path` objects take twice as long.
         self._path, self._wal, self._shm = str(path.absolute()), f"{real_path}-wal", f"{real_path}-shm"
         self._initial_stats = {name: Path(name).stat() for name in (self._path, self._wal, self._shm)}
         self._file_bytes = self._wal_bytes = 0
 
     def check_database_path(self) -> None:
-        """Check the database file.
+        """Check that the path of the database still leads to the file that is open.
 
         Raises:
             ReadOnlyError: it was removed or replaced.
@@ -50,7 +51,7 @@ class OpenFiles:
             raise read_only("not-applied")(_FILE_LOST)
 
     def check_all_paths(self) -> None:
-        """Check all files. This does not use SQLite, so any thread may call it.
+        """Check the paths of the database file, the -wal file and the -shm file. Any thread may call this.
 
         Raises:
             ReadOnlyError: a file was removed or replaced.
@@ -64,7 +65,7 @@ class OpenFiles:
         return not Path(self._wal).exists()
 
     def check_wal_size(self) -> None:
-        """Check the size of the WAL. Call this outside a transaction.
+        """Check that no other program has truncated the write-ahead log (WAL). Call this outside a transaction.
 
         Raises:
             ReadOnlyError: the WAL was truncated.
@@ -74,20 +75,24 @@ class OpenFiles:
         except OSError:
             return
         if stat.st_size < self._wal_bytes and os.path.samestat(stat, self._initial_stats[self._wal]):
-            # SQLite may have truncated it after a checkpoint.
+            # The WAL has shrunk, but SQLite itself truncates it after some checkpoints. So ask SQLite how many frames
+            # it expects, and check that the file is large enough for them.
             frames, _ = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
             if stat.st_size < frames * (self._page_bytes + _FRAME_HEADER_BYTES):
                 raise read_only("not-applied")(_FILE_LOST)
         self._wal_bytes = stat.st_size
 
     def check_file(self) -> WalMarkers:
-        """Check the size and the marker of the database file, and return the markers. This is faster in a transaction.
+        """Check that no other program has truncated or overwritten the database file, and return its markers.
+
+        This is faster inside a transaction, because reading the marker then needs no transaction of its own.
 
         Raises:
             ReadOnlyError: the file was truncated or overwritten.
         """
         markers = WalMarkers.read(self._file, self._writer)
-        # SQLite never makes this file smaller. The page count in its header is not reliable after a full disk.
+        # SQLite never shrinks this file, so compare with the size at the last check. The page count in the file's
+        # header would not do, because it can be wrong after the disk was full.
         size = os.fstat(self._file).st_size
         if size < self._file_bytes or not markers.match():
             raise read_only("not-applied")(_FILE_LOST)

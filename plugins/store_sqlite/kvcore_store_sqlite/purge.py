@@ -1,4 +1,4 @@
-"""Frees expired values and removes old rows, by index."""
+"""The purge: frees expired values and removes old rows. It finds both through indexes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from kvcore_store_sqlite.sql import statement
 __all__ = ("purge",)
 
 _MAX_PURGE_BYTES: Final = 16 << 20
-"""A purge stops after this many bytes of keys and values, since SQLite reads a value to free it."""
+"""A purge stops after this many bytes of keys and values, because SQLite must read a value to free its pages."""
 
 
 def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: int) -> PurgeResult:
     """Do the work of `Store.purge` in the open transaction."""
     removed = 0
     for table in TABLES:
-        # One row for all keys: each row would have to wait for the GIL.
+        # The query returns all keys as one JSON object. With a row for each key, this thread would have to wait for the
+        # GIL once per key: see `disk_thread`.
         bindings = {"now": now_ms, "limit": limit - removed, "bytes": _MAX_PURGE_BYTES}
         record, size_bytes = connection.execute(statement("expired", table), bindings).get
         if expired := json_decoder().decode(record):

@@ -11,10 +11,12 @@ __all__ = ("replace_database",)
 
 
 def replace_database(path: Path, new_path: Path, archive_path: Path) -> bool:
-    """Replace a database by the file `new_path`. Return False if it was empty, else keep it as `archive_path`.
+    """Replace the database at `path` by the file `new_path`, and keep the old database as `archive_path`.
 
-    The caller must have locked `path`. After a crash there is the old database, the new one, or the new one with the
-    old WAL, which a node refuses to open.
+    Return False if the old database was empty, and so was not kept.
+
+    The caller must have locked `path`. A crash leaves either the old database, or the new database, or the new database
+    beside the old write-ahead log. A node detects the last case and refuses to open the file: see `wal_markers`.
 
     Raises:
         SettingsError: a file cannot be renamed.

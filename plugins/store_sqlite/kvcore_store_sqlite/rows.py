@@ -28,10 +28,11 @@ Row = tuple[str, Version, bytes | None, str, int | None, int | None, int | None]
 
 
 def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]:
-    """Return the entries of the keys, or of the first ones if the values are large."""
+    """Return the entries of the keys. If these exceed `MAX_READ_BYTES`, return only the entries of the first keys."""
     entries: list[Entry | None] = []
     read_bytes = 0
     for table, table_keys in _by_table(keys):
+        # Searching among long keys is slow even if the values are small, so count each search as a read of 64 KiB.
         searched_bytes = MAX_KEY_BYTES if table == LONG_ENTRIES else 0
         for row in connection.execute(statement("get", table), (apsw.carray(tuple(table_keys)),)):
             entries.append(Entry(*row) if row[0] else None)
@@ -42,7 +43,7 @@ def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]
 
 
 def iterate(connection: apsw.Connection, keys: Sequence[str]) -> Iterator[tuple[str, Entry]]:
-    """Yield the existing entries with their keys. Each value is read only when it is needed."""
+    """Yield each key that has a row, with its entry. A value is read only when the caller gets to it."""
     for table, group in _by_table(keys):
         table_keys = tuple(group)
         cursor = connection.execute(statement("get", table), (apsw.carray(table_keys),))
@@ -52,7 +53,7 @@ def iterate(connection: apsw.Connection, keys: Sequence[str]) -> Iterator[tuple[
 
 
 def read_metadata(connection: apsw.Connection, keys: Sequence[str]) -> dict[str, Entry]:
-    """Return the existing entries without their values."""
+    """Return the entries of the keys that have a row. Each value is replaced by `b""`, and a tombstone keeps None."""
     return {
         key: Entry(*entry)
         for table, table_keys in _by_table(keys)
@@ -68,14 +69,14 @@ def write(connection: apsw.Connection, mutations: Sequence[Mutation]) -> set[str
     for mutation in mutations:
         key = mutation.key
         cursor.execute(statement("upsert", _table(key)), _row(mutation, ids.get(key)))
-        if connection.changes():  # RETURNING would need a temporary table for each row
+        if connection.changes():  # cheaper than RETURNING, which builds a temporary table for each statement
             written.add(key)
     _add_large_values(connection, [mutation for mutation in mutations if mutation.key in written], ids)
     return written
 
 
 def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
-    """Write the mutations, whatever their versions."""
+    """Write the mutations without comparing versions. The caller has already decided that they win."""
     ids = _assign_large_ids(connection, mutations)
     rows = {mutation.key: _row(mutation, ids.get(mutation.key)) for mutation in mutations}
     for table, keys in _by_table(list(rows)):
@@ -84,6 +85,7 @@ def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
 
 
 def _assign_large_ids(connection: apsw.Connection, mutations: Sequence[Mutation]) -> dict[str, int]:
+    """Return a new id in `kvcore_large_values` for each key whose value does not fit into its own row."""
     keys = [mutation.key for mutation in mutations if len(mutation.entry.value or b"") > _SMALL_VALUE_BYTES]
     return dict(zip(keys, count(connection.execute(statement("next_large")).get), strict=False)) if keys else {}
 
@@ -95,14 +97,14 @@ def _add_large_values(connection: apsw.Connection, written: Sequence[Mutation], 
 
 
 def _by_table(keys: Sequence[str]) -> Iterable[tuple[str, Iterable[str]]]:
-    """Return the keys grouped by table."""
+    """Split the keys into runs that belong to the same table, keeping their order."""
     if keys and max(map(len, keys)) * 4 <= _SHORT_KEY_BYTES:
         return [(ENTRIES, keys)]
     return groupby(keys, _table)
 
 
 def _table(key: str) -> str:
-    # A character has up to four bytes.
+    # A character has at most four bytes, so most keys are known to be short without encoding them.
     return LONG_ENTRIES if len(key) * 4 > _SHORT_KEY_BYTES and len(key.encode()) > _SHORT_KEY_BYTES else ENTRIES
 
 

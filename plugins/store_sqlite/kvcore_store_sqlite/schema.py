@@ -31,7 +31,7 @@ class DevelopmentDatabaseError(SettingsError):
 
 
 def schema_version(path: Path, connection: apsw.Connection) -> int:
-    """Return the number of the last migration that a database has. 0: it is empty. This only reads.
+    """Return the number of the last migration that a database has, or 0 if it is empty. This changes nothing.
 
     Raises:
         DevelopmentDatabaseError: its migrations differ from those of this version.
@@ -68,10 +68,10 @@ def migrate_schema(connection: apsw.Connection, version: int) -> None:
 
 
 def read_identity(connection: apsw.Connection) -> StoreIdentity:
-    """Return the identity of a database. A copy at another path is another store."""
+    """Return the identity of a database. The path is part of it, so a copy of the file counts as another store."""
     return StoreIdentity(derive_store_id(connection.execute("SELECT token FROM kvcore_store").get, connection.filename))
 
 
 def _checksum(script: str) -> str:
-    """Return a checksum that ignores comments and line breaks, so that editing these refuses no database."""
+    """Return the checksum of a migration. It ignores comments and line breaks, so these can be edited safely."""
     return hashlib.sha256(" ".join(re.sub("--.*", "", script).split()).encode()).hexdigest()

@@ -13,7 +13,7 @@ __all__ = ("read_snapshot", "write_commit")
 
 
 def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snapshot:
-    """Read what a transaction needs.
+    """Read the entries, saved results, prefix fences and purge horizon that a transaction needs.
 
     Raises:
         ResponseTooLargeError: the values exceed its `max_bytes`.
@@ -31,6 +31,7 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
     purge_horizon = connection.execute(statement("horizon")).get
     if transaction.read_only:
         return Snapshot(entries, results, purge_horizon=purge_horizon)
+    # A fence only stops a write from creating a key, so skip the keys that have a value which never expires.
     missing = Entry(ZERO)
     bounds = (
         (key, stored.version)
@@ -45,7 +46,7 @@ def _read_results(connection: apsw.Connection, transaction: Transaction) -> dict
 
 
 def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> None:
-    """Write the entries, their record in the change log, and the results."""
+    """Write the entries, their record in the change log, and the saved results of idempotency keys."""
     rows.put(connection, commit.writes)
     changelog.append(connection, build_change_record(commit.writes))
     if commit.results:

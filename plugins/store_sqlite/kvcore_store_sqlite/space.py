@@ -1,11 +1,16 @@
 """Keeps enough disk space to start and to delete keys when the disk is full.
 
-A delete needs space too: for the write-ahead log, its tombstone and its record. And the write-ahead log can only be
-emptied if the database file can grow by the log's new pages. So the reserve holds space for these pages, and some spare
-space.
+A delete needs space too: for its tombstone, for its record in the change log, and for the write-ahead log (WAL). And
+SQLite can only empty the WAL if the database file can grow by the new pages in it. So the file `<path>-reserve`, the
+*disk reserve*, occupies space for two purposes:
 
-A transaction that does not fit is repeated, and borrows the reserve for its write-ahead log. Puts may not keep a part
-of it, but deletes may. The pages that they free count as spare space, and so let puts work again.
+* *growth*: the bytes by which the database file will grow when the WAL is moved into it;
+* *spare space*: an allowance for deletes, which is about 2 MiB or a sixteenth of the database.
+
+If a transaction does not fit, the writer runs it again, and shrinks the reserve during the commit so that the WAL can
+use the spare space. A put may only borrow that space: it is refused unless the reserve can be refilled afterwards. A
+delete may use the space up. The pages that deletes free inside the database file count as spare space, so puts work
+again after enough deletes.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ from kvcore_store_sqlite.disk_reserve import DiskReserve
 __all__ = ("DiskSpace",)
 
 _MIN_SPARE_BYTES: Final = 256 << 10
-"""Enough to start and to commit a small transaction. The database file never grows into this."""
+"""The spare space that even deletes must leave. It is enough to start a node and to commit a small transaction."""
 _DEFAULT_SPARE_BYTES: Final = 2 << 20
 _MAX_SPARE_BYTES: Final = 256 << 20
 _STEP_BYTES: Final = 256 << 10
@@ -31,7 +36,10 @@ _READER_TIMEOUT_MS: Final = 100
 
 
 class DiskSpace:
-    """The disk space of an open database. `file` is a descriptor of its file. All methods use the writer."""
+    """Manages the disk reserve of an open database.
+
+    `file` is a descriptor of the database file. All methods use the write connection, so they see its open transaction.
+    """
 
     def __init__(self, file: int, writer: apsw.Connection, disk_reserve: DiskReserve) -> None:
         self._file = file
@@ -41,14 +49,14 @@ class DiskSpace:
         self._page_bytes: int = writer.pragma("page_size")
 
     def adjust_disk_reserve(self) -> bool:
-        """Size the reserve for the database, including the open transaction. Return False if the disk is too full."""
+        """Resize the reserve to cover growth and spare space. Return False if the disk is too full for that."""
         needed = sum(self._required_bytes())
         if not needed <= self._disk_reserve.size_bytes <= needed + 2 * _STEP_BYTES:
             self._disk_reserve.resize(needed + _STEP_BYTES)
         return self._disk_reserve.size_bytes >= needed
 
     def has_space(self, size_bytes: int) -> bool:
-        """Return True if this much new data would leave the spare space untouched."""
+        """Return True if `size_bytes` of new data fit without using the spare space. This may grow the reserve."""
         free_bytes = self._writer.pragma("freelist_count") * self._page_bytes
         return self._disk_reserve.grow_to(
             sum(self._required_bytes(free_bytes)) + size_bytes - free_bytes - self._wal_bytes()
@@ -60,7 +68,10 @@ class DiskSpace:
         return self.has_space(-spare // 2)
 
     def may_borrow(self, *, frees_space: bool) -> bool:
-        """Return True if the open transaction leaves enough space. One that `frees_space` may use the spare space."""
+        """Return True if the open transaction may commit with space that it borrows from the reserve.
+
+        A transaction that `frees_space` must leave only `_MIN_SPARE_BYTES`. Others must leave all of the spare space.
+        """
         growth, _ = self._required_bytes()
         return (not growth or self._disk_reserve.grow_to(growth + _MIN_SPARE_BYTES)) and (
             frees_space or self.has_space(0)
@@ -68,7 +79,7 @@ class DiskSpace:
 
     @contextmanager
     def borrow_disk_reserve(self) -> Iterator[None]:
-        """Lend the spare space to the commit of the open transaction."""
+        """Give the spare space back to the file system during the block, so that the open transaction can commit."""
         growth, _ = self._required_bytes()
         with self._disk_reserve.released(keep_bytes=growth):
             yield
@@ -88,7 +99,10 @@ class DiskSpace:
         self._writer.set_busy_timeout(0)
 
     def _required_bytes(self, free_bytes: int = 0) -> tuple[int, int]:
-        """Return how many bytes the database file has yet to grow, and the spare space for all but `free_bytes`."""
+        """Return the growth and the spare space that the reserve must cover, in bytes.
+
+        The spare space depends on the size of the database, not counting `free_bytes` of unused pages.
+        """
         size = self._writer.execute("PRAGMA page_count").get * self._page_bytes
         used = size - free_bytes
         spare = max(min(used + _MIN_SPARE_BYTES, _DEFAULT_SPARE_BYTES), min(used // 16, _MAX_SPARE_BYTES))

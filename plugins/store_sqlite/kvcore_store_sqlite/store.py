@@ -2,11 +2,12 @@
 
 The event loop writes the rows of a transaction, which takes some microseconds each. Only COMMIT, which waits for the
 disk, runs in a thread. Running everything in the thread would be slower: the driver releases the GIL for each row, and
-getting it back from a busy event loop takes milliseconds (see `disk_thread`). Only purges, trims of the log, and writes
-to a full disk run in the thread as a whole.
+getting it back from a busy event loop takes milliseconds (see `disk_thread`). Only purges, trims of the change log, and
+writes to a full disk run entirely in the thread.
 
-There is one transaction at a time. Nothing is awaited between its first row and the start of its commit, and a commit
-always finishes, even if its caller is cancelled. Reads use another connection, and run in the event loop too.
+There is one write transaction at a time. No other task can interrupt it, because nothing is awaited between its first
+row and the start of its commit. A commit always finishes, even if its caller is cancelled. Reads use another
+connection, and run in the event loop too.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ _MAX_SCAN_KEYS: Final = 4_000
 _MAX_SCAN_CHARACTERS: Final = 1 << 20
 """A call of `scan` stops after this many keys or characters, which take a few milliseconds."""
 _MIN_FREE_BYTES: Final = 64 << 10
-"""With less room than this, the disk counts as full."""
+"""With fewer free bytes than this, `ping` reports that the disk is full."""
 
 
 def _now_ms() -> int:
@@ -106,7 +107,7 @@ class SqliteStore(Store):
         self._now_ms = now_ms
         self._writer = DiskWriter(database)
         self._refused_bytes = 0
-        """The size of the last puts if they did not fit. The disk counts as full until they would."""
+        """The size of the last write that did not fit, or 0. `ping` reports a full disk until this much fits."""
 
     @property
     def limits(self) -> Limits:
@@ -121,14 +122,14 @@ class SqliteStore(Store):
     # --- reading ------------------------------------------------------------------------------------------------------
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
-        """Return the entries of the keys, or of the first ones."""
+        """Return the entries of the keys. If the values are large, return only the entries of the first keys."""
         with translate_errors(unavailable("not-applied")):
             return rows.read(self._reader, keys)
 
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
-        """Return up to `limit` existing keys. A call ends early after many long keys, or expired ones."""
+        """Return up to `limit` existing keys. The page ends early after many long keys or many expired keys."""
         query = statement("scan_reverse" if key_range.reverse else "scan")
-        stop = b"" if key_range.end is None else key_range.end  # SQLite sorts blobs after all text
+        stop = b"" if key_range.end is None else key_range.end  # no upper bound: blobs sort after all text
         now, max_rows = self._now_ms(), max(limit, _MAX_SCAN_KEYS) + 1
         bindings = {"start": key_range.start, "stop": stop, "limit": max_rows}
         items: list[KeyMetadata] = []
@@ -162,7 +163,10 @@ class SqliteStore(Store):
     # --- writing ------------------------------------------------------------------------------------------------------
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        """Apply mutations in one transaction, and return when it is durable. On a full disk, deletes may take more."""
+        """Apply mutations in one transaction, and return when it is durable.
+
+        On a full disk, a call that only deletes may be split into several transactions.
+        """
         if not _has_puts(mutations):
             return await self._delete(mutations)
         try:
@@ -174,7 +178,7 @@ class SqliteStore(Store):
         return results
 
     async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
-        """Run a transaction. Return when it is on the disk. A read-only one does not wait for the writer."""
+        """Run a transaction, and return when it is on the disk. A read-only transaction does not wait for writes."""
         if transaction.read_only:
             with translate_errors(unavailable("not-applied")), self._reader:
                 snapshot = read_snapshot(self._reader, transaction)
@@ -201,7 +205,7 @@ class SqliteStore(Store):
             self._refused_bytes = 0
 
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:
-        """Add a fence."""
+        """Add a prefix fence. It is part of a deletion, so it may use the disk reserve."""
         await self._writer.run(partial(self._execute, "fence", (version, prefix)), frees_space=True)
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
@@ -220,10 +224,10 @@ class SqliteStore(Store):
             await self._writer.run(partial(self._execute, "trim_log", (numbers,)), frees_space=True, in_thread=True)
 
     async def ping(self) -> str:
-        """Read, and write if there was no commit in the last second.
+        """Test reading. Also test writing, unless a commit in the last second has shown that it works.
 
         Raises:
-            DiskFullError: there is no room for new values.
+            DiskFullError: there is no space for new values.
         """
         with translate_errors(unavailable("not-applied")):
             self._reader.pragma("page_count")
@@ -237,7 +241,7 @@ class SqliteStore(Store):
         return f"SQLite {apsw.sqlite_lib_version()}"
 
     async def _delete(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
-        """Apply deletes. If they do not fit into the reserve together, the first ones make room for the others."""
+        """Apply deletes. If they do not fit on the disk together, apply each half, so that the first frees space."""
         try:
             return await self._writer.run(partial(self._write, mutations), frees_space=True)
         except DiskFullError:
@@ -271,9 +275,11 @@ class SqliteStore(Store):
         return [results[mutation.key] for mutation in mutations], bool(written)
 
     def _find_unwritable(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
-        """Return the results, by key, of the mutations that must not reach the statement, which only compares versions.
+        """Return the results, by key, of the mutations that must not be written even if their version is newer.
 
-        These are too large, below a fence or the horizon, or restored entries that a later write has replaced.
+        `upsert.sql` only compares versions, so the other rules are checked here. They stop a mutation that is too
+        large, that is below a prefix fence or the purge horizon, or that restores an entry which a later write has
+        replaced.
         """
         results: dict[str, ApplyResult] = {}
         fences = find_fences(self._connection, ((mutation.key, mutation.version) for mutation in mutations))
@@ -298,8 +304,9 @@ class SqliteStore(Store):
     def _counts_as_delete(self, commit: Commit) -> bool:
         """Return True if a commit may use the space that is kept for deletes.
 
-        A delete whose condition fails only saves its result, and needs a response on a full disk too. But a put whose
-        condition fails looks the same, and frees nothing. So saved results alone get only half of that space.
+        A conditional delete that fails writes nothing but the saved result for its idempotency key. It must get its
+        response on a full disk too. But a failed conditional put looks the same here, and many of these could use up
+        the space that deletes need. So a commit that only saves results may use half of that space.
         """
         if commit.writes:
             return not _has_puts(commit.writes)
@@ -318,6 +325,7 @@ class SqliteStore(Store):
         has_space = self._database.space.has_space(_MIN_FREE_BYTES + 2 * self._refused_bytes)
         if has_space:
             self._refused_bytes = 0
+            # Write a page of the database without changing its content.
             self._connection.pragma("user_version", self._connection.pragma("user_version"))
         return has_space, has_space
 

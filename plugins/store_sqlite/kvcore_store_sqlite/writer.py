@@ -1,4 +1,4 @@
-"""Runs the transactions of the writer, one at a time, also on a full disk: see `space`."""
+"""Runs write transactions, one at a time. `space` explains what happens when the disk is full."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Work = Callable[[], tuple[T, bool]]
-"""Writes in an open transaction. Returns a result, and whether there is anything to commit. May be called again."""
+"""A function that writes in an open transaction, and returns its result and whether there is anything to commit.
+
+If the disk is full, the transaction is rolled back and the function is called again.
+"""
 
 _MAX_LOG_TRIM_ATTEMPTS: Final = 32
 
@@ -39,7 +42,7 @@ class DiskWriter:
         self._closed = False
         self._has_logged_early_trim = False
         self.committed_at = float("-inf")
-        """The monotonic time of the last commit, unless the disk has failed or was full since."""
+        """The monotonic time of the last commit, or -inf if the disk has failed or been full since then."""
 
     async def aclose(self) -> None:
         """Close the database after a running commit. May be called again."""
@@ -54,12 +57,16 @@ class DiskWriter:
             self._thread.shutdown()
 
     async def run(self, work: Work[T], *, frees_space: bool | Callable[[], bool], in_thread: bool = False) -> T:
-        """Run a transaction, and return its result when it is durable. One that `frees_space` may use up the reserve.
+        """Run a transaction, and return its result when it is durable.
 
-        If that depends on what `work` writes, pass a function. It is called after `work`.
+        Args:
+            work: Writes the rows.
+            frees_space: Whether the transaction counts as a delete, and so may use up the disk reserve. If that depends
+                on what `work` writes, pass a function, which is called after `work`.
+            in_thread: Run `work` in the disk thread, because it is slow. Otherwise only the commit runs there.
 
         Raises:
-            DiskFullError: it does not fit.
+            DiskFullError: the transaction does not fit on the disk.
             UnavailableError: the database cannot be written.
         """
         await self._wait_for_writer()
@@ -79,7 +86,10 @@ class DiskWriter:
             raise unavailable("not-applied")("it has been closed")
 
     def _write(self, work: Work[T], fits: Callable[[], bool]) -> T:
-        """Write in a new transaction, and leave it open if there is anything to commit."""
+        """Run `work` in a new transaction, and leave the transaction open if there is anything to commit.
+
+        If `fits` returns False after `work`, roll back and raise `DiskFullError`.
+        """
         stays_open = False
         try:
             try:
@@ -114,7 +124,8 @@ class DiskWriter:
             except BaseException as error:  # no failure may leave the transaction open
                 self.committed_at = float("-inf")
                 self._roll_back()
-                if isinstance(error, apsw.IOError):  # this is how a full disk shows when the -shm file must grow
+                # If the -shm file cannot grow, SQLite reports a full disk as an I/O error.
+                if isinstance(error, apsw.IOError):
                     self._database.truncate_wal()
                 raise
         except apsw.Error as error:
@@ -122,6 +133,8 @@ class DiskWriter:
         self.committed_at = time.monotonic()
 
     def _on_full_disk(self, work: Work[T], *, frees_space: bool | Callable[[], bool]) -> T:
+        """Run a transaction that did not fit again, with space from the disk reserve and from the change log."""
+
         def fits() -> bool:
             return self._space.may_borrow(frees_space=frees_space() if callable(frees_space) else frees_space)
 
@@ -152,9 +165,9 @@ class DiskWriter:
                 self._database.truncate_wal()
 
     def _trim_change_log_early(self) -> bool:
-        """Remove old records before they expire, since no delete would free their space.
+        """Free space by removing the oldest records of the change log before their time. Deleting keys never does that.
 
-        Return False if there are none.
+        Return False if no record could be removed.
         """
         self._write(
             lambda: (None, changelog.shorten(self._connection)), partial(self._space.may_borrow, frees_space=True)

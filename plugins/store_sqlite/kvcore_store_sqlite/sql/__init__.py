@@ -11,14 +11,14 @@ __all__ = ("migrations", "statement")
 
 @cache
 def statement(name: str, table: str = "") -> str:
-    """Return a statement. `table` is the table of entries, for a statement that works on both."""
+    """Return the statement in `<name>.sql`. `table` replaces `{table}`, in statements for either table of entries."""
     text = resources.files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
     return text.replace("{table}", table)
 
 
 @cache
 def migrations() -> Mapping[int, str]:
-    """Return the migration scripts in order, by the version that they produce. The first needs an empty database."""
+    """Return the migration scripts by number, in order. The first script needs an empty database."""
     folder = resources.files(__package__).joinpath("migrations")
     scripts = sorted((file for file in folder.iterdir() if file.name.endswith(".sql")), key=lambda file: file.name)
     return {int(script.name[:4]): script.read_text(encoding="utf-8") for script in scripts}

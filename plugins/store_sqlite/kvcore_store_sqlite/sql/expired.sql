@@ -1,5 +1,5 @@
--- Finds up to :limit expired values, and stops once their total size reaches :bytes. Returns the record for the log,
--- and that size.
+-- Finds up to :limit expired values, and stops once their total size reaches :bytes. Returns their keys and versions as
+-- a JSON object, which becomes the record in the change log, and their total size.
 SELECT json_group_object(key, version), coalesce(sum(bytes), 0)
 FROM (
     SELECT key, version, bytes, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before

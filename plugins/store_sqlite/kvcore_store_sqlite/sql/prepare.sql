@@ -6,8 +6,8 @@ PRAGMA fullfsync = ON;
 PRAGMA checkpoint_fullfsync = ON;
 -- Defer disk writes until the commit. Rows are written on the event loop, which must not block.
 PRAGMA cache_spill = OFF;
--- A checkpoint delays all writes. At 16 MiB instead of 4, fewer writes meet one. At 64 MiB, a
--- checkpoint of random keys took up to half a second, and the writes behind it missed `store.deadline_s`.
+-- Checkpoint after 4,000 pages (16 MiB) instead of the default 4 MiB. A checkpoint delays all writes, so it should be
+-- rare. But at 64 MiB, a checkpoint of random keys took up to half a second, and writes missed `store.deadline_s`.
 PRAGMA wal_autocheckpoint = 4000;
 -- A long read, such as a backup, makes the WAL grow. Reclaim the space afterwards.
 PRAGMA journal_size_limit = 67108864;

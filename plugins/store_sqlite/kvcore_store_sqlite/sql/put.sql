@@ -1,4 +1,4 @@
--- A write that a transaction has already checked.
+-- Writes an entry without comparing versions, because the transaction has already decided that it wins.
 INSERT INTO {table} (key, version, value, media_type, expires_at, size, large_id, is_tombstone)
 VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?6 IS NULL)
 ON CONFLICT (key) DO UPDATE

@@ -1,4 +1,5 @@
--- Lists the next keys that have a value, including expired ones. Filtering those here would make the scan unbounded.
+-- Lists the next keys that have a value, including expired keys, which the caller skips. If this statement skipped
+-- them, LIMIT would no longer bound the number of rows that it reads.
 SELECT key, version, size, media_type, expires_at
 FROM kvcore_entries INDEXED BY kvcore_entries_live
 WHERE NOT is_tombstone AND key >= :start AND key < :stop

@@ -1,4 +1,4 @@
--- The newest version wins.
+-- Writes an entry, unless the key already has the same version or a newer version.
 INSERT INTO {table} (key, version, value, media_type, expires_at, size, large_id, is_tombstone)
 VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?6 IS NULL)
 ON CONFLICT (key) DO UPDATE

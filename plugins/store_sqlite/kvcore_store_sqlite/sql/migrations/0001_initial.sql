@@ -1,18 +1,19 @@
--- "kvcr": tells `file`, and this plugin, whose database this is.
+-- The bytes "kvcr". They tell this plugin, and tools such as `file`, that the database belongs to kvcore.
 PRAGMA application_id = 1802920818;
 
--- The migrations that have made this database.
+-- The migrations that have been applied to this database.
 CREATE TABLE kvcore_migrations (
     number INTEGER PRIMARY KEY,
     checksum TEXT NOT NULL,
     oldest_version TEXT -- the oldest release of kvcore that may use the database with this migration
 ) STRICT;
 
--- key: in byte order of UTF-8.
+-- One row for each key of up to 400 bytes. rows.py explains why long keys and large values have their own tables.
+-- key: sorts by its bytes in UTF-8.
 -- expires_at: Unix time in milliseconds.
--- size: of the value, in bytes. NULL: a tombstone.
--- large_id: the row of `kvcore_large_values` that has the value. NULL: it is here.
--- is_tombstone: whether `size` is NULL, for the index of listings.
+-- size: the size of the value in bytes, or NULL for a tombstone.
+-- large_id: the row of `kvcore_large_values` that has the value, or NULL if the value is in the column `value`.
+-- is_tombstone: whether `size` is NULL. The index for listings needs this as a separate column: see below.
 CREATE TABLE kvcore_entries (
     key TEXT NOT NULL PRIMARY KEY COLLATE BINARY,
     version TEXT NOT NULL,
@@ -42,7 +43,8 @@ CREATE TABLE kvcore_large_values (
     value BLOB NOT NULL
 ) STRICT;
 
--- What a purge looks for. The time of a tombstone is that of the last part of its version, or its expiry.
+-- The indexes in which the purge finds old tombstones and expired values. The time of a tombstone is the time in the
+-- last timestamp of its version, or its expiry if that is later, in 12 hex digits.
 CREATE INDEX kvcore_entries_tombstones ON kvcore_entries
     (max(substr(version, -24, 12), printf('%012x', max(expires_at, 0)))) WHERE size IS NULL;
 CREATE INDEX kvcore_entries_expiring ON kvcore_entries
@@ -52,13 +54,15 @@ CREATE INDEX kvcore_long_entries_tombstones ON kvcore_long_entries
 CREATE INDEX kvcore_long_entries_expiring ON kvcore_long_entries
     (expires_at) WHERE expires_at IS NOT NULL AND size IS NOT NULL;
 
--- What a listing reads. SQLite writes an index whenever a statement sets one of its columns, even to the same value. So
--- a condition on `size` would double the pages that an overwrite writes.
+-- The indexes for listings, which leave out tombstones. Their condition uses `is_tombstone` instead of `size`, because
+-- SQLite rewrites an index entry whenever a statement sets a column that the index uses, even to the same value. Every
+-- overwrite sets `size`, and would then write twice as many pages.
 CREATE INDEX kvcore_entries_live ON kvcore_entries (key) WHERE NOT is_tombstone;
 CREATE INDEX kvcore_long_entries_live ON kvcore_long_entries (key) WHERE NOT is_tombstone;
 
--- These set `is_tombstone` only when it changes. `key = key` removes and inserts the row, which frees the space of a
--- deleted value: SQLite merges nearly empty pages when a row is removed, but not when it shrinks.
+-- These triggers set `is_tombstone`, and only when it changes. Setting `key = key` makes SQLite remove the row and
+-- insert it again, which frees the space of a deleted value: SQLite merges nearly empty pages when a row is removed,
+-- but not when a row shrinks.
 CREATE TRIGGER kvcore_entries_toggled AFTER UPDATE OF size ON kvcore_entries
 WHEN new.is_tombstone <> (new.size IS NULL)
 BEGIN UPDATE kvcore_entries SET key = key, is_tombstone = size IS NULL WHERE key = new.key; END;
@@ -66,7 +70,7 @@ CREATE TRIGGER kvcore_long_entries_toggled AFTER UPDATE OF size ON kvcore_long_e
 WHEN new.is_tombstone <> (new.size IS NULL)
 BEGIN UPDATE kvcore_long_entries SET key = key, is_tombstone = size IS NULL WHERE key = new.key; END;
 
--- A large value is deleted with its row.
+-- A large value is deleted when its entry is replaced or removed.
 CREATE TRIGGER kvcore_entries_replaced AFTER UPDATE OF large_id ON kvcore_entries WHEN old.large_id IS NOT NULL
 BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 CREATE TRIGGER kvcore_entries_removed AFTER DELETE ON kvcore_entries WHEN old.large_id IS NOT NULL
@@ -76,8 +80,8 @@ BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 CREATE TRIGGER kvcore_long_entries_removed AFTER DELETE ON kvcore_long_entries WHEN old.large_id IS NOT NULL
 BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 
--- The saved results of requests with an idempotency key. The table has row ids, so that new rows fill its pages in
--- order. `expires_at` is Unix time in milliseconds.
+-- The saved results of requests with an idempotency key. The primary key is the row id, not the random digest, so that
+-- new rows are appended and fill their pages. `expires_at` is Unix time in milliseconds.
 CREATE TABLE kvcore_results (
     digest BLOB NOT NULL,
     expires_at INTEGER NOT NULL,
@@ -96,14 +100,14 @@ CREATE TABLE kvcore_changes (
     record BLOB NOT NULL
 ) STRICT;
 
--- One row.
--- epoch: a random number. A restore replaces it, so that older cursors expire.
--- horizon: the highest stamp of all tombstones and fences that were removed.
--- token: a random number that never changes. It is a part of the store's id.
+-- The state of the whole store, in a single row.
+-- epoch: a random number. Restoring a backup replaces it, so that older cursors of the change log expire.
+-- horizon: the purge horizon, which is the highest timestamp of all tombstones and fences that were removed.
+-- token: a random number that never changes. The store's id is derived from it.
 CREATE TABLE kvcore_store (epoch INTEGER NOT NULL, horizon TEXT NOT NULL, token INTEGER NOT NULL) STRICT;
 INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000', random());
 
--- Deleted prefixes. They stop older writes that were still queued.
+-- The prefix fences: one row for each recent deletion by prefix. They stop older writes that were still queued.
 CREATE TABLE kvcore_fences (
     version TEXT NOT NULL,
     prefix TEXT NOT NULL
@@ -112,7 +116,7 @@ CREATE TABLE kvcore_fences (
 CREATE UNIQUE INDEX kvcore_fences_by_version ON kvcore_fences (version);
 CREATE INDEX kvcore_fences_by_prefix ON kvcore_fences (prefix, version);
 
--- The horizon covers every row that is removed.
+-- Removing a tombstone or a fence raises the purge horizon to its version, in the same transaction.
 CREATE TRIGGER kvcore_entries_forgotten AFTER DELETE ON kvcore_entries
 BEGIN UPDATE kvcore_store SET horizon = substr(old.version, -24) WHERE horizon < substr(old.version, -24); END;
 CREATE TRIGGER kvcore_long_entries_forgotten AFTER DELETE ON kvcore_long_entries
