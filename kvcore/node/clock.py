@@ -1,8 +1,10 @@
 """The hybrid logical clock that stamps every write.
 
-A version is the time in milliseconds, a counter and the node's tag. So versions sort by time if the clocks agree. If
-they do not, a node that has seen a version still stamps higher ones. After Kulkarni and others, "Logical Physical
-Clocks and Consistent Snapshots in Globally Distributed Databases" (2014).
+A timestamp consists of the time in milliseconds, a counter, and the node's random tag. So versions sort by time if the
+clocks of the nodes agree. If they do not, a node that has seen a version still stamps higher versions. For example, if
+its clock shows 1000 ms and it reads a version with time 1200 and counter 0, its next version has time 1200 and counter
+1. After Kulkarni and others, "Logical Physical Clocks and Consistent Snapshots in Globally Distributed Databases"
+(2014).
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ logger = logging.getLogger(__name__)
 _COUNTER_BITS = 16
 _FORK_TAGS = 16**8
 _SKEW_WINDOW_MS = 60_000
-_get_stamp = operator.itemgetter(slice(-24, None))  # `version_stamp` for the hot path
+_get_stamp = operator.itemgetter(slice(-24, None))  # the same as `version_stamp`, but faster
 
 
 def now_ms() -> int:
@@ -34,18 +36,20 @@ def now_ms() -> int:
 class HybridClock:
     """Stamps unique versions, each higher than every version that this node has seen.
 
-    The clock follows the wall clock, and runs ahead of it by at most `max_ahead_ms`. This bound protects a node from
-    the wrong clock of another one. A random tag makes versions unique after a restart, or if the wall clock was set
-    back.
+    The clock follows the wall clock, and runs ahead of it by at most `max_ahead_ms`. Without this limit, one node with
+    a wrong clock could move the versions of all nodes far into the future. The random tag keeps versions unique between
+    nodes, and after a restart even if the wall clock was set back.
     """
 
     def __init__(self, *, max_ahead_ms: int, now_ms: Callable[[], int] = now_ms, tag: str | None = None) -> None:
         self._max_ahead_ms = max_ahead_ms
         self._now_ms = now_ms
         self.tag = secrets.token_hex(4) if tag is None else tag
-        # Milliseconds and counter in one integer: one comparison orders both, and a full counter carries over.
+        # The newest timestamp that was stamped or observed, without its tag. The milliseconds and the counter share one
+        # integer, so one comparison orders both, and a counter that overflows moves on to the next millisecond.
         self._last = 0
         self._fork_count = 0
+        # The time in the last version that was refused as too far ahead, and when it was refused.
         self._refused_ms = self._refused_at_ms = 0
 
     def now_ms(self) -> int:
@@ -55,7 +59,7 @@ class HybridClock:
     def stamp(self, now_ms: int | None = None) -> Version:
         """Return a version above every version that was stamped or observed before.
 
-        Callers that stamp many versions at once pass `now_ms`.
+        A caller that stamps many versions can read the wall clock once, and pass the time as `now_ms`.
 
         Raises:
             ClockSkewError: the version would be too far ahead of the wall clock.
@@ -70,7 +74,7 @@ class HybridClock:
         return Version(timestamp.to_bytes(8).hex() + self.tag)
 
     def observe(self, version: Version) -> None:
-        """Stamp higher versions than this one from now on.
+        """Make sure that every version that is stamped from now on is higher than `version`.
 
         Raises:
             ClockSkewError: the version is too far ahead of the wall clock, and is ignored.
@@ -81,7 +85,7 @@ class HybridClock:
             self._last = timestamp
 
     def observe_all(self, versions: Iterable[Version]) -> None:
-        """Observe versions that were read, except those that are too far in the future. These must not fail a read."""
+        """Observe versions that were read. Skip those too far in the future, so that the read does not fail."""
         for version in sorted(versions, key=_get_stamp, reverse=True):
             try:
                 self.observe(version)
@@ -91,9 +95,9 @@ class HybridClock:
                 return
 
     def fork(self) -> HybridClock:
-        """Return a clock for another thread, which starts where this one is. Pass it to `absorb` afterwards.
+        """Return a copy of this clock for use in another thread. Pass the copy to `absorb` afterwards.
 
-        Both may stamp the same time, so each fork has its own tag.
+        The copy and the original may stamp the same time and counter, so the copy gets a different tag.
         """
         self._fork_count = self._fork_count % (_FORK_TAGS - 1) + 1
         tag = f"{(int(self.tag, 16) + self._fork_count) % _FORK_TAGS:08x}"
@@ -102,7 +106,7 @@ class HybridClock:
         return fork
 
     def absorb(self, fork: HybridClock) -> None:
-        """Stamp higher versions than a fork from now on, and remember the skew that it has seen."""
+        """Catch up with a copy from `fork`: stamp above its versions from now on, and take over any skew it saw."""
         self._last = max(self._last, fork._last)
         if fork._refused_at_ms:
             self._refused_ms, self._refused_at_ms = fork._refused_ms, fork._refused_at_ms
@@ -112,11 +116,11 @@ class HybridClock:
         return version_base(version).endswith(self.tag)
 
     def is_ahead(self, version: Version) -> bool:
-        """Return True if no node with a correct clock can have stamped the version."""
+        """Return True if the version is so far in the future that the node which stamped it had a wrong clock."""
         return max(version_base(version), version_stamp(version)) >= self.future_version()
 
     def future_version(self) -> Version:
-        """Return the lowest timestamp that no node with a correct clock can have stamped."""
+        """Return the lowest timestamp that is more than `max_ahead_ms` in the future, and so counts as wrong."""
         return version_at(self._now_ms() + self._max_ahead_ms + 1)
 
     def is_set_back(self) -> bool:
@@ -124,7 +128,10 @@ class HybridClock:
         return self._last >> _COUNTER_BITS > self._now_ms() + self._max_ahead_ms
 
     def ahead_ms(self) -> int:
-        """Return how far the newest version is ahead of the wall clock, with those refused in the last minute."""
+        """Return by how many milliseconds the newest version seen is ahead of the wall clock, or 0.
+
+        A version that was refused as too far ahead counts too, for one minute.
+        """
         now = self._now_ms()
         refused_ms = self._refused_ms if now - self._refused_at_ms < _SKEW_WINDOW_MS else 0
         return max(0, (self._last >> _COUNTER_BITS) - now, refused_ms - now)

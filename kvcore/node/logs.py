@@ -1,7 +1,8 @@
 """The log of a node or worker: one line for each event, as JSON or for people.
 
-Modules log with `logging`, and structlog formats the lines. They have the ids of the current request and trace, and
-keys as digests. Whatever a message contains, it is one line of printable text.
+Modules log with `logging`, and structlog formats the lines. Each line has the ids of the current request and trace.
+Keys appear as digests, unless `log.keys` is "plain". Line breaks and control characters in a message are escaped, so
+that a client cannot forge a line.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ _announcements = logging.getLogger("kvcore.announcements")
 
 
 def log_fields(*, key: str = "", traceparent: str | None = None, **others: str | float) -> dict[str, Any]:
-    """Return `extra` for a log call: the key and other fields.
+    """Return the argument `extra` of a log call, which adds a key and other fields to the line.
 
-    `traceparent` is that of a single write. Default: the trace of the current request.
+    Pass `traceparent` if the line is about one write of a batch. By default, the line gets the current request's trace.
     """
     fields: dict[str, Any] = {"key": key} if key else {}
     if traceparent is not None:
@@ -53,7 +54,7 @@ def log_fields(*, key: str = "", traceparent: str | None = None, **others: str |
 
 
 def announce(line: str) -> None:
-    """Log a line that other programs wait for, at every `log.level`. In text it has no time and level."""
+    """Log a line that other programs wait for, whatever `log.level` is. The text format shows only the message."""
     _announcements.info("%s", line)
 
 
@@ -65,7 +66,8 @@ def hash_key(key: str) -> str:
 def configure(settings: LogSettings, stream: TextIO | None = None) -> None:
     """Write the log of this process to a stream. Default: standard error.
 
-    `log.level` applies to kvcore and its plugins. Libraries log from "info" on, since some log passwords at "debug".
+    `log.level` applies to kvcore and its plugins. The level "debug" of libraries is never shown, because some libraries
+    log passwords at that level.
     """
     stream = stream or sys.__stderr__
     handler = logging.NullHandler() if stream is None else line_handler(settings, stream, os.environ)
@@ -102,7 +104,8 @@ def _line_handlers() -> Iterator[LineHandler]:
 class LineHandler(logging.Handler):
     """Writes lines to a file descriptor, without ever waiting long for a slow reader.
 
-    If a pipe is full for 0.1 s, lines are dropped until it has room again. Then a line says how many.
+    If the output is a pipe that stays full for 0.1 s, lines are dropped until the reader catches up. The next line then
+    says how many were lost.
     """
 
     def __init__(
@@ -134,7 +137,7 @@ class LineHandler(logging.Handler):
         """Return the fields of a line in their order, without empty ones."""
         context = REQUEST_CONTEXT.get()
         fields = {"node": self.node, "request_id": context.request_id}
-        if len(context.traceparents) == 1:  # a batched call for several requests has the trace of none
+        if len(context.traceparents) == 1:  # a call that serves several traces gets no trace id
             fields["trace_id"] = get_trace_id(context.traceparent)
         fields |= getattr(event["_record"], "fields", {})
         if "key" in fields and not self._plain_keys:
@@ -169,7 +172,8 @@ class LineHandler(logging.Handler):
             self._lost += 1
 
     def _write(self, line: str, timeout_ms: int) -> bool:
-        """Write a line in pieces that a pipe takes at once. Return False if it did not take all of them."""
+        """Write a line in pieces small enough not to block on a pipe. Return False if a part was not written."""
+        # If the previous line was cut off, end it first.
         data = (b"\n" if self._has_partial_line else b"") + f"{line}\n".encode(errors="backslashreplace")
         sent = 0
         try:
@@ -198,7 +202,7 @@ def _escape(text: str) -> str:
 
 
 def _quote(value: str) -> str:
-    """Return a value in quotation marks, unless it is plain."""
+    """Return a value for `name=value`, in quotation marks if it has spaces or other special characters."""
     if _PLAIN.fullmatch(value):
         return value
     return '"' + _escape(value.replace("\\", "\\\\").replace('"', '\\"')) + '"'

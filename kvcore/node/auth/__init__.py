@@ -1,1 +1,1 @@
-"""Tokens: kvcore's own, and the choice of how a node authenticates requests."""
+"""Authentication: `authentication` chooses how a node checks requests, and `tokens` has kvcore's own tokens."""

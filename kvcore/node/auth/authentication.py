@@ -21,9 +21,9 @@ __all__ = ("build_token_authenticator", "check_exposure", "is_open_by_default", 
 async def open_authenticator(
     resolved: ResolvedSettings, plugins: PluginRegistry, *, on_error: Callable[[], None]
 ) -> AsyncIterator[Authenticator | None]:
-    """Yield the authenticator. None: requests need no token.
+    """Yield the authenticator that the settings choose, or None if requests need no token.
 
-    `on_error` is called for each change of a token file that cannot be read.
+    `on_error` is called whenever a token file has changed and its new content cannot be read.
 
     Raises:
         SettingsError: the settings cannot work, or there is no token.
@@ -39,9 +39,9 @@ async def open_authenticator(
 def build_token_authenticator(
     resolved: ResolvedSettings, *, on_error: Callable[[], None] = lambda: None
 ) -> TokenAuthenticator | None:
-    """Return the authenticator for the tokens of `kvctl token`. None: requests need no such token.
+    """Return the authenticator for the tokens of `kvctl token`, or None if the settings do not use these tokens.
 
-    `on_error` is called for each change of `auth.file` that cannot be read.
+    `on_error` is called whenever `auth.file` has changed and its new content cannot be read.
 
     Raises:
         SettingsError: `auth.file` cannot be read, or there is no token.
@@ -67,10 +67,10 @@ def is_open_by_default(resolved: ResolvedSettings) -> bool:
 
 
 def check_exposure(resolved: ResolvedSettings) -> None:
-    """Check that other machines cannot use a node that has no tokens by mistake.
+    """Refuse to listen on a public address without tokens, unless `auth.mode = "none"` allows it.
 
     Raises:
-        SettingsError: they could.
+        SettingsError: no tokens are configured, and `http.host` is not a loopback address.
     """
     host = resolved.settings.http.host
     if is_open_by_default(resolved) and not is_loopback(host):

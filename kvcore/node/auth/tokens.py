@@ -50,7 +50,7 @@ _UNKNOWN: Final = _TokenRecord(bytes(32), -math.inf, None)
 class TokenAuthenticator:
     """Authenticates requests with the tokens of the configuration and the token file.
 
-    It takes the same steps for valid, expired and unknown tokens, so the duration reveals nothing.
+    It takes the same steps for valid, expired and unknown tokens, so the time that it takes reveals nothing about them.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class TokenAuthenticator:
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Read the file. `on_error` is called if a later change cannot be read.
+        """Read the token file, if there is one. `on_error` is called if the file later changes and cannot be read.
 
         Raises:
             SettingsError: the file cannot be read, has a token twice, or there is no token.
@@ -79,12 +79,13 @@ class TokenAuthenticator:
             raise SettingsError("auth: there are no tokens; create one with kvctl token create")
 
     async def authenticate(self, token: str) -> Grant | None:
-        """Return what a token allows. None: it is not valid."""
+        """Return what a token allows, or None if the token is unknown or has expired."""
         table = self._table if self._file is None else self._file.content()
         digest = hash_token(token)
         record = table.get(digest, _UNKNOWN)
         matches = hmac.compare_digest(digest, record.digest)
         is_unexpired = self._clock() < record.expires_at
+        # Unlike `and`, `&` takes the same steps whether or not the token matches.
         return record.grant if matches & is_unexpired else None
 
 
@@ -96,7 +97,7 @@ def parse_tokens(content: bytes, name: str) -> tuple[Token, ...]:
     """Return the tokens of a TOML file with `[[tokens]]`. `name` is the name of the file, for messages.
 
     Raises:
-        SettingsError: the file is wrong. The message does not repeat its content.
+        SettingsError: the file is invalid. The message does not quote the file, which might contain a secret.
     """
     try:
         tree: dict[str, Any] = tomllib.loads(decode_text(content))

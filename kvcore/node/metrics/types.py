@@ -1,7 +1,8 @@
 """Counters, gauges and histograms that are cheap enough for every request.
 
-Those of prometheus_client lock a mutex for each value, and search the buckets of a histogram one by one. A node counts
-in one thread only. `MetricFamilies` gives the values to prometheus_client, which writes them out.
+The classes of prometheus_client lock a mutex for each update, and search the buckets of a histogram one by one. A node
+updates its metrics from one thread only, so these classes need no lock. `MetricFamilies` hands their values to
+prometheus_client, which only formats them.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ from prometheus_client.registry import Collector
 __all__ = ("Counter", "Gauge", "Histogram", "LabelValues", "MetricFamilies", "MetricFamily", "MetricInfo")
 
 LabelValues = Sequence[str] | str
-"""The values of a label, or a string that says where they come from."""
+"""For the documentation of a label: either all its possible values, or a string that describes them."""
 
 MetricType = Literal["counter", "gauge", "histogram"]
 
 Sample = tuple[str, dict[str, str], float]
-"""The suffix of the sample's name, its own labels, and the value."""
+"""One line of output: the suffix of its name, such as "_bucket", its additional labels, such as `le`, and its value."""
 
 
 class Child(Protocol):
@@ -93,9 +94,9 @@ class Histogram:
         self._sum += value
 
     def buckets(self) -> dict[float, float]:
-        """Return the number of values in each bucket by its upper bound.
+        """Return the number of values in each bucket, by the bucket's upper bound. The counts are not cumulative.
 
-        Those above all bounds count for the last bucket.
+        Values above the highest bound are counted in the last bucket.
         """
         counts: dict[float, float] = dict(zip(self._bounds, self._counts, strict=False))
         counts[self._bounds[-1]] += self._counts[-1]
@@ -115,7 +116,7 @@ C = TypeVar("C", bound=Child)
 
 
 class MetricInfo(NamedTuple):
-    """A metric for the documentation."""
+    """The description of a metric, from which the reference page is generated."""
 
     name: str
     type: MetricType
@@ -132,7 +133,7 @@ class MetricFamily(Generic[C]):
         self._children: dict[tuple[str, ...], C] = {}
 
     def labels(self, *values: str) -> C:
-        """Return the counter, gauge or histogram for these label values. Keep it if you use it often."""
+        """Return the counter, gauge or histogram for these label values. On a hot path, look it up once and keep it."""
         child = self._children.get(values)
         if child is None:
             if len(values) != len(self.info.labels):
@@ -145,7 +146,10 @@ class MetricFamily(Generic[C]):
         return self._children.items()
 
     def initialize_labels(self) -> Self:
-        """Show all combinations of values from the start, so that the first event is an increase."""
+        """Create every combination of label values with the value 0.
+
+        Otherwise a series would first appear with the value 1, and Prometheus would not see that event as an increase.
+        """
         for values in itertools.product(*self.info.labels.values()):
             self.labels(*values)
         return self
