@@ -1,13 +1,17 @@
-"""Applies mutations with one statement, however many there are, each as `kvcore.model.evaluate_mutation` decides.
+"""`Store.apply`: writes a batch of mutations with one statement, by the rules of `kvcore.model.evaluate_mutation`.
 
-upsert.sql writes the mutations that are newer than their key, its fences and the horizon. Both servers compare the
-versions with the row locked. The result of any other mutation follows from the stored entry, unless the mutation is
-newer. Then it has met a fence or the horizon, or the key has changed in between. That is rare, and a transaction
-decides it.
+There are three steps, and most batches need only the first:
 
-A statement whose reply was lost is sent again. If the first attempt was applied, the key has the version of the
-mutation, and the status is APPLIED. If the key has a newer version, nothing tells what the first attempt did: the
-status is UNKNOWN.
+1. upsert.sql writes each mutation that is newer than its key, than the prefix fences of its key, and than the purge
+   horizon. Both kinds of server compare with the key's version while they hold the lock on its row.
+2. For each mutation that was not written, read the key. If the key has the same version or a newer one, that decides
+   the result.
+3. A mutation that remains is newer than its key, but was not written. Either it is below a fence or the horizon, or the
+   key has changed between the two steps. That is rare, so an ordinary transaction decides it.
+
+If the reply to step 1 is lost, the statement is sent again. Suppose that the mutation has version 5. If the key then
+has version 5, one of the two attempts wrote it, and the status is APPLIED. If the key has version 6, the first attempt
+may or may not have been applied before it was overwritten, and the status is UNKNOWN.
 """
 
 from __future__ import annotations
@@ -36,9 +40,9 @@ from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 __all__ = ("NO_FENCES", "BatchWriter", "build_entry_parameters", "split")
 
 _MAX_STATEMENT_BYTES: Final = 4 << 20
-"""The approximate size limit of one statement. CockroachDB takes messages of 16 MiB, and splits writes of a few."""
+"""The approximate size limit of one statement. CockroachDB refuses messages of more than 16 MiB."""
 NO_FENCES: Final = "g"
-"""Sorts after every version."""
+"""A value for the parameter `fences_after` that matches no fence, because "g" sorts after every hex digit."""
 
 T = TypeVar("T")
 Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult]]]
@@ -51,10 +55,11 @@ class BatchWriter:
         self._database = database
         self._apply_in_transaction = apply_in_transaction
         self._results: dict[str, ApplyResult] = {}
-        self._in_doubt: set[str] = set()  # these keys may have been written, or may still be: the reply was lost
+        # The keys of statements whose reply was lost. They may have been written, or may still be written.
+        self._in_doubt: set[str] = set()
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        """Apply mutations of different keys.
+        """Apply mutations, each for a different key.
 
         Raises:
             RejectedByStoreError: The database refuses one of them.
@@ -85,7 +90,7 @@ class BatchWriter:
         return [mutation for mutation in mutations if mutation.key not in self._results]
 
     async def _upsert(self, mutations: Sequence[Mutation]) -> None:
-        """Write mutations that are all restored, or all not."""
+        """Run step 1. Either all of the mutations are `restored` or none is, because the statement has one flag."""
         parameters = build_entry_parameters(mutations, next(self._database.partitions))
         parameters["restored"] = mutations[0].restored
         parameters["fences_after"] = NO_FENCES if mutations[0].restored else min(parameters["versions"])
@@ -100,7 +105,7 @@ class BatchWriter:
                 self._results[mutation.key] = ApplyResult(ApplyStatus.APPLIED, mutation.version)
 
     async def _evaluate(self, mutations: Sequence[Mutation]) -> None:
-        """Find the results of the mutations that the store has already, or has superseded."""
+        """Run step 2: decide the mutations whose key already has the same version or a newer one."""
         rows = await self._database.run("get_metadata", {"keys": TextArray(mutation.key for mutation in mutations)})
         entries, now_ms = {key: Entry(*entry) for key, *entry in rows}, time.time_ns() // 1_000_000
         for mutation in mutations:
@@ -116,7 +121,7 @@ class BatchWriter:
 
 
 def build_entry_parameters(mutations: Sequence[Mutation], partition: Int8) -> dict[str, Any]:
-    """Return rows of `kvcore_entries`, and the partition that logs them, as parameters."""
+    """Return the parameters of a statement that writes entries: an array for each column, and the log partition."""
     entries = [mutation.entry for mutation in mutations]
     return {
         "keys": TextArray([mutation.key for mutation in mutations]),
@@ -135,7 +140,7 @@ def build_entry_parameters(mutations: Sequence[Mutation], partition: Int8) -> di
 
 
 def split(items: Iterable[T], get_size: Callable[[T], int], max_bytes: int) -> Iterator[list[T]]:
-    """Yield groups of up to `max_bytes`. A larger item is a group of its own."""
+    """Split items into groups of up to `max_bytes`. An item that is larger forms a group by itself."""
     group: list[T] = []
     group_bytes = 0
     for item in items:

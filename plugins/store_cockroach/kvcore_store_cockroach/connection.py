@@ -30,23 +30,23 @@ from kvcore_store_cockroach.target import ServerAddress, Target
 __all__ = ("INITIAL_LIMITS", "Connection", "Server", "connect", "connect_to_any", "connect_to_primaries", "time_limit")
 
 _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
-"""Begins a script, which PostgreSQL runs as one transaction."""
+"""The first statements of a script on PostgreSQL, which runs all statements of one message as one transaction."""
 _COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
     # https://www.cockroachlabs.com/docs/stable/session-variables
     "statement_timeout = '30s'",
     "lock_timeout = 0",
-    # While the statistics say that a table has few keys, the planner would read all of it for each write.
+    # If the statistics say that a table has few rows, the planner would read the whole table for each write.
     "disallow_full_table_scans = on",
     "large_full_scan_rows = 0",
-    "default_transaction_isolation = 'serializable'",  # fences and the purge depend on it
-    "default_transaction_use_follower_reads = off",  # they are seconds old
+    "default_transaction_isolation = 'serializable'",  # prefix fences and the purge rely on this level
+    "default_transaction_use_follower_reads = off",  # follower reads return data that is seconds old
 )
 _PARAMETER: Final = re.compile(r"%\((\w+)\)b(::[\w\[\]]+)")
 _FULL_RETRY_DELAY_S: Final = 0.25
 _FREE_CONNECTION_TIMEOUT_S: Final = 15.0
 """How long a command of kvctl waits for a free connection."""
 _SCRIPT_PARTS: Final = ("lock_keys", "snapshot", "delete_placeholders", "insert_results", "write_locked")
-"""The statements of transactions."""
+"""The statements that a transaction can use. They are prepared together."""
 _LIMITS: Final = {
     # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings
     # below 64 KB and values below 1 MB: https://www.cockroachlabs.com/docs/stable/bytes#size
@@ -55,7 +55,11 @@ _LIMITS: Final = {
     "PostgreSQL": Limits(max_key_bytes=2_600, max_value_bytes=64 << 20),
 }
 INITIAL_LIMITS: Final = _LIMITS["PostgreSQL"]
-"""Until the kind of server is known. Both take all that can be queued: a large value goes straight to the store."""
+"""The limits until the kind of server is known.
+
+A write that is queued under these limits suits both kinds. CockroachDB's limit for values is lower, but values above 4
+MiB are never queued: they go straight to the store, which then checks them.
+"""
 
 T = TypeVar("T")
 ConnectionCheck = Callable[["Connection"], Awaitable[None]] | None
@@ -94,43 +98,57 @@ class Server(msgspec.Struct, frozen=True):
 
 
 class Connection(AsyncConnection[TupleRow]):
-    """A connection that closes when a statement on it is cancelled, or leaves that to its pool.
+    """A connection to one server, with its own handling of cancellation and of poolers.
 
-    The driver would ask the server to cancel the statement, and make the caller wait for that for up to ten seconds.
-    But callers cancel because the server did not reply in time, and then it often does not reply to that request
-    either. The request would also end the wait of a commit for its standby, and show a write that a failover can lose.
+    **Cancellation.** If the caller of a statement is cancelled, psycopg normally asks the server to cancel the
+    statement, and waits up to ten seconds for that. This class never sends that request, for two reasons. Callers are
+    cancelled because the server is slow, so the request would often get no reply either. And if the statement is a
+    commit that waits for a synchronous standby, cancelling it would make a write visible that a failover can still
+    lose. Instead the connection is closed or, if it belongs to the pool, left for `Database` to deal with.
 
-    Behind a pooler such as PgBouncer, each transaction may get another session, which other programs use too. So there,
-    nothing is prepared, and each statement is sent in one message with settings that end with its transaction.
+    **Poolers.** Behind a pooler such as PgBouncer, each transaction may run in a different session, which other
+    programs use too. So no statement is prepared there. Each statement is sent in one message together with its
+    settings, and these last only until the end of its transaction.
     """
 
     address: ServerAddress
     server: Server
     opened_at: float
     waiting_since = 0.0
-    """When the last statement was sent."""
+    """The monotonic time at which the last statement was sent."""
     database: str
     schema: str
     identity: StoreIdentity
     replaced_by = ""
-    """The identity of a server that is known to have replaced this one."""
+    """If this is a former primary, the identity of the server that has replaced it: see `servers`."""
     started_at = ""
-    """The start time of PostgreSQL, which tells servers apart. Its timeline does not change while it is a primary."""
+    """The time at which the PostgreSQL server started. Empty on CockroachDB.
+
+    This identifies a running server, even if it has several addresses. A primary keeps its timeline until it restarts.
+    """
     system_id = timeline = 0
-    """0 if the server does not tell them."""
+    """PostgreSQL's system identifier and timeline. Each is 0 if the server does not reveal it."""
+    # `is_pooled`: the connection belongs to our own pool. `is_behind_pooler`: it leads to a proxy such as PgBouncer.
     is_pooled = is_behind_pooler = False
     skipped_standby = False
-    """Somebody has cancelled the wait of a commit for its standby. The server then reports success, with a warning."""
+    """True if somebody cancelled a commit on this connection while it waited for the synchronous standby.
+
+    The server then reports success and only adds a warning, although a failover could lose the write.
+    """
     limit: int | None = None
-    """How many connections the role and the database allow."""
+    """How many connections the role and the database allow, or None if there is no known limit."""
     templates: dict[str, tuple[bytes, Sequence[str]]]
     """The text and the parameter names of each statement that `render` has seen."""
     quoter: abc.Transformer
 
     @property
     def was_dropped(self) -> bool:
-        """Whether the other end has closed this idle connection. Nothing is sent to find out."""
-        if not hasattr(select, "poll"):  # Windows; elsewhere, select() fails for high descriptors
+        """Whether the other end has closed this idle connection.
+
+        This sends nothing. An idle connection expects no data, so a readable socket means that it is being closed.
+        """
+        # Windows has no poll(). Other systems need it, because select() fails for high descriptor numbers.
+        if not hasattr(select, "poll"):
             return bool(select.select([self], [], [], 0)[0])
         poll = select.poll()
         poll.register(self.pgconn.socket, select.POLLIN)
@@ -142,7 +160,7 @@ class Connection(AsyncConnection[TupleRow]):
         interval: float = 0.1,
         timeout: float | None = None,  # noqa: ASYNC109 - the signature of the driver
     ) -> T:
-        """Run a step of the driver."""
+        """Wait for the server. This overrides the method of psycopg, so that a cancellation sends no cancel request."""
         self.waiting_since = time.monotonic()
         try:
             return await waiting.wait_async(gen, self.pgconn.socket, interval=interval, timeout=timeout)
@@ -153,7 +171,7 @@ class Connection(AsyncConnection[TupleRow]):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a statement has not ended."""
+        """Whether a statement is still running."""
         return self.pgconn.transaction_status == TransactionStatus.ACTIVE
 
     async def finish_statement(self) -> None:
@@ -164,7 +182,10 @@ class Connection(AsyncConnection[TupleRow]):
     async def run(
         self, name: str, parameters: dict[str, Any] | None = None, *, prepare: bool = True
     ) -> Sequence[TupleRow]:
-        """Run the statement `<name>.sql` and return its rows. To prepare it takes one more round trip, once."""
+        """Run the statement `<name>.sql` and return its rows.
+
+        With `prepare`, the first use on a connection takes one more round trip, and later uses are faster.
+        """
         if name == "log_watermarks" and self.started_at and not self.timeline:
             name = "log_watermarks_without_wal"
         text = statement(name, self.server.kind)
@@ -176,10 +197,14 @@ class Connection(AsyncConnection[TupleRow]):
     async def configure(
         self, query: LiteralString = "", parameters: dict[str, Any] | None = None
     ) -> Sequence[TupleRow]:
-        """Set the variables on PostgreSQL. Run `query` in the same transaction, and return its rows."""
+        """Set the session variables on PostgreSQL, then run `query` in the same transaction and return its rows.
+
+        Raises:
+            StandbyError: The server is a standby.
+        """
         results = await self.run_script(_BEGIN + statement("session") + query, self._session | (parameters or {}))
         ((is_standby, self.started_at, _),) = results[0]
-        if is_standby:  # it may be behind, and old entries would get into the cache
+        if is_standby:  # a standby may be behind, and its old entries would get into the cache
             error = StandbyError("this server is a standby")
             error.version = str(self.server)
             raise error
@@ -196,9 +221,10 @@ class Connection(AsyncConnection[TupleRow]):
         return [await cursor.fetchall() async for _ in cursor.results() if cursor.rownumber is not None]
 
     async def send(self, script: bytes) -> list[TupleRow]:
-        """Run statements of `render` in one round trip, and return the rows of the last one.
+        """Run a script that was built with `render` in one round trip, and return the rows of its last statement.
 
-        A cursor would cost more CPU time than the server needs for a small transaction.
+        This bypasses the cursors of psycopg, which would use more CPU time than the server does for a small
+        transaction.
         """
         self.pgconn.send_query(script)
         return await self._read_results()
@@ -210,19 +236,26 @@ class Connection(AsyncConnection[TupleRow]):
                 raise psycopg.errors.error_from_result(result)
         if not last.ntuples:
             return []
-        transformer = Transformer(self)  # a new one, because it keeps the result
+        transformer = Transformer(self)  # not reused, because it would keep the last result in memory
         transformer.set_pgresult(last)
         return transformer.load_rows(0, last.ntuples, tuple)
 
     async def render(self, name: str, parameters: dict[str, Any]) -> bytes:
-        """Return the statement `<name>.sql` as a part of a script. Without a pooler, prepare it on its first use."""
+        """Return the statement `<name>.sql` with its parameters filled in, as a part of a script for `send`.
+
+        Without a pooler, the statement is prepared at its first use, and the result is only an EXECUTE command.
+        """
         if name not in self.templates:
             await self._add_templates(name)
         template, names = self.templates[name]
         return template % {name.encode(): self.quoter.as_literal(parameters[name]) for name in names}
 
     async def _add_templates(self, first: str) -> None:
-        """Prepare all statements of transactions in one round trip. One for each could exceed a deadline."""
+        """Prepare the statement `first`, and all other statements that a transaction can use.
+
+        This takes one round trip. With a round trip for each, the connection's first transaction could miss its
+        deadline.
+        """
         script = ""
         for name in {first, *_SCRIPT_PARTS} - self.templates.keys():
             text = statement(name, self.server.kind)
@@ -236,11 +269,14 @@ class Connection(AsyncConnection[TupleRow]):
             try:
                 await self.send(script.encode())
             except psycopg.Error:
-                await self.close()  # nothing tells which of them exist
+                await self.close()  # we cannot tell which of the statements were prepared
                 raise
 
     async def render_begin(self, idle_timeout_ms: int) -> bytes:
-        """Return a script that begins a transaction. The server ends it if this process is silent for the timeout."""
+        """Return a script that begins a transaction.
+
+        The server rolls the transaction back if this process sends nothing for `idle_timeout_ms`.
+        """
         if self.server.kind == "CockroachDB":
             return b"BEGIN; SET LOCAL idle_in_transaction_session_timeout = '%dms';" % idle_timeout_ms
         script = b"BEGIN;"
@@ -270,10 +306,10 @@ async def connect_to_any(
 ) -> Connection:
     """Connect to the first of the servers that works, and for which `check` raises no `psycopg.Error`.
 
-    If one has no free connection, try again as long as `should_retry()`.
+    If all fail, and at least one because it has no free connection, try again as long as `should_retry()` is true.
 
     Raises:
-        UnavailableError: None of them works. The message has the reason for each.
+        UnavailableError: No server works. The message has the reason for each server.
     """
     while True:
         reasons = []
@@ -290,7 +326,7 @@ async def connect_to_any(
 
 @asynccontextmanager
 async def connect_to_primaries(settings: PgwireSettings) -> AsyncIterator[list[Connection]]:
-    """Yield a connection to each primary, the newest timeline first, or to one node of CockroachDB.
+    """Yield a connection to each PostgreSQL primary, the newest timeline first. On CockroachDB, yield one connection.
 
     Raises:
         UnavailableError: No server works.
@@ -331,19 +367,24 @@ async def connect(settings: PgwireSettings, address: ServerAddress | str, check:
             await _prepare(connection, settings.schema)
         if check is not None:
             await check(connection)
-    except BaseException:  # also when cancelled; raised again
+    except BaseException:  # close it after a cancellation too; the error is raised again
         await connection.close()
         raise
     return connection
 
 
 def _on_notice(connection: Connection, notice: psycopg.errors.Diagnostic) -> None:
-    connection.skipped_standby |= notice.source_function == "SyncRepWaitForLSN"  # the message may be translated
+    # Recognise the warning by the server function that sends it, because its text may be in another language.
+    connection.skipped_standby |= notice.source_function == "SyncRepWaitForLSN"
 
 
 @asynccontextmanager
 async def time_limit(settings: PgwireSettings) -> AsyncIterator[None]:
-    """Limit one step of connecting, which takes up to ten round trips. Raises `psycopg.Error` after the timeout."""
+    """Limit the time for one step of connecting, which takes up to ten round trips.
+
+    Raises:
+        psycopg.Error: The step took longer than `connect_timeout_s`.
+    """
     timeout_s = Target.from_settings(settings).timeout_s
     try:
         async with asyncio.timeout(timeout_s):
@@ -357,7 +398,8 @@ async def _prepare(connection: Connection, schema: str | None) -> None:
     """Check the server and its database, find the schema, and set the variables of the session."""
     query = statement("server_info")
     if not connection.info.parameter_status("crdb_version"):
-        query = f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {query}"  # another client of a pooler may have set it
+        # Reset the search path, because behind a pooler another client may have changed it in this session.
+        query = f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {query}"
     [[row]] = await connection.run_script(query)
     version, connection.database, database_count, encoding, pid, path, migrated_schemas = row
     database = connection.info.dbname
@@ -368,14 +410,17 @@ async def _prepare(connection: Connection, schema: str | None) -> None:
     connection.server = Server.parse(version)
     if not (schema or path) and "search_path" in connection.info.options:
         raise psycopg.errors.InvalidSchemaName("no schema of the URL's search_path exists: create it, or set `schema`")
-    # Only this schema is searched, so that a table of the same name in another one is never used.
+    # Use the configured schema, or else the first schema in the search path that has kvcore's tables, or else the first
+    # schema in the path. The session then searches only that schema, so it never uses a table with the same name in
+    # another schema.
     connection.schema = schema or next(
         (name for name in path if name in migrated_schemas), path[0] if path else "public"
     )
     if connection.server.kind == "CockroachDB":
         await _prepare_cockroachdb(connection)
     else:
-        connection.is_behind_pooler = pid != connection.info.backend_pid  # at the login, a pooler makes up an id
+        # A pooler invents the process id that it reports at the login, so that id differs from the server's.
+        connection.is_behind_pooler = pid != connection.info.backend_pid
         await _prepare_postgresql(connection)
 
 
@@ -398,11 +443,12 @@ async def _prepare_postgresql(connection: Connection) -> None:
 
 
 async def _ask_if_allowed(connection: Connection, name: str) -> int:
-    """Return the result of a statement, or 0 if the server refuses its functions, as managed ones may."""
+    """Return the number that a statement selects, or 0 if the server forbids it, as some managed services do."""
     try:
         ((number,),) = await connection.run(name, prepare=False)
     except psycopg.Error as error:
-        # Temporary: a lost connection, a lack of resources, a cancellation, or a pooler that changed the server.
+        # These errors are temporary, and so do not mean that the statement is forbidden: a lost connection, a lack of
+        # resources, a cancellation, or a pooler that switched to another server.
         if connection.closed or (error.sqlstate or "08").startswith(("08", "53", "57", "58", "42704")):
             raise
         return 0

@@ -1,4 +1,7 @@
-"""States of a PostgreSQL server that void a guarantee, and that a session cannot override. Each ping looks for them."""
+"""Settings and states of a PostgreSQL server that break a guarantee, and that kvcore's session cannot override.
+
+Each ping looks for them. `/health` and `kvctl doctor` report them.
+"""
 
 from __future__ import annotations
 
@@ -59,5 +62,5 @@ _DANGERS: Final = {
 
 
 def describe_dangers(settings: PgwireSettings, names: Iterable[str]) -> list[Finding]:
-    """Describe the result of dangers.sql. The remedies are templates, which `doctor` fills in."""
+    """Return a finding for each name that dangers.sql has returned. `doctor` fills the placeholders in the remedies."""
     return [_DANGERS[name] for name in names if not (settings.trust_storage and name in _STORAGE)]

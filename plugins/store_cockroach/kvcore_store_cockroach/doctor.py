@@ -27,7 +27,8 @@ _CHECK_TIMEOUT_S: Final = 3.0
 """How long the checks of one server may take."""
 _STOP_ONE: Final = "stop the server that was replaced, or make it a standby"
 _CONNECTION_ERRORS: Final = (
-    # Why a connection failed, by the message: the driver has no code for it. The first pattern that matches counts.
+    # Patterns for the message of a failed connection, because the driver gives no error code for it. Each has a text
+    # "summary: remedy". The first pattern that matches is used.
     ("no reply", "the server does not reply: check it and the network, or raise store.{backend}.connect_timeout_s"),
     ("resolve host", "the host name is unknown: correct {hosts} or the name service"),
     ("connection refused|on socket .* no such file", "no server listens at this address: start it, or correct {hosts}"),
@@ -55,7 +56,7 @@ _CONNECTION_ERRORS: Final = (
     ("", "the connection failed: check {hosts} and the network"),
 )
 _STATEMENT_ERRORS: Final = (
-    # Failed statements for which there is a more exact remedy than that of `classify_error`.
+    # Patterns for failed statements that have a more exact remedy than `classify_error` gives.
     ("is a standby", "the server is a standby, and no primary was reached: add the primary to {hosts}, or promote it"),
     ("row-level security", "row security may hide keys: run `{disable_row_security}`"),
     (
@@ -89,7 +90,11 @@ async def diagnose(settings: PgwireSettings) -> Diagnosis:
 
 
 def _by_host(servers: Mapping[ServerAddress, Finding]) -> Iterator[Finding]:
-    """Yield the findings, without the addresses of a name that nothing listens on, unless that holds for all."""
+    """Yield the findings for each host.
+
+    A host name often has an address that nothing listens on, such as the IPv6 address of "localhost". Such an address
+    is left out, unless no address of the host accepts connections.
+    """
     for host in dict.fromkeys(address.host for address in servers):
         findings = [finding for address, finding in servers.items() if address.host == host]
         listening = [each for each in findings if "connection refused" not in each.evidence.lower()]
@@ -107,10 +112,10 @@ class _Doctor:
         self._reached: dict[ServerAddress, Connection] = {}
         self._ahead_ms: dict[str, int] = {}
         self._standbys: set[ServerAddress] = set()
-        self._primaries: dict[str, str] = {}  # by start time, because a server may have several addresses
-        self._findings: list[Finding] = []  # about the database as a whole
+        self._primaries: dict[str, str] = {}  # the address of each primary by its start time, which identifies it
+        self._findings: list[Finding] = []  # findings about the database as a whole, not about one server
         table = f"store.{settings.backend}"
-        self._placeholders = {  # for the placeholders in remedies
+        self._placeholders = {
             "backend": settings.backend,
             "hosts": f"{table}.url" if settings.url else f"{table}.hosts",
             "tls": f"sslmode in {table}.url" if settings.url else f"{table}.tls",

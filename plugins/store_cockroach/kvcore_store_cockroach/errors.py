@@ -1,7 +1,7 @@
 """What an error of the driver means: whether the statement ran, and whether to send it again.
 
-A single statement may be sent again: it only reads, or it checks versions before it writes. A transaction may start
-again unless its COMMIT is in doubt.
+It is always safe to send a single statement again, because it either only reads or compares versions before it writes.
+A transaction may start again, unless its COMMIT was sent and may have succeeded.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = (
 )
 
 NO_FREE_CONNECTION: Final = "too many (clients|connections)|connection slots|no more connections"
-"""Matches the messages of a server or pooler at its limit. The driver has no SQLSTATE for a failed login."""
+"""Matches the message of a server or pooler that is at its connection limit. A failed login has no SQLSTATE."""
 
 
 class Retry(Enum):
@@ -52,7 +52,7 @@ class Retry(Enum):
 class Failure(msgspec.Struct, frozen=True):
     """What an error means.
 
-    `reason` may say what an operator can do, after a colon; `evidence` is the message itself.
+    `reason` describes the problem, and may add a remedy after a colon. `evidence` is the error's own message.
     """
 
     retry: Retry
@@ -64,7 +64,7 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 class DevelopmentSchemaError(psycopg.errors.InvalidTableDefinition):
-    """Another development version has made the schema, and no migration leads from there."""
+    """Another development version of kvcore has made the schema, and this version cannot migrate it."""
 
 
 class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
@@ -74,14 +74,14 @@ class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
 
 
 class WrongServerError(psycopg.OperationalError):
-    """The server has another database or an older state than the process must use."""
+    """The server has a different database than the process must use, or an outdated copy of it."""
 
 
 _UNSENT_MESSAGES: Final = ("client_idle_timeout", "query_wait_timeout")
-"""PgBouncer ends a connection with these messages before it has passed the statement on."""
+"""PgBouncer closes a connection with one of these messages only if it has not passed the statement to the server."""
 _SQLSTATE_RULES: Final = (
-    # With the SQLSTATEs; two characters stand for all others of their class. Old versions of CockroachDB have CR000 for
-    # 40001.
+    # Each rule has what to do, the reason, and its SQLSTATEs. Two characters stand for all codes of that class which no
+    # other rule names. Old versions of CockroachDB use CR000 instead of 40001.
     # https://www.postgresql.org/docs/current/errcodes-appendix.html
     (Retry.SAME_CONNECTION, "too many concurrent writes of the same keys", "40001 40P01 55P03 CR000"),
     (Retry.SAME_CONNECTION, "other nodes keep saving the same results", "23505"),  # see insert_results.sql
@@ -109,7 +109,7 @@ _BY_STATE: Final = {state: (retry, reason) for retry, reason, states in _SQLSTAT
 
 def classify_error(error: psycopg.Error) -> Failure:
     """Return what an error means."""
-    # Errors that the driver raises itself have no SQLSTATE.
+    # Errors that the driver raises itself have no SQLSTATE, so choose a class of codes by the type of the exception.
     is_unsent = isinstance(error, (psycopg.ProgrammingError, psycopg.NotSupportedError))
     state = error.sqlstate or ("22" if isinstance(error, psycopg.DataError) else "42" if is_unsent else "08")
     retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state[:2]) or _BY_STATE["42"]
@@ -117,7 +117,9 @@ def classify_error(error: psycopg.Error) -> Failure:
         retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
     elif state == "42704" and "the_server_has_changed" in format_error(error):  # see session.sql
         retry, reason = Retry.OTHER_CONNECTION, "the pooler has changed the server"
-    elif state == "25P03":  # the session has ended, but the server and its other connections work
+    # The idle timeout of our transaction has ended the session. The server has not failed, so its other connections
+    # need not be replaced.
+    elif state == "25P03":
         retry, reason = Retry.SAME_CONNECTION, "this node was too slow to finish a transaction"
     elif isinstance(error, DevelopmentSchemaError):
         reason = format_error(error)
@@ -141,7 +143,8 @@ def unavailable(reason: object) -> UnavailableError:
 def translate_errors() -> Iterator[None]:
     """Turn exceptions of the driver and its pool into `OverloadedError` or `UnavailableError`, both "not-applied".
 
-    Use it only before a statement is sent. After that, `classify_error` tells whether the statement ran.
+    Use this only for code that runs before a statement is sent. After that, only `classify_error` can tell whether the
+    statement ran.
     """
     try:
         yield

@@ -1,4 +1,4 @@
-"""Adds the fence of a prefix."""
+"""Adds a prefix fence, and waits until no running write can miss it."""
 
 from __future__ import annotations
 
@@ -26,16 +26,22 @@ async def fence(database: Database, prefix: str, version: Version) -> None:
     try:
         await database.run("fence", {"prefix": prefix, "version": version}, on_in_doubt=may_exist.set)
         may_exist.set()
-        if server.kind == "PostgreSQL":  # CockroachDB is serializable
+        # CockroachDB is serializable, so it orders each write before or after the fence by itself.
+        if server.kind == "PostgreSQL":
             await _wait_for_writers(database)
     except UnavailableError as error:
         raise error.after(may_have_applied=may_exist.is_set()) from error.__cause__
 
 
 async def _wait_for_writers(database: Database) -> None:
-    """Wait for the running writes, whose snapshots may lack a new fence. A lock would make later writes wait too."""
+    """Wait until the writes that are running now have ended, because they may not have seen the new fence.
+
+    For example, a write of `a/1` with version 9 starts and finds no fence. Then the fence for `a/` with version 10
+    commits. If the deletion listed its keys now, it would miss `a/1`, which commits a moment later. A table lock would
+    prevent this too, but would block all later writes while it waits.
+    """
     writers = set(await database.run("writers"))
     delays = exponential_delays(0.002, _MAX_POLL_S)
     while writers:
-        await asyncio.sleep(next(delays))  # the database does not announce their end, so poll
+        await asyncio.sleep(next(delays))  # the database does not announce the end of a transaction, so poll
         writers.intersection_update(await database.run("writers"))

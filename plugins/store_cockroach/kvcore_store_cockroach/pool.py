@@ -1,12 +1,13 @@
 """Runs statements on a pool of connections to several servers.
 
-The pool is that of psycopg. It does not know that one server may fail while the others work, and if none works, a call
-would wait for its timeout and not learn the reason. So this module makes the connections for the pool, and remembers
-what failed.
+The pool comes from psycopg, but lacks two things. It does not know that one server may fail while the others work. And
+if no server works, a call would wait until its timeout without learning why. So this module makes the connections for
+the pool, and remembers which servers have failed and why.
 
-A statement whose caller has given up gets a moment to end, because a new connection costs many round trips. Then its
-connection is closed, and the server ends it. Only a commit that waits for a synchronous standby goes on, and keeps its
-session. So no further write is sent while such commits wait.
+If the caller of a statement is cancelled, the statement gets a moment to finish, because replacing its connection would
+cost many round trips. If it does not finish, the connection is closed, and the server then aborts the statement. The
+exception is a commit that waits for a synchronous standby: it goes on waiting, and keeps its session. More writes would
+use up all sessions of the server in this way, so no write is sent while such a commit waits.
 """
 
 from __future__ import annotations
@@ -46,13 +47,13 @@ from kvcore_store_cockroach.target import ServerAddress, Target
 __all__ = ("Database",)
 
 _MAX_CONNECTION_AGE_S: Final = 300.0
-"""Connections are replaced after this time, so that a server that was down gets its share again."""
+"""Connections are replaced after this time, so that a server which was down gets its share of them again."""
 _FAILURE_COOLDOWN_S: Final = 10.0
 """For this time after a server has failed a call, new connections go to the other servers first."""
 _IDLE_TIMEOUT_S: Final = 10.0
-"""A connection that was not needed for this time is closed, so that other processes can have it."""
+"""A connection that was not used for this time is closed, so that other processes can use the server's capacity."""
 _FREE_CONNECTION_TIMEOUT_S: Final = 5.0
-"""How long a process without any connection waits for a free one."""
+"""How long a process that has no connection keeps trying when the server is at its connection limit."""
 _MAX_WAITING: Final = 1000
 _PARTITIONS: Final = 16
 """Number of change log partitions. The migrations and log_watermarks.sql have the same number."""
@@ -60,9 +61,9 @@ _MAX_ATTEMPTS: Final = 8
 _MIN_RETRY_DELAY_S: Final = 0.005
 _MAX_RETRY_DELAY_S: Final = 0.32
 _REPLY_SHARE: Final = 0.25
-"""The share of the connect timeout after which a server that has not replied to an abandoned statement has failed."""
+"""The fraction of `connect_timeout_s` that an abandoned statement may take before its server counts as failed."""
 _MIN_REPLY_WAIT_S: Final = 0.02
-"""The reply may be there already, if it was this process that was slow."""
+"""An abandoned statement gets at least this long. If this process was the slow side, the reply has already arrived."""
 _STALLED: Final = "commits of the database wait for a synchronous standby: start the standby, or replace it"
 _FAILED_SERVER: Final = (Retry.IN_DOUBT, Retry.OTHER_CONNECTION)
 
@@ -80,30 +81,33 @@ class Database:
         self._reply_timeout_s = _REPLY_SHARE * Target.from_settings(settings).timeout_s
         self._turns = count(random.randrange(1 << 16))  # noqa: S311 - spreads the processes over the servers
         self._tasks: set[asyncio.Task[None]] = set()
+        # True after a statement has timed out on PostgreSQL. The next write then checks for a missing standby.
         self._commits_may_wait = False
         self._failed_at: dict[ServerAddress, float] = {}  # when a server last failed a call
-        self._connect_failure = (0.0, "")  # when the last failed attempt to connect began, and why it failed
+        self._connect_failure = (0.0, "")  # when the last failed attempt to connect began, and its error
         self._succeeded_at = 0.0  # when a statement last succeeded
         self._waiters: set[asyncio.Timeout] = set()  # one for each call that waits for a connection
         self._connections: WeakSet[Connection] = WeakSet()
         self._retries = 0
         self.partitions = cycle(map(Int8, random.sample(range(_PARTITIONS), _PARTITIONS)))
-        """The parameter `partition` for each statement that changes keys on CockroachDB."""
+        """Yields the partition of the change log for each write on CockroachDB. PostgreSQL's trigger chooses itself."""
         self._pool: AsyncConnectionPool[Connection] = AsyncConnectionPool(
             connection_class=_PooledConnection,
             kwargs={"connector": self._connect},
-            min_size=1,  # made at once; if that takes long, the first call makes another one, to the next server
+            # The pool opens this connection at the start. If that is slow, the first call opens a second connection,
+            # which tries the next server.
+            min_size=1,
             max_size=settings.max_connections,
             open=False,
             max_waiting=_MAX_WAITING,
             max_lifetime=_MAX_CONNECTION_AGE_S,
             max_idle=_IDLE_TIMEOUT_S,
-            reconnect_timeout=0,  # the next call tries again
+            reconnect_timeout=0,  # do not retry in the background: the next call connects again
         )
 
     async def open(self) -> None:
         """Start to connect, in the background."""
-        # The pool logs each use of a connection, and the failures, which the calls report anyway.
+        # The pool would log each use of a connection, and also each failure, which the calls report anyway.
         logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
         await self._pool.open()
         self._start_task(self.servers.run())
@@ -120,7 +124,7 @@ class Database:
         return PoolStats(open=len(connections), in_use=in_use, limit=self._pool.max_size, retries=self._retries)
 
     async def states(self) -> Sequence[ServerState]:
-        """Return the state of each server now."""
+        """Return the current state of each server. If there is only one address, ask it through the pool."""
         if states := await self.servers.states():
             return states
         target = Target.from_settings(self._settings)
@@ -150,7 +154,7 @@ class Database:
     ) -> Sequence[TupleRow]:
         """Run the statement `<name>.sql` and return its rows. If it fails, send it again where that can help.
 
-        `on_in_doubt` is called each time that the statement may have run, but its reply was lost.
+        `on_in_doubt` is called whenever a reply is lost, so that the statement may or may not have run.
 
         Raises:
             RejectedByStoreError: The database will never accept the parameters. The statement did not run.
@@ -165,7 +169,7 @@ class Database:
     ) -> T:
         """Call `action` with a connection, with the retries and errors of `run`.
 
-        `on_in_doubt` may raise to stop them.
+        `on_in_doubt` may raise an exception to prevent the retry. `writes` says whether `action` may change rows.
         """
         if writes and self._commits_may_wait:
             if await self.run("stalled") == [(True,)]:
@@ -187,21 +191,25 @@ class Database:
                 on_in_doubt()
             if failure.retry is Retry.NEVER or attempt == _MAX_ATTEMPTS:
                 raise unavailable(failure)
-            if failure.retry is Retry.SAME_CONNECTION or attempt > 1:  # another connection often helps at once
+            # The first retry on another connection often works, so it starts without a delay.
+            if failure.retry is Retry.SAME_CONNECTION or attempt > 1:
                 await asyncio.sleep(random.uniform(0.5, 1.5) * delay_s)  # noqa: S311 - not used for security
             self._retries += 1
 
     @asynccontextmanager
     async def _connection(self) -> AsyncIterator[Connection]:
-        """Lend a connection. If its server fails, this and all older connections to it are replaced."""
+        """Lend a connection. If its server fails, this connection and all older ones to that server are replaced."""
         task = asyncio.current_task()
         cancellations = task.cancelling() if task else 0
         connection = await self._acquire()
         try:
             if task and task.cancelling() > cancellations:
-                raise asyncio.CancelledError  # `asyncio.wait_for`, which the pool uses, can lose it on Python 3.11
+                # The pool uses `asyncio.wait_for`, which on Python 3.11 can swallow a cancellation. Raise it again.
+                raise asyncio.CancelledError
             yield connection
-            if not self.servers.is_current(connection):  # its reply must not get into the cache of the new timeline
+            # If a failover became known during the call, discard the reply. It may have data that the new primary
+            # lacks, and must not get into the cache.
+            if not self.servers.is_current(connection):
                 raise WrongServerError("another server has replaced this one")
             if connection.skipped_standby:
                 raise psycopg.OperationalError("a commit has not waited for the synchronous standby")
@@ -212,7 +220,8 @@ class Database:
             raise
         finally:
             if not connection.is_busy:
-                # The pool loses the connection if it is cancelled while it wakes a waiting call.
+                # If `putconn` is cancelled while it hands the connection to a waiting call, the pool loses the
+                # connection. So shield it whenever calls are waiting.
                 await (
                     asyncio.shield(self._pool.putconn(connection)) if self._waiters else self._pool.putconn(connection)
                 )
@@ -222,7 +231,7 @@ class Database:
                 self._start_task(self._reclaim(connection))
 
     async def _reclaim(self, connection: Connection) -> None:
-        """Return the connection of an abandoned statement to the pool, or close it if the server is slow."""
+        """Let an abandoned statement finish and return its connection to the pool. If it takes too long, close it."""
         remaining_s = connection.waiting_since + self._reply_timeout_s - time.monotonic()
         try:
             async with asyncio.timeout(max(remaining_s, _MIN_REPLY_WAIT_S)):
@@ -238,7 +247,7 @@ class Database:
             await self._pool.putconn(connection)
 
     async def _give_up(self, connection: Connection) -> None:
-        """Close a connection whose server has failed."""
+        """Close a connection, record that its server has failed, and look for a new primary."""
         self._failed_at[connection.address] = time.monotonic()
         self.servers.expect_failover()
         await connection.close()
@@ -251,10 +260,10 @@ class Database:
         return [connection.address for connection in self._connections if not connection.closed]
 
     async def _acquire(self) -> Connection:
-        """Take a connection from the pool, or wait until there is one, or connecting has failed."""
+        """Take a usable connection from the pool, and wait if there is none. Fail as soon as connecting has failed."""
         started_at = time.monotonic()
         while True:
-            waiter = asyncio.timeout(None)  # ends when connecting has failed
+            waiter = asyncio.timeout(None)  # no deadline: `_connect` makes it expire if connecting fails
             try:
                 async with waiter:
                     self._waiters.add(waiter)
@@ -262,10 +271,13 @@ class Database:
                         connection = await self._pool.getconn()
             except TimeoutError as error:
                 attempted_at, reason = self._connect_failure
+                # An attempt that began before this call does not count, because the server may be back by now.
                 if attempted_at > started_at:
                     raise UnavailableError(reason, outcome="not-applied") from error
             else:
-                # After sending on a dropped connection, nothing would tell whether the statement ran.
+                # Discard the connection if its server has failed or been replaced since it was opened, or if the other
+                # end has closed it. This must be checked first: if a statement fails on a closed connection, we cannot
+                # tell whether it ran.
                 if (
                     connection.opened_at > self._failed_at.get(connection.address, -math.inf)
                     and self.servers.is_current(connection)
@@ -278,7 +290,7 @@ class Database:
                 self._waiters.discard(waiter)
 
     async def _connect(self) -> Connection:
-        """Connect for the pool, each time to the next server that works."""
+        """Make a new connection for the pool. Successive calls spread their connections over the working servers."""
         started_at = time.monotonic()
         addresses = await self._order_addresses()
 
@@ -291,7 +303,8 @@ class Database:
             connection = await connect_to_any(self._settings, addresses, self.servers.admit, should_retry)
         except UnavailableError as error:
             if self._succeeded_at > started_at and self.stats().open:
-                raise  # the server is only busy, so the calls wait for the connections that work
+                # Other connections still work, so the server is only busy. The waiting calls go on waiting for them.
+                raise
             self._connect_failure = (started_at, str(error))
             while self._waiters:
                 self._waiters.pop().reschedule(0)
@@ -299,13 +312,13 @@ class Database:
         connection.is_pooled = True
         self._connections.add(connection)
         self.server = connection.server
-        # Leave half of a low limit to other nodes and to kvctl.
+        # Use at most half of the server's connection limit, so that other nodes and kvctl can connect too.
         share = max(connection.limit // 2, 1) if connection.limit else self._settings.max_connections
         await self._pool.resize(1, min(share, self._settings.max_connections))
         return connection
 
     async def _order_addresses(self) -> list[ServerAddress]:
-        """Return all addresses, those first that are likely to work. Equal ones take turns."""
+        """Return all addresses, those most likely to work first. Among equals, the order rotates with each call."""
         addresses = await Target.from_settings(self._settings).resolve()
         now_s, first = time.monotonic(), next(self._turns) % len(addresses)
         self._failed_at = {key: at for key, at in self._failed_at.items() if at > now_s - 2 * _MAX_CONNECTION_AGE_S}

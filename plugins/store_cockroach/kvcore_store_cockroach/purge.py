@@ -1,4 +1,4 @@
-"""Frees expired values and removes old rows. Each statement finds them in an index."""
+"""The purge: frees expired values and removes old rows. Each statement finds its rows through an index."""
 
 from __future__ import annotations
 
@@ -16,23 +16,30 @@ __all__ = ("Purger",)
 
 _MAX_ROWS: Final = 2_000
 _MAX_BYTES: Final = 16 << 20
-"""A call frees no further value after this many bytes, because writers of these keys wait for it."""
+"""A call stops freeing values after this many bytes, because it locks their rows, and writers have to wait for it."""
 _ROWS_PER_RAISE: Final = 20_000
-"""Every write reads the horizon, so it is raised for many calls at once."""
+"""The purge horizon is raised for this many rows at once. Every write reads its row, so it should change rarely."""
 
 
 class Purger:
     """Purges a database: see `kvcore.backends.Store.purge`.
 
-    On PostgreSQL, a write reads the horizon from its snapshot, but looks for the row of its key later. Suppose that the
-    horizon rises and the tombstone is removed in between. The write would then bring the key back. So rows are removed
-    only below a horizon that is *settled*: all writes that were running when it rose have ended. No call waits for
-    that.
+    On PostgreSQL, a tombstone must not be removed right after raising the purge horizon. A write reads the horizon from
+    the snapshot that it takes at its start, but looks for the row of its key later. For example:
+
+    1. A late write with version 4 starts, and reads the horizon 0. Its key has a tombstone with version 5.
+    2. The purge raises the horizon to 5, and removes the tombstone.
+    3. The write finds no row, and so brings the deleted key back.
+
+    So rows are removed only up to a horizon that is *settled*: all writes that were running when it was raised have
+    ended. `purge` does not wait for these writes. It remembers them, and a later call checks whether they have ended.
     """
 
     def __init__(self, database: Database) -> None:
         self._database = database
         self._lock = asyncio.Lock()
+        # `_raised` is the horizon that this process last asked for. It becomes `_settled` when the transactions in
+        # `_writers` have ended.
         self._settled = self._raised = ZERO
         self._writers: set[TupleRow] = set()
 
@@ -66,13 +73,17 @@ class Purger:
         return removed + await self._remove("purge_fences", parameters, limit - removed)
 
     async def _advance(self, bounds: dict[str, Any]) -> bool:
-        """Raise the horizon for the rows that are due, or check the writers. Return True if it has settled now."""
+        """Take the next step towards a higher settled horizon, and return True if one has been reached.
+
+        If the last raise has not settled yet, check on its writers. Otherwise raise the horizon to cover the oldest
+        rows.
+        """
         run = self._database.run
         if self._writers:
             self._writers &= set(await run("writers"))
         else:
             ((stored, *stamps),) = await run("next_horizon", bounds | {"limit": Int8(_ROWS_PER_RAISE)})
-            self._settled = min(self._settled, stored)  # a restore may have set it back
+            self._settled = min(self._settled, stored)  # restoring a backup may have lowered the horizon
             if (wanted := max(filter(None, stamps), default=ZERO)) <= self._settled:
                 return False
             await run("raise_horizon", {"horizon": wanted})

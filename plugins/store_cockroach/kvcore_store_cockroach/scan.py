@@ -1,7 +1,8 @@
-"""Lists keys along the index of live keys, in short steps.
+"""Lists keys in short steps, using the index of live keys.
 
-The index has no tombstones, but it has expired keys until the purge reaches them, and millions can expire at once. So
-each statement reads a bounded number of rows, each call ends after a third of a second, and the next call continues.
+That index has no tombstones, but it has expired keys until the purge reaches them, and millions of keys can expire at
+once. So each statement reads a bounded number of rows, and each call ends after about a third of a second, even if its
+page is not full. The caller then continues from where the page ended.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ __all__ = ("scan",)
 _MAX_CALL_S: Final = 0.3
 _STEP_ROWS: Final = 2_000
 _FIRST_ROWS: Final = 128
-"""Rows that the first statement of a listing reads: each key may have 64 KiB."""
+"""The first statement of a call reads at most this many rows, because each key may be as large as 64 KiB."""
 
 
 async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
@@ -29,7 +30,7 @@ async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
     deadline_at, now_ms = time.monotonic() + _MAX_CALL_S, time.time_ns() // 1_000_000
     items: list[KeyMetadata] = []
     after, read_bytes = "", 0
-    extra_rows = 1  # read in addition to the rows that the page still needs
+    extra_rows = 1  # rows to read beyond those that the page needs, to learn whether more keys follow
     count = min(limit + extra_rows, _FIRST_ROWS)
     while True:
         rows = await _next_rows(database, key_range, count)

@@ -1,12 +1,15 @@
 """The schema of the database: how it is created, updated and checked.
 
-On PostgreSQL, a run is one transaction under a lock, and fails if a name is taken. So an object belongs to kvcore
-exactly if its migration is recorded. CockroachDB changes a schema in the background, outside of transactions. There,
-each statement runs by itself and may run twice, and only its columns show whether a table belongs to kvcore.
+On PostgreSQL, all missing migrations run in one transaction under a lock, and fail if another program has taken one of
+their names. So a table belongs to kvcore if and only if its migration is recorded in `kvcore_migrations`.
 
-A version of kvcore needs all its migrations. It also works after later ones, unless they have recorded a higher
-`oldest_version`. Until the first release, a change of the schema edits the migration 0001. Its checksum then shows that
-another development version has made a database.
+CockroachDB changes a schema in the background, outside of transactions. So there each statement runs by itself, and
+runs a second time if a migration is interrupted and repeated. A table can then exist before its migration is recorded,
+and only its columns show whether it belongs to kvcore.
+
+A release of kvcore needs all migrations that it knows. It can also use a schema that has later migrations, unless one
+of these has recorded an `oldest_version` above this release. Until the first release, a change of the schema edits
+migration 0001 in place. A different checksum then shows that another development version has made the database.
 """
 
 from __future__ import annotations
@@ -86,7 +89,7 @@ async def check(connection: Connection) -> None:
 
 
 async def _find_missing(connection: Connection) -> dict[str, LiteralString]:
-    """Return the migrations that are not recorded. Fail unless this version can work with all recorded ones."""
+    """Return the migrations that have not been applied. Raise if this release cannot use one that has been."""
     scripts = migrations(connection.server)
     try:
         applied = sorted(await connection.run("applied_migrations", prepare=False))
@@ -109,7 +112,7 @@ def _checksum(script: str) -> str:
 
 
 async def _check_usage(connection: Connection) -> None:
-    """Check that the user may use the schema. Otherwise the server would say that the tables do not exist."""
+    """Check that the user may use the schema. Without that privilege, the server only says that tables are missing."""
     if await connection.run("may_use", {"schema": connection.schema}) == [(False,)]:
         raise psycopg.errors.InsufficientPrivilege(f"missing: USAGE on the schema {connection.schema}")
 
@@ -145,7 +148,11 @@ def _explain(error: psycopg.Error, settings: PgwireSettings) -> str:
 
 
 async def _migrate_between_requests(connection: Connection, settings: PgwireSettings) -> list[str]:
-    """Migrate PostgreSQL. Requests wait behind a migration that waits for a lock, so it gives up and tries again."""
+    """Migrate PostgreSQL without stalling requests.
+
+    While a migration waits for a table lock, all requests queue up behind it. So it waits only briefly, and tries
+    again.
+    """
     for _ in range(_MAX_ATTEMPTS - 1):
         with suppress(psycopg.errors.LockNotAvailable):
             return await _migrate_postgresql(connection, settings)
@@ -161,7 +168,7 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
         missing = await _prepare_schema(connection, settings)
         (visible_before,) = await connection.run_script(sql.statement("visible"), names)
         for name, script in missing.items():
-            # It takes long to change a large table.
+            # Changing a large table may take long, but waiting for its lock must not.
             await connection.configure("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '200ms'")
             await connection.execute(script)
             await _record(connection, name, script)
@@ -191,14 +198,16 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
         if "kvcore_migrations" not in existing_tables or not columns >= _COLUMNS[table]:
             raise psycopg.errors.DuplicateTable(f'relation "{table}" already exists in the schema {connection.schema}')
     if not existing_tables and not settings.schema:
-        # After a change of the search path, new tables would look as if all keys were gone.
+        # The user's search path may have changed since the tables were created. New, empty tables in another schema
+        # would then make it look as if all keys were gone.
         others = [name for (name,) in await connection.run("own_schemas") if name != connection.schema]
         if others:
             raise UnavailableError(
                 f"the schema {others[0]} has tables of kvcore, but is not in the search_path: "
                 f'set store.{settings.backend}.schema to "{others[0]}", or to "{connection.schema}" for new tables'
             )
-    if not rows:  # the statement needs a privilege even if the schema exists
+    # Only if the schema is missing, because this statement needs a privilege even with IF NOT EXISTS.
+    if not rows:
         await connection.execute(SQL("CREATE SCHEMA IF NOT EXISTS {}").format(Identifier(connection.schema)))
     await _check_usage(connection)
     return await _find_missing(connection) if existing_tables else migrations(connection.server)
@@ -216,7 +225,7 @@ def _split_statements(script: LiteralString) -> list[LiteralString]:
 
 
 async def _execute_with_retries(connection: Connection, statement: LiteralString) -> None:
-    """Run a statement of a migration. It can fail while another node runs it."""
+    """Run a statement of a migration, with retries, because it can fail while another node runs the same statement."""
     for attempt in range(1, _MAX_ATTEMPTS + 1):
         try:
             await connection.execute(statement)

@@ -1,9 +1,14 @@
 """Decides which of the servers a process may use, and describes them all.
 
-After a failover, the former primary may start again and accept writes. Only its timeline tells it from the promoted
-server. So each connection must have the newest identity that the process knows: see `kvcore.backends.identity`. The
-process learns it from its connections, from the cache, from a *survey* of all addresses, and from the mark that other
-processes have left in a former primary.
+After a failover, the former primary may start again and accept writes. It differs from the promoted server only in its
+*timeline*, a number that PostgreSQL raises at each promotion. So a process uses a connection only if the server has the
+newest identity that the process knows: see `kvcore.backends.identity`. It learns of a newer identity in four ways:
+
+* from the connections that it opens;
+* from the cache, which remembers the newest identity that any process has seen;
+* from a *survey*, which connects to every configured address;
+* from the *mark* in a former primary: a process that finds a former primary writes the identity of its successor into
+  `kvcore_store.replaced_by`.
 """
 
 from __future__ import annotations
@@ -31,20 +36,23 @@ logger = logging.getLogger(__name__)
 
 _SURVEY_INTERVAL_S: Final = 5.0
 _SURVEY_WAIT_S: Final = 10.0
-"""How long a new server waits at most for the replies of the others, one of which may have replaced it."""
+"""How long the first connection to a server waits for the survey, which may find that the server has been replaced."""
 _PROMOTION_WAIT_S: Final = 0.3
-"""The same after a failover. The server that has failed is likely to be silent."""
+"""The same wait if the server was just promoted. It is short, because the failed server will probably not reply."""
 
 
 class _Reply(NamedTuple):
-    """What a survey has found at an address. `connection` is closed, and None unless the server takes writes."""
+    """What a survey has found at an address.
+
+    `connection` is None unless the server takes writes. It is already closed, and is kept only for its attributes.
+    """
 
     state: ServerState
     connection: Connection | None = None
 
 
 class Servers:
-    """The servers in the settings. `in_use` returns the addresses that the process has connections to."""
+    """Tracks the configured servers. `in_use` returns the addresses to which the process has open connections."""
 
     def __init__(
         self, settings: PgwireSettings, tracker: IdentityTracker, in_use: Callable[[], Iterable[ServerAddress]]
@@ -53,16 +61,16 @@ class Servers:
         self._tracker = tracker
         self._in_use = in_use
         self._is_closed = False
-        self._chosen: Connection | None = None  # the last one that was admitted
+        self._chosen: Connection | None = None  # the last connection that `admit` has allowed
         self._replies: dict[ServerAddress, _Reply] = {}
         self._survey: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
-        """Look for a second primary until cancelled. The nodes of CockroachDB cannot diverge."""
+        """Survey the servers regularly until cancelled, to detect a second primary. CockroachDB cannot have one."""
         try:
             while self._chosen is None or self._chosen.server.kind == "PostgreSQL":
                 await asyncio.wait([self._start_survey()])
-                await asyncio.sleep(_SURVEY_INTERVAL_S)  # each survey connects to every server
+                await asyncio.sleep(_SURVEY_INTERVAL_S)  # not more often, because a survey connects to every server
             await asyncio.Event().wait()
         finally:
             self._is_closed = True
@@ -70,7 +78,7 @@ class Servers:
                 await asyncio.wait([self._survey])
 
     def rank(self, address: ServerAddress) -> int:
-        """Return 0 if an address is likely to have the primary, 1 if it may after a failover, and 2 if it is down."""
+        """Rank an address: 0 is probably the primary, 1 could become the primary, and 2 was down in the last survey."""
         reply = self._replies.get(address)
         if reply is None or (self._chosen and self._chosen.server.kind == "CockroachDB"):
             return 0
@@ -79,28 +87,32 @@ class Servers:
         return 2 if reply.state.status == "down" else 1
 
     def observe_acceptance(self, accepted_at_ms: int) -> None:
-        """Note when the database in use was last accepted. Open connections would not show a change."""
+        """Record the time of the last `kvctl store accept`, as a ping has read it from the database in use.
+
+        A connection reads its identity only once, so a process with open connections would not notice the command.
+        """
         if (newest := self._tracker.newest) is not None:
             self._tracker.observe(replace(newest, accepted_at_ms=accepted_at_ms))
 
     def expect_failover(self) -> None:
-        """Ask all servers now, because the one in use has failed."""
+        """Start a survey now, because the server in use has failed and another may have been promoted."""
         if self._chosen and self._chosen.server.kind == "PostgreSQL" and not self._is_closed:
             self._start_survey()
 
     def is_current(self, connection: Connection) -> bool:
-        """Return True if nothing is known to have replaced the server of a connection."""
+        """Return True unless the server of a connection is known to have been replaced."""
         return connection.identity == self._tracker.newest
 
     async def admit(self, connection: Connection) -> None:
         """Check that the process may use a new connection.
 
         Raises:
-            psycopg.Error: It may not, or the server does not reply.
+            psycopg.Error: The server has been replaced, has a schema that cannot be used, or does not reply.
         """
         async with time_limit(self._settings):
             await identify(connection)
         chosen = self._chosen
+        # Before switching to a server, compare it with all other primaries that a survey finds.
         if connection.server.kind == "PostgreSQL" and (chosen is None or chosen.started_at != connection.started_at):
             is_promoted = chosen is not None and connection.identity.replaces(chosen.identity)
             if not (self._survey and self._survey.done() and connection.started_at in self._find_primaries()):
@@ -117,11 +129,12 @@ class Servers:
         self._chosen = connection
 
     def warnings(self) -> list[str]:
-        """Return a warning for each further primary."""
+        """Return a warning for each primary besides the one in use."""
         if self._chosen is None or not self.is_current(self._chosen):
             return []
         primaries = self._find_primaries()
-        if len(primaries) == 1 and self.is_current(*primaries.values()):  # it may have restarted since
+        # The only primary is the one in use, even if a restart has changed its start time.
+        if len(primaries) == 1 and self.is_current(*primaries.values()):
             return []
         return [
             f"{other.address} is a second primary, which this process does not use: stop it, or make it a standby"
@@ -132,13 +145,14 @@ class Servers:
     async def states(self) -> Sequence[ServerState]:
         """Return the state of each server, or nothing if there is only one address.
 
-        It waits for the survey that is running, if any. So a state can be as old as that survey.
+        This starts a survey, or joins the one that is running. So a state can be as old as the start of that survey.
         """
         await asyncio.shield(self._start_survey())
         states: list[ServerState] = []
         for host in Target.from_settings(self._settings).hosts:
             replies = [reply for address, reply in self._replies.items() if address.host == host]
-            # A name often has an address that nothing listens on, or two of one server.
+            # A host name often has an address that nothing listens on, or two addresses of the same server. Show each
+            # server once.
             distinct = {
                 reply.connection.started_at if reply.connection and reply.connection.started_at else id(reply): reply
                 for reply in replies
@@ -159,7 +173,11 @@ class Servers:
         return {connection.started_at: connection for connection in connections if connection is not None}
 
     def _check_rivals(self, connection: Connection) -> None:
-        """Find the newest of the primaries, and tell the tracker. Raise `WrongServerError` if none is the newest."""
+        """Find the newest of all primaries, including this connection's server, and pass its identity to the tracker.
+
+        Raises:
+            WrongServerError: There are two primaries, and neither is newer than the other.
+        """
         others = [other for other in self._find_primaries().values() if other.address != connection.address]
         newest = connection
         for other in others:
@@ -177,14 +195,18 @@ class Servers:
         return self._survey
 
     async def _run_survey(self) -> None:
-        # A name may have moved to another server while the former one keeps its connections.
+        # Include the addresses in use, because a host name may now lead to another server while our connections to the
+        # former server are still open.
         addresses = dict.fromkeys([*await Target.from_settings(self._settings).resolve(), *self._in_use()])
         if len(addresses) == 1:
-            addresses = {}  # the pool tells all, and another connection might take the last one that the server allows
+            # With one address there is nothing to compare, and an extra connection might be the last that the server
+            # allows.
+            addresses = {}
         self._replies = {address: reply for address, reply in self._replies.items() if address in addresses}
         warnings, newest = self.warnings(), self._tracker.newest
         await asyncio.gather(*map(self._ask, addresses))
-        if self._tracker.newest is not newest:  # a former primary that replied first has no mark yet
+        # A former primary that replied before its successor was not marked, so ask it again.
+        if self._tracker.newest is not newest:
             replaced = [other.address for other in self._find_primaries().values() if not self.is_current(other)]
             await asyncio.gather(*map(self._ask, replaced))
         for warning in self.warnings():
@@ -195,7 +217,8 @@ class Servers:
         try:
             async with await connect(self._settings, address) as connection, time_limit(self._settings):
                 await identify(connection)
-                if self._tracker.newest is not None:  # the first identity is chosen when all have replied
+                # If the process has no identity yet, `admit` chooses it after all servers have replied.
+                if self._tracker.newest is not None:
                     await _observe_and_mark(connection, self._tracker)
         except StandbyError as error:
             reply = _Reply(ServerState(address=str(address), role="standby", status="up", version=error.version))
@@ -217,33 +240,36 @@ async def identify(connection: Connection) -> None:
     """
     await check(connection)
     ((token, accepted_at_ms, replaced_by),) = await connection.run("identity", prepare=False)
-    # The token survives a dump. So a copy is another store, unless it takes the place of the original.
+    # A dump copies the token, so the id also includes the cluster, the database and the schema. A copy then counts as
+    # another store, unless it is restored in the place of the original.
     store_id = derive_store_id(token, connection.system_id, connection.database, connection.schema)
     connection.identity = StoreIdentity(store_id, accepted_at_ms, connection.timeline)
     connection.replaced_by = replaced_by if replaced_by.startswith(store_id) else ""
 
 
 def observe(connection: Connection, tracker: IdentityTracker) -> None:
-    """Tell the tracker what `identify` has found."""
+    """Pass the identities that `identify` has found to the tracker."""
     tracker.observe(connection.identity)
     if connection.replaced_by:
         tracker.observe(StoreIdentity.parse(connection.replaced_by))
     if not connection.timeline and tracker.newest and tracker.newest.id == connection.identity.id:
-        connection.identity = replace(connection.identity, timeline=tracker.newest.timeline)  # other users may read it
+        # This database user is not allowed to read the timeline, but a process with another user may have reported it.
+        # Assume that the server has the newest timeline that is known.
+        connection.identity = replace(connection.identity, timeline=tracker.newest.timeline)
 
 
 async def _observe_and_mark(connection: Connection, tracker: IdentityTracker) -> None:
-    """Call `observe`, and leave a mark in a server that another has replaced."""
+    """Call `observe`. If the server has been replaced, mark it, so that other processes refuse it too."""
     observe(connection, tracker)
     newest = tracker.newest or connection.identity
     is_unmarked = str(newest) > max(str(connection.identity), connection.replaced_by)
     if newest.id == connection.identity.id and is_unmarked and connection.server.kind == "PostgreSQL":
-        with suppress(psycopg.Error):  # it may be read-only
+        with suppress(psycopg.Error):  # the server may be read-only
             await connection.run("mark_replaced", {"newest": str(newest), "id": newest.id}, prepare=False)
 
 
 def describe_mismatch(identity: StoreIdentity, tracker: IdentityTracker) -> str:
-    """Return why a server with this identity must not be used, and what to do; or an empty string."""
+    """Return why a server with this identity must not be used, and what to do. Return "" if it may be used."""
     newest = tracker.newest or identity
     remedy = "or run `kvctl store accept` to use it without the writes that it lacks"
     if identity.id != newest.id:
@@ -259,7 +285,7 @@ def describe_mismatch(identity: StoreIdentity, tracker: IdentityTracker) -> str:
 
 
 async def accept(settings: PgwireSettings, tracker: IdentityTracker) -> str:
-    """Make the database replace all that processes have seen so far: see `BackendFactory.accept`.
+    """Make this database newer than every identity that any process has seen: see `BackendFactory.accept`.
 
     Raises:
         UnavailableError: No server works, several are primaries, or the schema cannot be used.

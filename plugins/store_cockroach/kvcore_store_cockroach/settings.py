@@ -16,12 +16,13 @@ Hosts = Annotated[
     tuple[Host, ...],
     Meta(min_length=1, description="Servers, as `host` or `host:port`. A host may be the folder of a Unix socket."),
 ]
-Name = Annotated[str, Meta(pattern=r"^(?!.*(://|password=)).")]  # the server quotes names in its messages
+# Refuse a URL or password given as a name by mistake, because the server repeats names in its error messages.
+Name = Annotated[str, Meta(pattern=r"^(?!.*(://|password=)).")]
 Schema = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,63}$")]
 
 
 class PgwireSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The settings of both stores. Their subclasses differ only in the default port."""
+    """The settings that both stores share. The subclasses differ only in their name, URL schemes and default port."""
 
     backend: ClassVar[str]
     schemes: ClassVar[tuple[str, ...]]

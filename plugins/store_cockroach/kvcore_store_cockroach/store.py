@@ -85,11 +85,12 @@ class PgwireStore(Store, Status):
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         if not keys:
             return []
-        # The statement leaves out each value that is larger than its share.
+        # The sizes of the values are not known yet. So give each key an equal share of the limit: for a larger value,
+        # the statement returns only the size.
         rows = await self._rows(keys, _MAX_STATEMENT_BYTES // len(keys) if len(keys) > 1 else _UNLIMITED)
         omitted_sizes = {key: size for key, size, _, value, *_ in rows if value is None and size is not None}
         if omitted_sizes:
-            # Return those of the first keys only, up to `MAX_READ_BYTES`.
+            # Read the omitted values with a second statement, but only for the first keys, up to `MAX_READ_BYTES`.
             totals = accumulate(omitted_sizes.get(key, 0) for key in keys)
             keys = [key for key, total in zip(keys, totals, strict=True) if total <= MAX_READ_BYTES] or keys[:1]
             rows = [row for row in rows if row[0] not in omitted_sizes]
@@ -135,7 +136,7 @@ class PgwireStore(Store, Status):
         await self._by_id("trim_log", ids)
 
     async def _by_id(self, name: str, ids: Sequence[RecordId]) -> list[TupleRow | None]:
-        """Run a statement on rows of `kvcore_changes`. Return the other columns for each id."""
+        """Run a statement on rows of `kvcore_changes`. Return each row without its id, or None if it is missing."""
         row_ids = Int8Array(partition * _IDS_PER_PARTITION + number for partition, number in ids)
         rows = {row[0]: row[1:] for row in await self._database.run(name, {"ids": row_ids})} if ids else {}
         return [rows.get(id_) for id_ in row_ids]

@@ -31,14 +31,18 @@ _DEFAULTS: Final = {
     "keepalives_count": 3,
     "tcp_user_timeout": 10_000,
 }
-_REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "any"}  # `connect` recognises standbys itself
+# The URL cannot override these. libpq need not look for a primary, because `connect` recognises standbys itself.
+_REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "any"}
 _SOCKET_FOLDERS: Final = ("/var/run/postgresql", "/tmp")  # noqa: S108 - the defaults of PostgreSQL
 _HINTS: Final = re.compile(r"(?<=[?&])(?:(?:pgbouncer|supa)=[^&]*|schema=public)(?:&|$)")
-"""Parameters that providers add for other clients."""
+"""URL parameters that hosting providers add for other clients. They are removed, because libpq would refuse them."""
 
 
 class ServerAddress(NamedTuple):
-    """A server: its `host` in the settings, and one IP address of that name. Empty: it is not a name, or unknown."""
+    """A server: its `host` as given in the settings, and one IP address of that host.
+
+    `ip` is empty if the host is a socket or already an address, or if its name could not be resolved.
+    """
 
     host: str
     ip: str = ""
@@ -56,7 +60,7 @@ class Target(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_settings(cls, settings: PgwireSettings) -> Target:
-        """Read the settings. What the URL says comes first.
+        """Build the target from the settings. Parameters in the URL take precedence over the separate settings.
 
         Raises:
             SettingsError: The URL is not valid.
@@ -75,7 +79,7 @@ class Target(msgspec.Struct, frozen=True):
         try:
             hosts, url_parameters = _parse(settings.url.reveal()) if settings.url else ((), {})
             timeout_s = max(int(url_parameters.pop("connect_timeout", 0)), 0) or settings.connect_timeout_s
-        except (psycopg.Error, ValueError):  # their messages quote the URL
+        except (psycopg.Error, ValueError):  # their messages may quote the URL with its password
             raise SettingsError(
                 f"store.{settings.backend}.url is not valid: it needs the scheme {settings.schemes[0]}, only parameters "
                 "of libpq such as sslmode, and percent-encoding for special characters in the password"
@@ -86,10 +90,11 @@ class Target(msgspec.Struct, frozen=True):
         )
         if parameters["sslrootcert"] == "system" or (parameters["sslmode"] == "verify-full" and not has_roots):
             parameters["sslmode"] = "verify-full"
-            # The OpenSSL that comes with the driver may not know where this system keeps them.
+            # The OpenSSL that is bundled with the driver may not know where this system keeps its trusted certificates.
             parameters["sslrootcert"] = ssl.get_default_verify_paths().cafile or "system"
         if settings.url and not hosts and settings.hosts == type(settings)().hosts:
-            # As in libpq, a URL without a host means the local socket. The driver's own build does not know its folder.
+            # As in libpq, a URL without a host means the local Unix socket. Look for its folder here, because the libpq
+            # that is bundled with the driver does not know where this system has it.
             hosts = (os.environ.get("PGHOST") or next(filter(os.path.isdir, _SOCKET_FOLDERS), "localhost"),)
         return cls(hosts or settings.hosts, timeout_s, parameters)
 
@@ -101,13 +106,13 @@ class Target(msgspec.Struct, frozen=True):
         return self.parameters | {"host": name.strip("[]"), "port": port} | ({"hostaddr": ip} if ip else {})
 
     async def resolve(self) -> list[ServerAddress]:
-        """Return all addresses of the hosts. The driver would stop at the first that replies, even a standby."""
+        """Return every address of every host. The driver would stop at the first that replies, even a standby."""
         return [address for found in await asyncio.gather(*map(self._resolve, self.hosts)) for address in found]
 
     async def _resolve(self, host: str) -> list[ServerAddress]:
         name = self.parameters_for(host)["host"]
         if not ("hostaddr" in self.parameters or name.startswith(("/", "@")) or _is_ip_address(name)):
-            with suppress(OSError, UnicodeError):  # connecting reports it
+            with suppress(OSError, UnicodeError):  # the attempt to connect will report the error
                 async with asyncio.timeout(self.timeout_s):
                     found = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
                 return list(dict.fromkeys(ServerAddress(host, str(address[0])) for *_, address in found))

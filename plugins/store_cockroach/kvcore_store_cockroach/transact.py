@@ -1,7 +1,7 @@
 """Transactions in two round trips: the first locks the keys and reads them, and the second writes and commits.
 
-Each round trip is one message, not a pipeline. The server's idle timeout does not run in the middle of a pipeline, so a
-node that stopped there would keep its locks.
+Each round trip is a single message with several statements. A pipeline of separate messages would not be safe: the
+server's idle timeout does not run in the middle of a pipeline, so a node that froze there would keep its locks forever.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 __all__ = ("TransactionRunner",)
 
 _IDLE_SHARE: Final = 0.625
-"""How long a silent node keeps its locks, as a share of the deadline of those who wait for them.
+"""The idle timeout of a transaction, as a fraction of the deadline of store calls.
 
-Sending a large value counts as silence, and the deadline grows with the limit for values.
+The server rolls back the transaction of a node that is silent for this long, so that other calls that wait for its
+locks can still meet their deadlines. The timeout is not fixed, because the time for sending a large value counts as
+silence too, and the deadline grows with the size limit for values.
 """
 _MIN_IDLE_TIMEOUT_MS: Final = 500
 _MAX_IDLE_TIMEOUT_MS: Final = 8_000
@@ -73,7 +75,9 @@ class TransactionRunner:
             script += await connection.render("snapshot", self._snapshot_parameters)
             snapshot = self._parse_snapshot(await _send(connection, script))
             commit = self._decide(snapshot)
-            # After a restart, a primary shows results that no standby has. The commit of the locks waits for one.
+            # Commit even without writes if the snapshot has a saved result. After a restart, a primary can show a
+            # result that has not reached the standby, and that a failover could still lose. Our commit waits for the
+            # standby, so the result is safe before the client gets it.
             if commit.writes or commit.results or snapshot.results:
                 await self._commit(connection, snapshot, commit)
         finally:
@@ -87,7 +91,7 @@ class TransactionRunner:
                 entries[key] = Entry(version, value, media_type, expires_at_ms)
             if fence and key:
                 fences[key] = fence
-            elif fence:  # the horizon is a fence for all keys, and comes in a row of its own
+            elif fence:  # a row without a key has the purge horizon in this column
                 purge_horizon = fence
             if digest:
                 results[digest] = result
@@ -100,7 +104,8 @@ class TransactionRunner:
         script = b""
         for name, parameters in self._build_statements(snapshot, commit):
             script += await connection.render(name, parameters)
-            # A dropped connection fails here, where a new attempt is still safe.
+            # If the connection has been dropped, send now, so that the error comes before COMMIT. The transaction can
+            # then start again, instead of ending with an unknown outcome.
             if len(script) > _MESSAGE_BYTES or connection.was_dropped:
                 await _send(connection, script)
                 script = b""
@@ -110,8 +115,8 @@ class TransactionRunner:
     def _build_statements(self, snapshot: Snapshot, commit: Commit) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield the names and parameters of the statements of a commit.
 
-        All transactions lock their keys first, then their digests in order, and last a partition of the log. So no two
-        of them can wait for each other.
+        Every transaction takes its locks in the same order: its keys, then its digests in sorted order, and last a
+        partition of the change log. So two transactions cannot deadlock.
         """
         if unused := set(self._transaction.keys).difference(snapshot.entries, (write.key for write in commit.writes)):
             yield "delete_placeholders", {"keys": TextArray(unused)}
@@ -122,7 +127,8 @@ class TransactionRunner:
                 "ttls_ms": Int8Array([1000 * result.ttl_s for _, result in results]),
             }
             yield "insert_results", parameters
-        partition = next(self._database.partitions)  # the same for all statements, or two commits could deadlock
+        # Use one partition for all statements. Two commits that each lock several partitions could deadlock.
+        partition = next(self._database.partitions)
         for writes in split(commit.writes, attrgetter("size_bytes"), _MESSAGE_BYTES):
             yield "write_locked", build_entry_parameters(writes, partition)
 

@@ -3,8 +3,8 @@
 CockroachDB and PostgreSQL run the same statements, except those in the folders with their names. Smaller differences
 are placeholders such as `{log}`, which `_FRAGMENTS` defines.
 
-For an ordinary list, the driver chooses the type by the items: a list of small integers,
-or of NULLs only, would not have the type of the column.
+Array parameters have their own classes, because for an ordinary list the driver guesses the type from the items. A list
+of small integers, or a list with only NULLs, would then not get the type of its column.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ __all__ = ("ADAPTERS", "ByteaArray", "Int8Array", "TextArray", "is_write", "stat
 
 _FOLDER: Final = resources.files(__package__)
 _MAX_HEX_BYTES: Final = 1024
-"""The server parses a constant in hex faster than a call of `decode`. For larger values, the shorter base64 wins."""
+"""Values up to this size are sent in hex, which the server parses faster. Larger values use the shorter base64."""
 _LIVE_KEY: Final = "(CASE WHEN deleted_at_ms IS NULL THEN key END)"
 _FRAGMENTS: Final = {
     # Text that sorts by its bytes.
     "text": {"PostgreSQL": 'TEXT COLLATE "C"', "CockroachDB": "STRING"},
-    # Logs the rows of `written`. PostgreSQL has triggers for that.
+    # Adds the rows of the subquery `written` to the change log. On PostgreSQL, triggers do that.
     "log": {"PostgreSQL": "", "CockroachDB": (_FOLDER / "cockroachdb/log.sql").read_text("utf-8")},
     "dangers": {
         "PostgreSQL": (_FOLDER / "postgresql/dangers.sql").read_text("utf-8"),
@@ -38,13 +38,15 @@ _FRAGMENTS: Final = {
     "horizon": dict.fromkeys(("PostgreSQL", "CockroachDB"), "(SELECT horizon FROM kvcore_store WHERE id = 0)"),
     # CockroachDB is serializable, so a purge needs no locks.
     "skip_locked": {"PostgreSQL": "FOR UPDATE SKIP LOCKED", "CockroachDB": ""},
-    # PostgreSQL locks a conflicting row even if it does not update it. CockroachDB does not promise that.
+    # For lock_keys.sql. PostgreSQL locks a conflicting row even if the condition prevents the update, so it need not
+    # write the row. CockroachDB does not promise that, so it rewrites the row.
     "lock_only": {"PostgreSQL": "WHERE false", "CockroachDB": ""},
-    # PostgreSQL needs an array to look up the rows of a subquery by key.
+    # PostgreSQL looks up the results of a subquery in the primary key only if they are given as an array.
     "in": {"PostgreSQL": "= ANY", "CockroachDB": "IN"},
     "array": {"PostgreSQL": "ARRAY", "CockroachDB": ""},
-    # A listing must use the index of live keys, whatever the statistics say. CockroachDB takes a hint. PostgreSQL has
-    # none, so there the index is on an expression: no other index can serve a listing, and it serves nothing else.
+    # A listing must use the index of live keys, whatever the planner's statistics say. CockroachDB takes an index hint.
+    # PostgreSQL has no hints, so there the index is on an expression that only listings use. No other index can then
+    # serve a listing, and no other statement can choose this index.
     "live_key": {"PostgreSQL": _LIVE_KEY, "CockroachDB": "key"},
     "is_live": {"PostgreSQL": f"{_LIVE_KEY} IS NOT NULL", "CockroachDB": "deleted_at_ms IS NULL"},
     "live_hint": {"PostgreSQL": "", "CockroachDB": "@kvcore_entries_live"},
@@ -79,7 +81,8 @@ class Int8Array(list[int | None]):
     """A parameter of type `int8[]`."""
 
 
-# These write the arrays into scripts. The driver's own dumpers inspect each item, which takes many times as long.
+# These classes format the arrays as SQL text, for the scripts of transactions. The driver's own dumpers inspect each
+# item, which is many times slower.
 
 
 class _TextArrayDumper(Dumper):
@@ -96,7 +99,7 @@ class _Int8ArrayDumper(Dumper):
 
 
 class _ByteaArrayDumper(Dumper):
-    """Writes an expression. In the literal of an array, each value would be escaped twice."""
+    """Writes an expression `ARRAY[...]`. In an array literal, each value would have to be escaped twice."""
 
     def dump(self, obj: ByteaArray) -> bytes:
         return b"ARRAY[%b]" % b",".join(map(_quote_bytes, obj))
@@ -109,7 +112,7 @@ def _quote_bytes(value: bytes | None) -> bytes:
     if value is None:
         return b"NULL::bytea"
     if len(value) <= _MAX_HEX_BYTES:
-        return rb"E'\\x%b'::bytea" % hexlify(value)  # with E, standard_conforming_strings does not matter
+        return rb"E'\\x%b'::bytea" % hexlify(value)  # E'...' means the same whatever standard_conforming_strings is
     return b"decode('%b', 'base64')" % b64encode(value)
 
 
@@ -122,5 +125,5 @@ for _type, _oid in (
     (TextArray, 1009),
     (ByteaArray, 1001),
     (Int8Array, 1016),
-):  # oids of pg_type, the same on CockroachDB
+):  # the ids of these array types in pg_type, which are the same on CockroachDB
     ADAPTERS.register_dumper(_type, ADAPTERS.get_dumper_by_oid(_oid, Format.BINARY))

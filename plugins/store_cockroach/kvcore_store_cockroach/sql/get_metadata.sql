@@ -1,4 +1,4 @@
--- Entries of some keys, with an empty value in place of each value.
+-- Reads entries by key without their values. A value is returned as empty bytes, and a tombstone as NULL.
 SELECT
     key,
     version,

@@ -1,4 +1,5 @@
--- Locks keys in their order. A missing key gets a placeholder: a row with an empty version, which is never committed.
+-- Locks the rows of the keys, in the given order. A missing key has no row to lock, so it gets a placeholder: a row
+-- with an empty version. Before the commit, each placeholder is either overwritten or removed.
 INSERT INTO kvcore_entries AS existing (key, version, media_type)
 SELECT key, '', ''
 FROM unnest(%(keys)b::text[]) AS requested (key)

@@ -1,4 +1,5 @@
--- Returns the horizon, and the highest stamps of the oldest tombstones and fences that are due.
+-- Returns the current purge horizon, and the two values that it must reach before more rows can be purged: the highest
+-- timestamp among the oldest `limit` tombstones that are old enough, and the highest fence that is old enough.
 SELECT
     {horizon},
     (

@@ -1,4 +1,4 @@
--- Removes those of the oldest fences that `horizon` covers. Returns a row for each.
+-- Removes the oldest prefix fences, but only up to the settled purge horizon: see purge.py. Returns a row for each.
 DELETE FROM kvcore_fences
 WHERE version {in} ({array}(
     SELECT version

@@ -1,4 +1,5 @@
--- Removes results that have expired. Returns a row for each. With clock_timestamp(), it could not use the index.
+-- Removes saved results that have expired, and returns a row for each. It uses now(), because a comparison with
+-- clock_timestamp() could not use the index.
 DELETE FROM kvcore_results
 WHERE digest {in} ({array}(
     SELECT digest

@@ -1,4 +1,4 @@
--- Removes those of the oldest tombstones that `horizon` covers. Returns a row for each.
+-- Removes the oldest tombstones, but only up to the settled purge horizon: see purge.py. Returns a row for each.
 DELETE FROM kvcore_entries
 WHERE key {in} ({array}(
     SELECT key
@@ -8,6 +8,8 @@ WHERE key {in} ({array}(
     LIMIT %(limit)b::int8
     {skip_locked}
 ))
-AND right(version, 24) < %(before)b::text -- a key can expire before its stamp, if that is from a fast clock
+-- If the writer's clock was ahead, a key can have an old expiry but a recent version. Keep that tombstone, so that the
+-- horizon does not pass recent writes.
+AND right(version, 24) < %(before)b::text
 AND right(version, 24) <= least(%(horizon)b::text, {horizon})
 RETURNING true;

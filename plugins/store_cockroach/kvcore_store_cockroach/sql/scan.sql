@@ -1,4 +1,5 @@
--- Lists the next keys that are not tombstones, including expired ones. Filtering those here would make it unbounded.
+-- Lists the next keys that are not tombstones, including expired keys, which the caller skips. If this statement
+-- skipped them, the limit would no longer bound the number of rows that it reads.
 SELECT key, version, octet_length(value), media_type, expires_at_ms
 FROM kvcore_entries{live_hint}
 WHERE {is_live}

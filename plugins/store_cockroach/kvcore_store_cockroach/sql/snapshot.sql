@@ -1,4 +1,5 @@
--- Reads entries with their highest fences, saved results, and the horizon. Omits the values if they exceed `max_bytes`.
+-- Reads the snapshot of a transaction. There are three kinds of rows: an entry with its highest prefix fence, a saved
+-- result, and the purge horizon. If the values together exceed `max_bytes`, all of them are left out.
 SELECT
     key,
     version,
@@ -8,7 +9,9 @@ SELECT
     (
         SELECT max(fence.version)
         FROM kvcore_fences AS fence
-        WHERE (sized.value IS NULL OR sized.expires_at_ms IS NOT NULL) -- CockroachDB restricts subqueries in CASE
+        -- A fence matters only if the key is missing or can expire. This is not a CASE around the subquery, because
+        -- CockroachDB restricts subqueries there.
+        WHERE (sized.value IS NULL OR sized.expires_at_ms IS NOT NULL)
             AND fence.version > %(fences_after)b::text
             AND fence.version > sized.version
             AND left(sized.key, length(fence.prefix)) = fence.prefix

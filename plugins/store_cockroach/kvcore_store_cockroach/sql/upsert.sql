@@ -1,4 +1,5 @@
--- Writes keys, except those below a fence or the horizon. Returns the keys that were written.
+-- Writes each mutation that is newer than its key, unless it is below a prefix fence or the purge horizon. Returns the
+-- keys that were written. apply.py decides the others.
 WITH written AS (
     INSERT INTO kvcore_entries AS existing (key, version, value, media_type, expires_at_ms, deleted_at_ms)
     SELECT *
@@ -10,12 +11,12 @@ WITH written AS (
         %(expiries)b::int8[],
         %(deletions)b::int8[]
     ) AS mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms)
-    WHERE mutation.version <> '000000000000000000000000' -- a probe only shows that the server takes this statement
+    WHERE mutation.version <> '000000000000000000000000' -- a probe tests the server, and writes nothing
     AND (%(restored)b::bool OR mutation.version >= {horizon})
     AND NOT EXISTS (
         SELECT 1
         FROM kvcore_fences AS fence
-        WHERE fence.version > %(fences_after)b::text -- for the index
+        WHERE fence.version > %(fences_after)b::text -- the lowest version of the batch, so that the index can be used
             AND fence.version > mutation.version
             AND left(mutation.key, length(fence.prefix)) = fence.prefix
     )

@@ -1,4 +1,4 @@
--- Writes keys after lock_keys.sql, so each has a row.
+-- Writes the entries of a transaction. Every key has a row, because lock_keys.sql has added placeholders.
 WITH written AS (
     UPDATE kvcore_entries AS existing
     SET version = mutation.version,
@@ -14,8 +14,12 @@ WITH written AS (
         %(expiries)b::int8[],
         %(deletions)b::int8[]
     ) AS mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms)
-    WHERE existing.key = ANY (%(keys)b::text[]) -- a join alone may be planned as a full scan while the table is small
-        AND existing.key || '' = mutation.key -- keeps the planner from searching for all keys once per mutation
+    -- The join already implies this condition, but without it the planner may choose a full scan while the table is
+    -- small.
+    WHERE existing.key = ANY (%(keys)b::text[])
+        -- Appending '' hides the index from the join. Otherwise the planner may repeat the search for all keys once for
+        -- each mutation.
+        AND existing.key || '' = mutation.key
     RETURNING existing.key, existing.version
 ) {log}
 SELECT count(*) FROM written;

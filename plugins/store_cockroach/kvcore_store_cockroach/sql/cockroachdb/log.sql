@@ -1,4 +1,5 @@
--- A part of each statement that changes keys. CockroachDB has no statement-level triggers.
+-- Adds the rows of `written` to the change log. This is included in each statement that changes keys, because
+-- CockroachDB has no statement-level triggers.
 , numbered AS (
     UPDATE kvcore_partitions
     SET last_id = last_id + 1, total_changes = total_changes + (SELECT count(*) FROM written)

@@ -1,8 +1,9 @@
--- The tables of both servers. CockroachDB runs each statement by itself, and may run it twice: see schema.py.
+-- The tables for both PostgreSQL and CockroachDB. On CockroachDB, each statement runs by itself and may run twice: see
+-- schema.py.
 
 CREATE TABLE {if_not_exists} kvcore_migrations (
     name TEXT CONSTRAINT kvcore_migrations_pkey PRIMARY KEY,
-    checksum TEXT NOT NULL, -- of the statements that were applied
+    checksum TEXT NOT NULL, -- the checksum of the statements that were applied
     oldest_version TEXT, -- the oldest release of kvcore that may use the schema with this migration
     applied_at TIMESTAMPTZ NOT NULL DEFAULT now(),
     pinged_at TIMESTAMPTZ -- written by each ping, to check that the database accepts writes
@@ -17,11 +18,12 @@ CREATE TABLE {if_not_exists} kvcore_entries (
     deleted_at_ms INT8 -- tombstones only: when the key was deleted or expired
 );
 
--- For listings. No index mentions `value` or `version`, so PostgreSQL can overwrite a key without changing an index.
+-- The index for listings. No index uses `value` or `version`, so PostgreSQL can overwrite a key without changing any
+-- index.
 CREATE INDEX {if_not_exists} kvcore_entries_live ON kvcore_entries ({live_key})
 WHERE {is_live};
 
--- For the purge.
+-- The indexes in which the purge finds expired values and old tombstones.
 CREATE INDEX {if_not_exists} kvcore_entries_expiring ON kvcore_entries (expires_at_ms)
 WHERE expires_at_ms IS NOT NULL AND deleted_at_ms IS NULL;
 
@@ -41,24 +43,25 @@ CREATE INDEX {if_not_exists} kvcore_results_expiring ON kvcore_results (expires_
 CREATE TABLE {if_not_exists} kvcore_changes (
     id INT8 CONSTRAINT kvcore_changes_pkey PRIMARY KEY, -- partition * 2^48 + number
     at_us INT8 NOT NULL, -- Unix time in microseconds
-    size_bytes INT8 NOT NULL, -- of the keys
+    size_bytes INT8 NOT NULL, -- the total size of the keys
     total_changes INT8 NOT NULL, -- the number of keys in this row and all earlier ones of its partition
     keys TEXT[] NOT NULL,
     versions TEXT[] NOT NULL -- the new version of each key
 );
 
--- Deletions by prefix. A fence keeps older queued writes from creating keys with its prefix.
+-- The prefix fences: one row for each recent deletion by prefix. A fence keeps older queued writes from creating keys
+-- under its prefix.
 CREATE TABLE {if_not_exists} kvcore_fences (
     version {text} CONSTRAINT kvcore_fences_pkey PRIMARY KEY,
     prefix {text} NOT NULL
 );
 
--- One row, with the id 0.
+-- The state of the whole store, in a single row with the id 0.
 CREATE TABLE {if_not_exists} kvcore_store (
     id INT8 CONSTRAINT kvcore_store_pkey PRIMARY KEY,
-    horizon {text} NOT NULL, -- at least the stamp of every tombstone and fence that was removed
-    token TEXT NOT NULL, -- random: a part of the store's id
-    accepted_at_ms INT8 NOT NULL DEFAULT 0, -- of the last `kvctl store accept`, in Unix milliseconds
+    horizon {text} NOT NULL, -- the purge horizon: no removed tombstone or fence had a higher timestamp
+    token TEXT NOT NULL, -- a random value from which the store's id is derived
+    accepted_at_ms INT8 NOT NULL DEFAULT 0, -- the time of the last `kvctl store accept`, in Unix milliseconds
     replaced_by {text} NOT NULL DEFAULT '' -- in a former primary: the identity of the server that has replaced it
 );
 

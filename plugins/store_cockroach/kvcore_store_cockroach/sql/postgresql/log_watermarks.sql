@@ -1,7 +1,8 @@
--- For each partition: two parts of the epoch, the horizon, and the last id. TRUNCATE and restoring a dump change the
--- file node.
+-- Returns a row for each partition: the two parts of the epoch, the purge horizon, and the id of the last record. The
+-- first part of the epoch is the timeline, which changes at a failover. The second is the number of the table's file,
+-- which changes when the table is truncated or restored from a dump.
 SELECT
-    -- The timeline. pg_control_checkpoint() would lag behind a promotion.
+    -- The timeline, as in timeline.sql.
     (SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8),
     pg_relation_filenode('kvcore_changes')::int8,
     {horizon},

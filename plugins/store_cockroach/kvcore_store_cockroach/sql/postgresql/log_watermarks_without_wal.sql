@@ -1,5 +1,5 @@
--- As log_watermarks.sql, for servers that refuse the WAL functions, such as Aurora. There, each restart counts as a
--- failover.
+-- As log_watermarks.sql, for servers that forbid the WAL functions, such as Aurora. The server's start time replaces
+-- the timeline, so each restart counts as a failover.
 SELECT
     (extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8,
     pg_relation_filenode('kvcore_changes')::int8,

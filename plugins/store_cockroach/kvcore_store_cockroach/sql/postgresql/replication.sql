@@ -1,4 +1,4 @@
--- The number of standbys if commits wait for none of them.
+-- Returns the number of standbys if all are asynchronous, and otherwise 0. Logical replication does not count.
 SELECT count(*)
 FROM pg_stat_replication
 WHERE current_setting('synchronous_standby_names') = ''

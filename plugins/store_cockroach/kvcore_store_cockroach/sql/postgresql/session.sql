@@ -1,39 +1,42 @@
--- Sets the variables for the session, or for the transaction. Returns whether the server is a standby, and its start
--- time. Fails unless that is `started_at`: a pooler may pass each transaction to another server.
+-- Sets kvcore's variables: for the session, or with `is_local` only for the transaction. Returns whether the server is
+-- a standby, and its start time. Fails if the start time differs from `started_at`, because a pooler has then passed
+-- this transaction to a server that kvcore has not checked.
 SELECT
     pg_is_in_recovery(),
     CASE
         WHEN %(started_at)b::text IN ('', extract(epoch FROM pg_postmaster_start_time())::text)
         THEN extract(epoch FROM pg_postmaster_start_time())::text
-        ELSE current_setting('kvcore.the_server_has_changed') -- raises an error with this name
+        ELSE current_setting('kvcore.the_server_has_changed') -- an unknown setting: errors.py recognises the error
     END,
     count(set_config(name, value, %(is_local)b::bool))
 FROM (
     VALUES
         ('search_path', quote_ident(%(schema)b::text) || ', pg_temp'),
         ('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END),
-        -- After it has locked a partition, the trigger must see the newest record there. A write must also see the
-        -- newest fences.
+        -- Each statement needs a fresh snapshot. The trigger must see the newest record of the partition that it has
+        -- just locked, and a write must see the newest prefix fences.
         ('default_transaction_isolation', 'read committed'),
-        ('row_security', 'off'), -- an error instead of missing rows
+        ('row_security', 'off'), -- raise an error instead of silently hiding rows
         ('array_nulls', 'on'),
 
-        -- After a timeout, the node closes the connection. The server notices that this soon, and ends the statement.
+        -- After a timeout, the node closes the connection. This makes the server notice it, and abort the statement.
+        -- Windows does not support the check.
         ('client_connection_check_interval', CASE WHEN version() ~* 'windows|visual|mingw' THEN '0' ELSE '100' END),
-        -- A statement that takes longer has no caller any more, but it may hold locks.
+        -- After 30 s, nobody waits for the statement any more, but it may still hold locks.
         ('statement_timeout', '30s'),
         ('idle_in_transaction_session_timeout', '30s'),
         ('lock_timeout', '0'),
         ('transaction_timeout', '0'),
         ('idle_session_timeout', '0'),
 
-        -- Planning a small write costs more than running it, so plan once. The plan must use indexes even if a table is
-        -- still empty.
+        -- Planning a small write costs more than running it, so plan each statement only once. That plan must use
+        -- indexes even if it is made while a table is still empty.
         ('plan_cache_mode', 'force_generic_plan'),
         ('enable_indexscan', 'on'),
         ('enable_seqscan', 'off'),
         ('enable_bitmapscan', 'off'),
-        ('enable_nestloop', 'off'), -- the plan assumes ten keys, and would compare all pairs of a large batch
+        -- A generic plan assumes that an array has ten keys. Its nested loop would compare all pairs of a large batch.
+        ('enable_nestloop', 'off'),
         ('jit', 'off'),
         ('max_parallel_workers_per_gather', '0')
 ) AS requested (name, value)

@@ -2,5 +2,6 @@
 SELECT
     set_config('idle_in_transaction_session_timeout', %(timeout_ms)b::text, true),
     set_config('tcp_user_timeout', %(timeout_ms)b::text, true),
-    -- Takes the lock that writers.sql looks for. EXECUTE would take it only after its snapshot.
+    -- Reads no row, but takes the lock on kvcore_fences by which writers.sql recognises a writer. The prepared
+    -- statement that reads the fences would take that lock only after its snapshot, which is too late.
     EXISTS (SELECT FROM kvcore_fences WHERE false);

@@ -1,4 +1,4 @@
--- The relations that this user's other programs reach by these names.
+-- Returns the tables that these names mean to other programs of the same user. A migration must not hide one of them.
 SET LOCAL search_path TO DEFAULT;
 SELECT relnamespace::regnamespace::text || '.' || relname
 FROM pg_class

@@ -1,5 +1,6 @@
--- Transactions that write keys and read fences. A statement takes both locks before its snapshot, and keeps them until
--- it commits.
+-- Returns the running transactions that write keys. They are recognised by two table locks: for writing kvcore_entries,
+-- and for reading kvcore_fences. A write takes both locks before its snapshot and keeps them until it commits. So a
+-- write that is not listed here has either ended, or will see everything that is committed now.
 SELECT virtualtransaction
 FROM pg_locks
 WHERE granted

@@ -1,4 +1,5 @@
--- A writer locks the row of a partition until it commits, so the records of a partition commit in order.
+-- One row for each partition of the change log. A writer takes the next record number from this row, and keeps the row
+-- locked until it commits. So the records of a partition commit in the order of their numbers.
 CREATE TABLE IF NOT EXISTS kvcore_partitions (
     partition_id INT8 CONSTRAINT kvcore_partitions_pkey PRIMARY KEY,
     last_id INT8 NOT NULL,

@@ -1,13 +1,14 @@
--- Triggers write the change log, so it also has the writes of other programs.
--- This is a file of its own, because the remedy for a missing trigger runs it again.
+-- On PostgreSQL, triggers write the change log, so it also records the writes of other programs. They have a migration
+-- of their own, so that an operator can repair a missing trigger by running only this file again.
 
 LOCK TABLE kvcore_entries IN SHARE ROW EXCLUSIVE MODE;
 
 -- Compression would slow down large batches.
 ALTER TABLE kvcore_changes ALTER keys SET STORAGE EXTERNAL, ALTER versions SET STORAGE EXTERNAL;
 
--- A deleted key stays in the index of listings until a vacuum. By default, that waits until a fifth of all rows are
--- dead, and skips the indexes if the dead rows are on few pages, as those of a queue are.
+-- A deleted key stays in the index for listings, and slows them down, until a vacuum removes it. By default, a vacuum
+-- starts only when a fifth of all rows are dead. It also skips the indexes if the dead rows are on few pages, as they
+-- are when an application uses keys as a queue. So vacuum at 1 percent, and always clean the indexes.
 ALTER TABLE kvcore_entries SET (autovacuum_vacuum_scale_factor = 0.01, vacuum_index_cleanup = on);
 
 CREATE FUNCTION kvcore_log_changes() RETURNS trigger
@@ -15,7 +16,7 @@ LANGUAGE plpgsql
 SECURITY DEFINER -- other programs need no privileges on the log
 SET search_path FROM CURRENT
 SET plan_cache_mode = force_generic_plan
-SET enable_seqscan = off -- the plan is cached, and may be made while the log is empty
+SET enable_seqscan = off -- a plan that is made while the log is empty is still used when the log is large
 AS $$
 DECLARE
     partition_id int8 := 0;
@@ -25,7 +26,8 @@ DECLARE
     last_id int8;
     last_total int8;
 BEGIN
-    -- Skip the placeholders of lock_keys.sql, and purged tombstones: those were logged when they were written.
+    -- Do not log the placeholders of lock_keys.sql. Do not log the removal of a tombstone either, because the deletion
+    -- was logged when the tombstone was written.
     SELECT array_agg(key), array_agg(version), sum(octet_length(key))
     INTO new_keys, new_versions, new_bytes
     FROM written
@@ -34,7 +36,8 @@ BEGIN
         RETURN NULL;
     END IF;
 
-    -- Take the first free partition. The lock lasts until the commit, so the records of a partition commit in order.
+    -- Lock the first free partition. The lock lasts until the commit, so the records of a partition commit in the order
+    -- of their numbers.
     WHILE NOT pg_try_advisory_xact_lock(TG_RELID::int4, partition_id::int4) LOOP
         partition_id := (partition_id + 1) % 16;
         IF partition_id = 0 THEN
