@@ -29,7 +29,11 @@ _MAX_TIME_S: Final = 1e11
 """Latest valid Unix time, in seconds. Rejects tokens that would never expire."""
 _SCOPES: Final[tuple[Scope, ...]] = get_args(Scope)
 _ALL_KEYS: Final = "all-keys"
-"""The scope that allows all keys. No value of the prefix claim does, since providers often fill it from a profile."""
+"""The scope that allows all keys.
+
+No value of the prefix claim allows all keys, because providers often copy that claim from a user's profile, where it
+may be empty by mistake.
+"""
 
 
 class _VerifiedToken(msgspec.Struct, frozen=True, gc=False):
@@ -40,8 +44,8 @@ class _VerifiedToken(msgspec.Struct, frozen=True, gc=False):
 class JwtAuthenticator:
     """Accepts currently valid tokens that the provider signed for this audience.
 
-    Verifying a signature takes 50 to 200 µs, so results are cached by digest until the token expires or the keys
-    change. Timing reveals no secret because the keys are public.
+    Verifying a signature takes 50 to 200 µs. So a verified token is cached, by its digest, until it expires or the keys
+    change. The check need not take constant time, because the keys are public.
     """
 
     def __init__(
@@ -52,7 +56,7 @@ class JwtAuthenticator:
         clock: Callable[[], float] = time.time,
         monotonic_clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Load the keys. `on_error` is called whenever a change leaves the file invalid.
+        """Load the keys. `on_error` is called whenever the key file has changed and its new content is invalid.
 
         Raises:
             SettingsError: the file is unreadable, is not a valid JWK Set, or has no usable key.
@@ -108,7 +112,7 @@ class JwtAuthenticator:
                 algorithms=[header["alg"]],  # KeySet has checked that this key allows it
                 issuer=self._settings.issuer,
                 audience=self._settings.audience,
-                # Times are checked separately because cached tokens can expire.
+                # This class checks the times itself, because a cached token must expire too.
                 options={
                     "require": ["exp", "iss", "aud"],
                     "verify_exp": False,
@@ -146,7 +150,8 @@ class JwtAuthenticator:
             return ("",)
         claim = claims.get(self._settings.prefix_claim)
         values = claim if isinstance(claim, list) else [claim]
-        # Every key begins with "", which is also what providers send for an attribute that nobody has filled in.
+        # Ignore an empty prefix. It would allow every key, and providers send it for an attribute that nobody has
+        # filled in.
         return tuple(prefix for prefix in values if isinstance(prefix, str) and prefix)
 
 

@@ -1,4 +1,4 @@
-"""The keys of an identity provider, from a JWK Set."""
+"""The public keys of an identity provider, read from a file in the format JSON Web Key Set (JWK Set)."""
 
 from __future__ import annotations
 
@@ -74,6 +74,7 @@ def _get_key_id(jwk: dict[str, Any]) -> str | None:
 
 def _keys_by_algorithm(jwk: dict[str, Any], algorithms: Collection[str]) -> dict[str, jwt.PyJWK]:
     """Map each allowed algorithm to the key. The result is empty if the key is too weak or has another purpose."""
+    # "d" is a part of a private key, which does not belong in this file.
     if jwk.get("use", "sig") != "sig" or "verify" not in jwk.get("key_ops", ["verify"]) or "d" in jwk:
         return {}
     supported = (

@@ -67,7 +67,7 @@ class MemoryCache(Cache, AcceptedWrites, Checkpoint):
         self._max_keys = settings.max_keys
         self._max_bytes = settings.max_bytes
         self._clock_s = clock_s
-        # Least recently used first. Removing from the front of a `dict` gets slow.
+        # The least recently used slot comes first. A plain `dict` gets slow when items are removed from its front.
         self._items: OrderedDict[str, _Item] = OrderedDict()
         self._bytes = 0
         self._hits = 0
@@ -127,7 +127,8 @@ class MemoryCache(Cache, AcceptedWrites, Checkpoint):
             before = self._slot(request.key, now_s)
             stale.append(slots.is_stale(before, request.version))
             after = slots.refresh(before, request.version, request.entry, request.lease_id)
-            # The slot may already have the same object, and needs a new TTL.
+            # A refresh with the entry that the slot already has must renew its TTL. In this cache the two can be the
+            # same object, so `after is not before` alone would miss that case.
             if after is not before or (after is not None and after is request.entry):
                 self._put(request.key, after, now_s, request.ttl_ms)
         self._evict(now_s, len(refreshes))
@@ -137,7 +138,7 @@ class MemoryCache(Cache, AcceptedWrites, Checkpoint):
         self._cache_floor = max(self._cache_floor, version)
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        # One page, because every read changes the order of the keys.
+        # Return everything in one page. A cursor would not work, because every read changes the order of the keys.
         now_s = self._clock_s()
         versions = {
             key: item.slot.version
@@ -198,7 +199,7 @@ class MemoryCache(Cache, AcceptedWrites, Checkpoint):
             self._bytes -= item.size_bytes
 
     def _evict(self, now_s: float, writes: int) -> None:
-        """Evict slots until the limits are met, and free some expired ones."""
+        """Evict slots until the cache is within its limits. Also free up to two expired slots for each write."""
         cleanup_budget = 2 * writes
         while self._items:
             key, oldest = next(iter(self._items.items()))
@@ -214,7 +215,7 @@ class MemoryCache(Cache, AcceptedWrites, Checkpoint):
 
 
 def _size_bytes(key: str, slot: Entry | slots.Lease) -> int:
-    # For strings and bytes, `sys.getsizeof` returns the same, and takes four times as long.
+    # For strings and bytes, `__sizeof__` gives the same result as `sys.getsizeof` in a quarter of the time.
     if isinstance(slot, slots.Lease):
         return _SLOT_BYTES + key.__sizeof__() + slot.id.__sizeof__()
     size = _SLOT_BYTES + key.__sizeof__() + slot.version.__sizeof__() + slot.media_type.__sizeof__()

@@ -21,7 +21,9 @@ def kvcore_settings() -> type[EncryptionSettings]:
     return EncryptionSettings
 
 
-@hookimpl(trylast=True)  # nearest to the store: no other wrapper could compress what this one returns
+# `trylast` puts this wrapper nearest to the store, so that other wrappers see plain values. For example, encrypted data
+# could not be compressed.
+@hookimpl(trylast=True)
 def kvcore_wrap_store(plugin_settings: EncryptionSettings) -> Callable[[Store], StoreWrapper]:
     """Return the wrapper."""
     wrapper = LazyImport("kvcore_store_encryption.store:EncryptedStore", extra="encryption").load()

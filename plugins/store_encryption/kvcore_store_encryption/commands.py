@@ -1,4 +1,4 @@
-"""`kvctl encryption`: which keys the processes have, and rewriting old values."""
+"""`kvctl encryption`: shows the encryption keys of each process, and re-encrypts old values with the current key."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class _Process(msgspec.Struct):
 
 
 class _Pass(msgspec.Struct):
-    """The sums of all pages, and the first failures."""
+    """The totals of one pass over all values, and the messages of its first failures."""
 
     checked: int = 0
     old: int = 0
@@ -85,7 +85,8 @@ def rewrite(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson 
     rewritten, total = 0, _Pass()
     with open_client(url, token_file) as client:
         key_id = _find_common_key(client)
-        for _ in range(_MAX_PASSES):  # until one finds nothing old, so that it has checked the others
+        # Repeat until a pass finds no old value. That last pass verifies the work of the earlier passes.
+        for _ in range(_MAX_PASSES):
             total = _run_pass(client, key_id)
             rewritten += total.rewritten
             if not total.old:
@@ -96,7 +97,8 @@ def rewrite(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson 
         for failure in total.failures:
             print_message(failure)
         raise KvcoreError(f"rewrote {rewritten:,} values, but {total.failed:,} failed: do not remove a key yet")
-    # A saved result cannot be rewritten, but it expires. Queued writes are plain, so they need no old key.
+    # The saved results of idempotency keys cannot be rewritten, so the old keys are needed until these results have
+    # expired. Writes in the queue are not encrypted, so they need no old key.
     remove_at = datetime.now(UTC).replace(second=0, microsecond=0) + timedelta(seconds=RESULT_TTL_S, minutes=2)
     text = (
         f"rewrote {rewritten:,} values; all {total.checked:,} now have the key {key_id}\n"
@@ -105,12 +107,13 @@ def rewrite(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson 
     )
     result = {"key_id": key_id, "values": total.checked, "rewritten": rewritten, "remove_other_keys_at": remove_at}
     show(result, text, as_json=as_json)
-    if not rewritten:  # the new key may not be the first yet, and then "the other keys" include the wrong one
+    # Perhaps the operator has not made the new key the first yet. "The other keys" would then include the new key.
+    if not rewritten:
         print_message(f"no value had another key: check with `kvctl encryption status` that {key_id} is your new key")
 
 
 def _list_processes(client: Client) -> tuple[list[_Process], str]:
-    """Return the processes that may be running, and why some may be missing."""
+    """Return the processes that may be running, and a message if the list may be incomplete."""
     cluster = client.admin.cluster()
     processes = [
         _Process(process.role, process.address, process.status, process.store_wrappers.get(WRAPPER_NAME, "").split())
@@ -121,7 +124,7 @@ def _list_processes(client: Client) -> tuple[list[_Process], str]:
 
 
 def _find_common_key(client: Client) -> str:
-    """Return the id of the key that all processes encrypt with. Raise `KvcoreError` if there is none."""
+    """Return the id of the key that all processes encrypt with. Raise `KvcoreError` if they differ or have none."""
     processes, gap = _list_processes(client)
     if gap:
         print_message(f"check yourself that all processes have the same first key: {gap}")

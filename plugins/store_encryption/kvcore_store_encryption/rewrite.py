@@ -1,7 +1,10 @@
-"""Encrypts one page of old values with the current key, inside a node: no other process can open a SQLite store.
+"""Re-encrypts one page of old values. A value is *old* if it is not encrypted with the current key.
 
-A value keeps its version and expiry. So ETags, conditions, locks and cached entries stay valid, and a queued write
-still wins. The commit skips each key whose version has changed since it was read, so it undoes no write.
+This runs inside a node, not in kvctl, because only one process can open a SQLite store.
+
+A rewritten value keeps its version and expiry. So ETags, conditions, locks and cached entries stay valid, and a newer
+write that is still queued replaces it as usual. The commit skips each key whose version has changed since it was read,
+so it never overwrites a concurrent write.
 """
 
 from __future__ import annotations
@@ -33,20 +36,28 @@ __all__ = ("RewritePage", "RewriteRequest", "rewrite_page")
 
 _PAGE_KEYS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
-"""Other writes of these keys wait for the commit of a page, so it must be short."""
+"""The size limit of a page. It is small, because other writes of the page's keys wait for its commit."""
 
 
 class RewriteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """`key_id` is the key that the node must encrypt with. `after` is that of the previous page."""
+    """A request to rewrite one page.
+
+    `key_id` is the id of the encryption key that the node must use. `after` comes from the previous `RewritePage`.
+    """
 
     key_id: str
     after: str | None = None
 
 
 class RewritePage(msgspec.Struct, frozen=True, kw_only=True):
-    """How many values were read, how many of them were old and were rewritten, and why others cannot be, by key.
+    """The result of rewriting one page.
 
-    An old value is not rewritten if a write has replaced it meanwhile. `after` is null on the last page.
+    Attributes:
+        checked: How many values were read.
+        old: How many of them were old.
+        rewritten: How many old values were rewritten. The others have been replaced by concurrent writes.
+        failures: For each key whose value cannot be decrypted or rewritten, the reason.
+        after: Where the next page begins. None: this is the last page.
     """
 
     checked: int
@@ -81,7 +92,7 @@ async def rewrite_page(store: EncryptedStore, request: RewriteRequest) -> Rewrit
 
 
 def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tuple[list[Mutation], dict[str, str]]:
-    """Return the writes for the old values, and the failures."""
+    """Return the writes that re-encrypt the old values, and the reason for each key that fails."""
     writes, failures = [], {}
     for key, stored in entries.items():
         if stored is None or stored.value is None:
@@ -99,12 +110,13 @@ def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tup
 
 
 async def _write_if_unchanged(store: Store, writes: Sequence[Mutation]) -> int:
-    """Write the entries whose keys still have their versions. Return how many."""
+    """Commit the writes whose keys still have the version that was read. Return how many."""
     commit = Commit()
 
     def decide(snapshot: Snapshot) -> Commit:
         nonlocal commit
-        # The tombstone of an expired key has the version of its value.
+        # Leave out tombstones. If a value has expired meanwhile, its tombstone has the same version, and must not be
+        # overwritten.
         versions = {key: entry.version for key, entry in snapshot.entries.items() if entry.value is not None}
         commit = Commit([write for write in writes if versions.get(write.key) == write.version])
         return commit

@@ -13,7 +13,7 @@ from kvcore_store_encryption.store import EncryptedStore
 __all__ = ("rewrite",)
 
 _TIMEOUT_S: Final = 20.0
-"""Enough for the largest value, and less than a client waits."""
+"""Long enough to rewrite the largest value, and shorter than the client's timeout."""
 
 
 @post("/admin/encryption/rewrite", status_code=200, include_in_schema=False, request_max_body_size=1 << 20)

@@ -16,7 +16,7 @@ __all__ = ("KEY_ID_BYTES", "PLAINTEXT", "WRAPPER_NAME", "EncryptionSettings", "p
 
 WRAPPER_NAME: Final = "encryption"
 PLAINTEXT: Final = "plaintext"
-"""In place of a key, and of its id: values that are not encrypted."""
+"""The word that stands for "not encrypted" in the list of keys. It is also used as the id of that entry."""
 KEY_ID_BYTES: Final = 4
 _KEY_BYTES: Final = 32
 _ADVICE: Final = "create a key with `openssl rand -base64 32`"
@@ -38,9 +38,10 @@ class EncryptionSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
 
 
 def parse_keys(text: str) -> dict[str, bytes]:
-    """Return the keys by id, in their order. `PLAINTEXT` has no bytes.
+    """Return the encryption keys by id, in the order of the text. The entry `PLAINTEXT` has an empty key.
 
-    An id is derived from its key. So a process with a wrong key cannot write values that claim to have the right one.
+    An id is derived from the bytes of its key. So a process that was given a wrong key also writes a different id, and
+    its values cannot be mistaken for values of the right key.
 
     Raises:
         ValueError: the text is not valid. The message does not quote it.

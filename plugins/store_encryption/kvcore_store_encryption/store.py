@@ -1,11 +1,12 @@
 """The wrapper that encrypts values with AES-256-GCM.
 
-An encrypted value is a stored format: 1 byte for the format, 4 of key id, 12 of salt, 12 of nonce, the ciphertext, and
-16 of tag.
+An encrypted value consists of a format number (1 byte), the key id (4), a salt (12), a nonce (12), the ciphertext, and
+the authentication tag (16). Databases contain this layout, so any change needs a new format number.
 
-One AES key may encrypt only 2**32 values with random nonces (NIST SP 800-38D, section 8.3): five days at 10,000 writes
-per second. So each value has its own AES key, derived from the salt with HKDF-Expand (RFC 5869). It takes a collision
-of 192 random bits to use a nonce twice with one AES key.
+One AES key may encrypt only 2**32 values with random nonces (NIST SP 800-38D, section 8.3), which would last five days
+at 10,000 writes per second. So each value has its own AES key, derived from the configured key and the salt with
+HKDF-Expand (RFC 5869). A nonce is then reused with the same AES key only if both salt and nonce repeat: 192 random
+bits.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _DAMAGED: Final = "it was changed or moved in the database: restore it from a ba
 
 
 class EncryptedStore(StoreWrapper):
-    """Encrypts with the first key, and decrypts with any. It follows the changes of a file of keys."""
+    """Encrypts with the first configured key, and decrypts with any. If the keys are in a file, it follows changes."""
 
     name = WRAPPER_NAME
     max_growth_bytes = _HEADER_BYTES + _TAG_BYTES
@@ -54,7 +55,7 @@ class EncryptedStore(StoreWrapper):
         return next(iter(self._load_keys()))
 
     def get_key_id(self, stored: Entry) -> str:
-        """Return the id of the key that an entry of the inner store names, or `PLAINTEXT`."""
+        """Return the id of the key with which an entry of the inner store is encrypted, or `PLAINTEXT`."""
         return _read_key_id(stored.value or b"") if self.match_label(stored.media_type) else PLAINTEXT
 
     def describe(self) -> str:
@@ -83,7 +84,8 @@ class EncryptedStore(StoreWrapper):
             raise UnreadableValueError(_DAMAGED) from None
 
     def check_unencoded(self) -> None:
-        # Otherwise anybody who can write to the database could forge a value by not encrypting it.
+        # Refuse plain values unless the operator allows them. Otherwise anybody who can write to the database could
+        # forge a value by not encrypting it.
         if PLAINTEXT not in self._load_keys():
             raise UnreadableValueError(
                 f"it is not encrypted: if it is from before encryption was on, add `{PLAINTEXT}` to the end of"
@@ -112,10 +114,14 @@ def _read_key_id(data: bytes) -> str:
 
 
 def _derive_cipher(secret: bytes, header: bytes) -> tuple[AESGCM, bytes]:
-    """Return the cipher and the nonce of one value. A change to any byte of the header changes one of them."""
+    """Return the cipher and the nonce of one value.
+
+    Every byte of the header goes into one of the two, so decryption fails if the header was changed.
+    """
     derived = HKDFExpand(SHA256(), 32, b"kvcore value" + header[:-_NONCE_BYTES]).derive(secret)
     return AESGCM(derived), header[-_NONCE_BYTES:]
 
 
 def _associated_data(key: str, media_type: str) -> bytes:
+    """Return the data that is authenticated with a value, so that it cannot be given another key or media type."""
     return f"{key}\0{media_type}".encode()  # a media type has no NUL, so this is unambiguous

@@ -24,13 +24,13 @@ class ExpiryHeap(Generic[T]):
         else:
             self._times[item] = at_ms
             heapq.heappush(self._heap, (at_ms, item))
-        # Replaced times stay in the heap until they are the majority.
+        # An item's previous time stays in the heap, and `take` skips it. Rebuild the heap when most of it is outdated.
         if len(self._heap) > 2 * len(self._times):
             self._heap = [(due_ms, member) for member, due_ms in self._times.items()]
             heapq.heapify(self._heap)
 
     def take(self, before_ms: int, limit: int) -> list[T]:
-        """Remove and return up to `limit` items with an earlier time."""
+        """Remove and return up to `limit` items whose time is before `before_ms`."""
         due: list[T] = []
         while len(due) < limit and self._heap and self._heap[0][0] < before_ms:
             at_ms, item = heapq.heappop(self._heap)

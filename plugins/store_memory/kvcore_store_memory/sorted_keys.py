@@ -1,4 +1,4 @@
-"""Keeps keys in order, without moving all of them for each change."""
+"""A sorted set of keys. It is split into chunks, so that adding or removing a key moves only a few others."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class SortedKeys:
 
     def __init__(self) -> None:
         self._chunks: list[list[str]] = [[]]
-        """Only the first can be empty."""
+        """The keys in order. Only the first chunk can be empty."""
         self._bounds: list[str] = []
-        """Bound `n` is above all keys of chunk `n`, and not above any key of the next."""
+        """The boundaries between the chunks: every key of chunk `n` < bound `n` <= every key of chunk `n + 1`."""
 
     def add(self, key: str) -> None:
         """Add a key that is not in the set."""

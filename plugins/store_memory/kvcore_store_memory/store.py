@@ -69,7 +69,7 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         self._entries: dict[str, Entry] = {}
         self._results: dict[bytes, bytes] = {}
         self._prefix_fences: list[tuple[Version, str]] = []
-        """The version and the prefix of each fence, in order."""
+        """The version and the prefix of each prefix fence, sorted by version."""
         self._expiring: ExpiryHeap[str] = ExpiryHeap()
         self._tombstones: ExpiryHeap[str] = ExpiryHeap()
         self._result_times: ExpiryHeap[bytes] = ExpiryHeap()
@@ -84,7 +84,7 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         return [self._entries.get(key) for key in keys]
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        # The default would evaluate expiry by the system's clock, and not by `now_ms`.
+        # The inherited `apply` would judge expiry by the system's clock, but tests replace `now_ms`.
         now_ms = self._now_ms()
         results, writes = [], []
         for mutation in mutations:
@@ -193,6 +193,7 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         self._log_bytes += _memory_bytes(header, record)
 
     def _later_fences(self, mutation: Mutation) -> Iterator[Version]:
+        """Yield the versions of the prefix fences that cover a mutation's key and are not older than the mutation."""
         for version, prefix in self._prefix_fences[bisect_left(self._prefix_fences, (mutation.version, "")) :]:
             if mutation.key.startswith(prefix):
                 yield version

@@ -57,7 +57,7 @@ async def open_tracer(settings: OtelSettings, node: str) -> AsyncIterator[OtelTr
     release = version("kvcore")
     attributes = {"service.name": settings.service_name, "service.instance.id": node, "service.version": release}
     provider = TracerProvider(
-        sampler=DEFAULT_ON,  # `sample_new_trace` has decided already
+        sampler=DEFAULT_ON,  # kvcore starts spans only for work that it has already sampled
         resource=Resource.create(attributes),
         shutdown_on_exit=False,
     )
@@ -79,7 +79,7 @@ async def open_tracer(settings: OtelSettings, node: str) -> AsyncIterator[OtelTr
 def _build_session(settings: OtelSettings) -> Session | None:
     """Return a session that sends the current headers, and bypasses proxies for a local collector.
 
-    None: the exporter's default will do.
+    Return None if neither is needed, so that the exporter uses its default session.
     """
     is_local = urlsplit(settings.endpoint).hostname in ("localhost", "127.0.0.1", "::1")
     if not (is_local or settings.headers):
@@ -89,7 +89,7 @@ def _build_session(settings: OtelSettings) -> Session | None:
     def add_headers(request: PreparedRequest) -> PreparedRequest:
         nonlocal headers
         try:
-            headers = parse_headers(settings)  # their file may have changed
+            headers = parse_headers(settings)  # the secret may come from a file that has changed
         except SettingsError as error:
             logger.warning("%s; the old headers stay valid", error)
         request.headers.update(headers)
@@ -130,7 +130,7 @@ class _LogOnceExporter(SpanExporter):
         self._is_failing = self._is_shut_down = False
 
     def capture_log(self, record: logging.LogRecord) -> bool:
-        """Capture the exporter's log messages. Without this filter, it would log every attempt."""
+        """Keep the exporter's first log message as the reason for a failure, and suppress its log of each attempt."""
         self._reason = self._reason or record.getMessage()
         return False
 
