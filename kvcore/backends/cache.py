@@ -74,8 +74,8 @@ class Cache(Protocol):
 
     Attributes:
         capabilities: What the cache can do beyond this contract.
-        in_process: `read`, `reserve` and `refresh` never wait. A node then calls them at once, without a batcher and
-            without a deadline.
+        in_process: `read`, `reserve`, `install` and `refresh` never wait. A node then calls them without a
+            deadline.
     """
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset()

@@ -35,7 +35,8 @@ from kvcore.errors import (
     read_only_call,
 )
 from kvcore.model import ZERO, Entry, Version
-from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
+from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.cache.reader import EntryCallback
 from kvcore.node.clock import HybridClock
 from kvcore.node.memory import RESERVATION, MemoryReservation, NoRoomError, response_bytes
 from kvcore.node.metrics.families import Metrics
@@ -84,7 +85,7 @@ class ReadPath:
     ) -> None:
         self._settings = settings
         self._clock = clock
-        self._cache = cache
+        self._cache = cache.reader
         self._validator = validator
         self._invalidator = cache.invalidator
         self._metrics = metrics
@@ -104,7 +105,7 @@ class ReadPath:
             observe=observer("store", "versions"),
         )
         self._fill_batcher: Batcher[str, Entry | None] = store.batcher(
-            isolated(partial(cache.fill, load=self._load)),
+            isolated(partial(cache.reader.fill, load=self._load)),
             item_size=len,
             coalesce=True,
             observe=observer("store", "fill"),

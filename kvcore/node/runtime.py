@@ -25,7 +25,6 @@ from kvcore.node.background import BackgroundTasks
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.cache.no_cache import NoCache
-from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.cluster.reporter import Reporter
@@ -404,9 +403,7 @@ async def _open_components(
     with suppress(TimeoutError):
         async with asyncio.timeout(_INVALIDATOR_START_TIMEOUT_S):
             await invalidator.started.wait()  # so that the first requests can use the cache
-    coordinator = CacheCoordinator(
-        TtlPolicy(settings, tuning=tuning), cache, invalidator=invalidator, metrics=metrics, tag=tag
-    )
+    coordinator = CacheCoordinator(settings, cache, invalidator=invalidator, metrics=metrics, tag=tag, tuning=tuning)
     stack.push_async_callback(coordinator.aclose)
     return Components(tiers, metrics, authenticator, tracer, tasks, migration, coordinator)
 

@@ -22,7 +22,8 @@ from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, NotInHistoryError, SettingsError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
-from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
+from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.cache.reader import EntryCallback
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.cleanup import Cleanup
 from kvcore.node.history.commits import HistoryStore
@@ -113,7 +114,7 @@ class KeyValueService:
         has_durable_queue = queue is not None and Capability.DURABLE in queue.backend.capabilities
         self.default_ack: Ack = settings.queue.default_ack if has_durable_queue else "stored"
         self.store = store.backend
-        self.cache_is_in_process = cache.is_in_process
+        self.cache_is_in_process = cache.reader.is_in_process
         validator = self.validator
         observer = WriteObserver(metrics.writes, on_write, log_mutations=settings.log.requests)
         self._read_path = ReadPath(

@@ -35,7 +35,8 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
     """The constants of a node or worker.
 
     Attributes:
-        cache: Its breaker opens at the first failure, because the store can serve every read.
+        cache: Its breaker opens at the first failure, because a call has then been tried twice: see
+            `kvcore.node.cache.calls`.
         worker_batch: The maximum number of writes that a worker takes from the queue at once.
         ttl_jitter: The random share that is added to TTLs in the cache, so that entries do not all expire at once.
         purge_interval_s: The time between two purges of the store.

@@ -94,7 +94,7 @@ class Worker:
         self._batch = tuning.worker_batch
         self._now_ms = clock.now_ms
         self._queue = queue.backend
-        self._cache = cache
+        self._cache = cache.refresher
         self._metrics = metrics.worker
         self._observer = WriteObserver(metrics.writes, on_write, log_mutations=settings.log.requests)
         deadline_s = settings.worker.deadline_s

@@ -413,8 +413,9 @@ class CacheConformance(BackendConformance):
             await cache.read([f"{prefix}entry", f"{prefix}missing"])
             assert not turns, "`in_process` is set, yet `read` has waited"
             await cache.reserve([ReserveRequest(f"{prefix}missing", "lease", False, LONG_MS)])
+            await cache.install([InstallRequest(f"{prefix}missing", FIVE, "lease", LONG_MS)])
             await cache.refresh([RefreshRequest(f"{prefix}missing", FIVE.version, FIVE, LONG_MS, "lease")])
-            assert not turns, "`in_process` is set, yet `reserve` or `refresh` has waited"
+            assert not turns, "`in_process` is set, yet `reserve`, `install` or `refresh` has waited"
 
     async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Cache | None) -> None:
         """No exception of the driver escapes."""

@@ -14,7 +14,6 @@ from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Ack, Entry
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.invalidator import Invalidator
-from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
@@ -116,8 +115,9 @@ class FakeCluster:
 
     def _coordinator(self, tiers: dict[str, Any], metrics: Metrics, tag: str) -> CacheCoordinator:
         invalidator = Invalidator(self.settings.cache, tiers["cache"], tiers["store"], metrics)
-        ttl_policy = TtlPolicy(self.settings, tuning=self.tuning)
-        return CacheCoordinator(ttl_policy, tiers["cache"], invalidator=invalidator, metrics=metrics, tag=tag)
+        return CacheCoordinator(
+            self.settings, tiers["cache"], invalidator=invalidator, metrics=metrics, tag=tag, tuning=self.tuning
+        )
 
     def _tiers(self, **backends: Any) -> dict[str, Any]:
         by_kind = {"cache": self.cache, "queue": self.queue, "store": self.store} | backends

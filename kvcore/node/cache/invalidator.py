@@ -19,9 +19,10 @@ from kvcore.backends import Cache, Capability, Checkpoint, HighWatermarks, Refre
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
 from kvcore.model import ZERO, Version, successor, version_stamp
+from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, background_refresh
 from kvcore.node.changes.log import ChangeLogReader, Position
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.poison import PROBE, isolated_refresh
+from kvcore.node.tiers.poison import PROBE
 from kvcore.node.tiers.tier import Tier
 
 __all__ = ("Invalidator", "refresh_version")
@@ -29,7 +30,6 @@ __all__ = ("Invalidator", "refresh_version")
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S: Final = 0.25
-_CALL_TIMEOUT_S: Final = 1.0
 _CLEAR_TIMEOUT_S: Final = 60.0
 _MAX_CATCH_UP_S: Final = 10.0
 """If it takes longer to read the log, clearing the cache is cheaper."""
@@ -84,11 +84,11 @@ class Invalidator:
         )
         cache, store = cache.without_breaker(), store.without_breaker()
         self._log = (
-            ChangeLogReader(store, _CALL_TIMEOUT_S) if Capability.CHANGES in store.backend.capabilities else None
+            ChangeLogReader(store, BACKGROUND_DEADLINE_S) if Capability.CHANGES in store.backend.capabilities else None
         )
         self._probe_store = store.guarded("versions", store.backend.versions)
-        backend, timeout_s = cache.backend, max(_CALL_TIMEOUT_S, settings.deadline_s)
-        self._refresh = isolated_refresh(cache, deadline_s=timeout_s)
+        backend, timeout_s = cache.backend, BACKGROUND_DEADLINE_S
+        self._refresh = background_refresh(cache)
         keeper: Checkpoint = _OwnCheckpoint(backend)
         if Capability.CHECKPOINT in backend.capabilities:
             keeper = require(backend, Capability.CHECKPOINT)

@@ -61,7 +61,7 @@ class HistoryStore:
         self.page_keys = _MAX_ROWS // (self.settings.versions + 2)
         self.room_bytes = 0
         self.needs_sweep = asyncio.Event()
-        self._cache = cache
+        self._cache = cache.refresher
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
         self._deadline_s = settings.store.deadline_s

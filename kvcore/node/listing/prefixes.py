@@ -69,7 +69,7 @@ class PrefixOperations:
         history: HistoryStore,
         deletions: Deletions,
     ) -> None:
-        self._cache = cache
+        self._cache = cache.writer
         self._store = store
         self._clock = clock
         self._validator = validator

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore.backends import Cache, RefreshRequest, Store
+from kvcore.backends import RefreshRequest, Store
 from kvcore.errors import BackendError, KvcoreError, RejectedByStoreError, UnavailableError, copy_error
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.logs import log_fields
@@ -145,13 +145,8 @@ def result_of_repeat(result: ApplyResult) -> ApplyResult:
     return replace(result, status=ApplyStatus.UNKNOWN) if result.status is ApplyStatus.SUPERSEDED else result
 
 
-def isolated_refresh(
-    cache: Tier[Cache], *, deadline_s: float = 0, bypass_breaker: bool = False
-) -> BulkCall[RefreshRequest, bool]:
-    """Return the cache's `refresh`, guarded. An entry that triggers a bug in the cache is not cached."""
-    refresh = cache.guarded(
-        "refresh", cache.backend.refresh, results_for="all", deadline_s=deadline_s, bypass_breaker=bypass_breaker
-    )
+def isolated_refresh(refresh: BulkCall[RefreshRequest, bool]) -> BulkCall[RefreshRequest, bool]:
+    """Return a guarded `refresh` that empties the slot of an entry if that entry triggers a bug in the cache."""
 
     async def recover(part: Sequence[RefreshRequest], error: KvcoreError) -> Sequence[bool] | None:
         if not isinstance(error, BackendError):

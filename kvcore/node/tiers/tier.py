@@ -114,7 +114,6 @@ class Tier(Generic[B]):
         *,
         deadline_s: float = 0,
         results_for: Literal["all", "first"] | None = None,
-        bypass_breaker: bool = False,
         refusals: tuple[type[RequestError], ...] = (),
     ) -> Callable[P, Awaitable[Result]]:
         """Return `call`, an operation of the backend, behind the circuit breaker and with a deadline.
@@ -128,7 +127,6 @@ class Tier(Generic[B]):
                 of the two applies. `math.inf` saves the timer.
             results_for: For a bulk call, whether it must return results for "all" items of its argument, or at least
                 for the "first" one. Any other number of results is a bug in the backend.
-            bypass_breaker: Make the call even if the circuit breaker is open. If it succeeds, the breaker closes.
             refusals: The errors by which the contract lets the backend refuse this operation.
         """
         timeout_s = max(deadline_s, self.settings.deadline_s)
@@ -137,7 +135,7 @@ class Tier(Generic[B]):
         responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, *refusals)
 
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
-            self._acquire(bypass_breaker=bypass_breaker)
+            self._acquire()
             outcome: CallOutcome = "cancelled"
             started_at = time.perf_counter()
             try:
@@ -197,12 +195,10 @@ class Tier(Generic[B]):
         else:
             self.breaker.record_late_timeout()
 
-    def _acquire(self, *, bypass_breaker: bool) -> None:
+    def _acquire(self) -> None:
         try:
             self.breaker.acquire()
         except CircuitOpenError:
-            if bypass_breaker:
-                return
             self._on_refused()
             raise
 

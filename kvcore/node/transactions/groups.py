@@ -28,7 +28,8 @@ from kvcore.errors import (
     copy_error,
 )
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Version
-from kvcore.node.cache.coordinator import CacheCoordinator, Leases
+from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.rows import CommitBuilder, record_versions
@@ -327,7 +328,7 @@ class TransactionPath:
         if self._history.settings.prefixes:
             transaction = self._add_history(transaction, group)
         write_keys = {key for pending in group for key in pending.write_keys}
-        with await self._cache.reserve(sorted(write_keys)) as leases:
+        with await self._cache.writer.reserve(sorted(write_keys)) as leases:
             # A lease on a key that is only read would cancel another reader's fill.
             cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
             evaluation = await self._evaluate(group, transaction, cached)
@@ -378,7 +379,7 @@ class TransactionPath:
             await (self._transact_large if group[0].is_large else self._transact)(transaction, decide)
         except UnavailableError as error:
             if not transaction.read_only:
-                self._cache.record_failed_write(error)
+                self._cache.refresher.record_failed_write(error)
             raise
         finally:
             self._clock.absorb(clock)
@@ -401,7 +402,7 @@ class TransactionPath:
             for key, version in unwritten.items()
             if cached.get(key, ZERO if key in leases.open else version) < version
         }
-        if (writes or outdated) and await self._cache.refresh(writes, results, outdated):
+        if (writes or outdated) and await self._cache.refresher.refresh(writes, results, outdated):
             leases.open.difference_update(evaluation.writes, outdated)
         if writes:
             self._metrics.by_destination["store"].inc(len(writes))

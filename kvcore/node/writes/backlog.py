@@ -35,7 +35,7 @@ class Backlog:
         self.has_queue = has_queue
         self.may_be_cached = cache.shows_accepted_writes and (has_queue or cache.is_shared)
         self._settings = settings
-        self._cache = cache
+        self._cache = cache.reader
         self._read_path = read_path
         self._direct_writer = direct_writer
 

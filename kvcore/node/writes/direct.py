@@ -33,7 +33,7 @@ class DirectWriter:
         metrics: Metrics,
         observer: WriteObserver,
     ) -> None:
-        self._cache = cache
+        self._cache = cache.refresher
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
         observe = metrics.tiers.batch_observer("store", "apply")

@@ -76,7 +76,7 @@ class QueuedWriter:
 
         Return, by version, the results of the mutations that must not be reported as accepted.
         """
-        installed = await self._cache.install_accepted(mutations)
+        installed = await self._cache.writer.install_accepted(mutations)
         # An entry in the cache is not enough in two cases. If the cache is not trusted, the invalidator may be about to
         # clear it. If the deadline has passed, this process was paused, and a worker may have rejected the write
         # before the entry was installed.

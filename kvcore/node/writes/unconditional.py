@@ -23,7 +23,8 @@ from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.config.settings import Settings
 from kvcore.errors import ClockSkewError, KvcoreError, RejectedByStoreError, RequestError, UnavailableError
 from kvcore.model import LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
-from kvcore.node.cache.coordinator import CacheCoordinator, Leases
+from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester, abandoned_error, get_requester, poll_requesters
@@ -78,7 +79,7 @@ class WritePath:
     ) -> None:
         self._settings = settings
         self._clock = clock
-        self._cache = cache
+        self._cache = cache.writer
         self._validator = validator
         self._checks = checks
         self._direct_writer = direct_writer

@@ -35,7 +35,7 @@ from kvcore.model import (
     version_base,
     version_ms,
 )
-from kvcore.node.cache.coordinator import build_refreshes
+from kvcore.node.cache.refresher import build_refreshes
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from tests.support.fake_cluster import make_settings
 

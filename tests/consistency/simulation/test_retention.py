@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvcore.backends import QueueStats, Snapshot
 from kvcore.model import ZERO, ApplyStatus, Mutation, evaluate_mutation
 from kvcore.node import retention, worker
-from kvcore.node.cache import coordinator, invalidator
+from kvcore.node.cache import invalidator, refresher
 from kvcore.node.history.deletions import Deletions
 from kvcore.node.listing.prefixes import PrefixOperations
 from kvcore.node.writes.unconditional import WritePath
@@ -126,7 +126,7 @@ class TestWithoutARule:
 
     def test_the_cache_keeps_purged_tombstones(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """They hide an import."""
-        for module in (coordinator, invalidator):
+        for module in (invalidator, refresher):
             monkeypatch.setattr(module, "refresh_version", lambda stored, purge_horizon: stored)
         assert_run_fails(monkeypatch, ["reset"], ["stored"], "an import has no effect")
 

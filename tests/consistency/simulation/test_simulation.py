@@ -14,8 +14,8 @@ import pytest
 
 from kvcore.backends import IdentityTracker
 from kvcore.errors import ConditionFailedError
-from kvcore.node.cache.coordinator import Leases
 from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.cache.leases import Leases
 from kvcore.node.reads import ReadPath
 from kvcore.node.service import KeyValueService
 from kvcore.node.transactions import evaluation

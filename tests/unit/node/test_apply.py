@@ -9,7 +9,7 @@ import pytest
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
-from kvcore.node.cache.coordinator import build_refreshes
+from kvcore.node.cache.refresher import build_refreshes
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.tiers.poison import PROBE, result_of_repeat
 from kvcore.node.writes.apply import apply_all
@@ -138,8 +138,7 @@ def test_ttls_depend_on_what_is_cached() -> None:
     """A key that was never written is cached for a shorter time, with jitter. An accepted write stays for a day."""
     assert TTL_POLICY.entry_ms(Entry(make_version(1))) == 11_000
     assert TTL_POLICY.entry_ms(Entry(ZERO)) == 2_200
-    assert TTL_POLICY.pending_ms() == 86_400_000
-    assert TTL_POLICY.lease_ms == 10_000
+    assert TTL_POLICY.accepted_ms == 86_400_000
 
 
 def test_a_repeated_write_that_loses_is_unknown() -> None:

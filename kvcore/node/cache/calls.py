@@ -1,0 +1,104 @@
+"""The deadlines of calls to the cache, and how these calls outlast a short stall.
+
+A cache has a short deadline, and its circuit breaker opens at the first failure. That would be enough if the store
+could always replace the cache. But until a worker stores an accepted write, only the cache can show it:
+
+1. A client writes a new key, and gets 202.
+2. Redis stalls for 150 ms, and loses nothing. A read of some other key times out, and opens the breaker.
+3. For the next half second all reads go to the store, so the client gets 404 for its own write.
+
+So while the breaker is closed, a request's call that fails is tried once more, with a longer deadline. Only the failure
+of that second attempt opens the breaker. While the breaker is open, calls keep the short deadline. So only the requests
+at the beginning of an outage are slow.
+
+A node without a queue does the same, because it cannot know whether other nodes put accepted writes into its cache.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final, Literal, TypeVar
+
+from kvcore.backends import Cache, RefreshRequest
+from kvcore.config.settings import NO_CACHE, LimitSettings
+from kvcore.errors import BackendError, OverloadedError, UnavailableError
+from kvcore.node.tiers.circuit_breaker import BreakerState
+from kvcore.node.tiers.poison import BulkCall, isolated_refresh
+from kvcore.node.tiers.tier import Tier
+
+__all__ = ("BACKGROUND_DEADLINE_S", "CacheCalls", "background_refresh")
+
+BACKGROUND_DEADLINE_S: Final = 1.0
+"""The deadline of calls that no client waits for. It is short, because another process may still reach the cache."""
+_MAX_STALL_S: Final = 1.0
+"""No request waits longer for a silent cache, however long its own deadline is."""
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+
+class CacheCalls:
+    """Guards the calls that requests make to the cache.
+
+    Attributes:
+        tier: The cache.
+        exists: False with `cache.backend = "none"`.
+    """
+
+    def __init__(self, tier: Tier[Cache], limits: LimitSettings) -> None:
+        self.tier = tier
+        self.exists = tier.settings.backend != NO_CACHE
+        # Two thirds of a request's time are left for the store.
+        self._stall_s = min(_MAX_STALL_S, limits.read_deadline_s / 3, limits.write_deadline_s / 3)
+
+    def guarded(
+        self,
+        operation: str,
+        call: BulkCall[Item, Result],
+        *,
+        results_for: Literal["all", "first"] = "all",
+        is_repeatable: bool = True,
+        always: bool = False,
+    ) -> BulkCall[Item, Result]:
+        """Return `call`, an operation of the backend, so that it outlasts a short stall of the cache.
+
+        Args:
+            operation: The name for metrics and traces.
+            call: The operation. The returned function only raises `UnavailableError`.
+            results_for: See `Tier.guarded`.
+            is_repeatable: False if the call must not reach the cache twice. Its only attempt then gets the time of
+                both attempts.
+            always: Make the call even if the circuit breaker is open, and close the breaker if the call succeeds.
+                Writes need this, because other nodes may still read from the cache.
+        """
+        tier, breaker, deadline_s = self.tier, self.tier.breaker, self.tier.settings.deadline_s
+        if tier.backend.in_process:  # it cannot stall, and a timer would cost more than the call
+            return tier.without_breaker().guarded(operation, call, deadline_s=math.inf, results_for=results_for)
+        has_two_attempts = is_repeatable and 2 * deadline_s <= self._stall_s
+        long_deadline_s = round(self._stall_s - deadline_s if has_two_attempts else self._stall_s, 2)
+        short_attempt = tier.without_breaker().guarded(operation, call, results_for=results_for)
+        long_attempt = tier.guarded(operation, call, deadline_s=long_deadline_s, results_for=results_for)
+        trial = tier.guarded(operation, call, results_for=results_for)
+
+        async def wrapper(items: Sequence[Item]) -> Sequence[Result]:
+            if breaker.state is not BreakerState.CLOSED:
+                results = await (short_attempt if always else trial)(items)
+                breaker.record_success()
+                return results
+            if has_two_attempts:
+                try:
+                    return await short_attempt(items)
+                except UnavailableError as error:
+                    if isinstance(error, (BackendError, OverloadedError)):  # the cache is not silent
+                        raise
+            return await long_attempt(items)
+
+        return wrapper
+
+
+def background_refresh(cache: Tier[Cache]) -> BulkCall[RefreshRequest, bool]:
+    """Return the cache's `refresh` for callers that no client waits for. It only raises `UnavailableError`."""
+    return isolated_refresh(
+        cache.guarded("refresh", cache.backend.refresh, deadline_s=BACKGROUND_DEADLINE_S, results_for="all")
+    )

@@ -1,0 +1,158 @@
+"""Tells the cache what the store has, after a node or worker has written to the store."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+
+from kvcore.backends import Capability, RefreshRequest, require
+from kvcore.errors import UnavailableError
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version, successor
+from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, CacheCalls, background_refresh
+from kvcore.node.cache.invalidator import Invalidator, refresh_version
+from kvcore.node.cache.leases import LEASE_TTL_MS, LeaseIssuer
+from kvcore.node.cache.ttl_policy import TtlPolicy
+from kvcore.node.tiers.poison import isolated_refresh
+
+__all__ = ("CacheRefresher", "build_refreshes")
+
+logger = logging.getLogger(__name__)
+
+
+class CacheRefresher:
+    """Refreshes the slots of written keys.
+
+    Attributes:
+        exists: False with `cache.backend = "none"`. There is nothing to refresh then.
+    """
+
+    def __init__(self, calls: CacheCalls, issuer: LeaseIssuer, ttl_policy: TtlPolicy, invalidator: Invalidator) -> None:
+        self.exists = calls.exists
+        self._cache = cache = calls.tier
+        self._issuer = issuer
+        self._ttl_policy = ttl_policy
+        self._invalidator = invalidator
+        self._refresh = isolated_refresh(calls.guarded("refresh", cache.backend.refresh, always=True))
+        # A worker uses the circuit breaker, so that a cache that hangs does not delay every delivery.
+        self._refresh_for_worker = background_refresh(cache)
+        self._invalidate = background_refresh(cache.without_breaker())
+
+    # --- nodes --------------------------------------------------------------------------------------------------------
+
+    async def refresh(
+        self, mutations: Sequence[Mutation], results: Sequence[ApplyResult], stored: Mapping[str, Version] | None = None
+    ) -> bool:
+        """Tell the cache the results of a node's writes, and the `stored` versions of keys that it has only read.
+
+        This ends the leases on all these keys. Return False if the cache fails. The writes have succeeded anyway, but
+        this node then distrusts the cache until the invalidator has repaired it.
+        """
+        if not self.exists:
+            return True
+        requests = build_refreshes(mutations, results, self._ttl_policy)
+        if stored:
+            requests += _build_invalidations(stored.items())
+        try:
+            if restored := _find_restored(mutations, results):
+                requests += await self._build_tombstone_invalidations(restored)
+            await self._refresh(requests)
+        except UnavailableError:
+            self._invalidator.distrust_cache()
+            self._issuer.release((mutation.key, mutation.lease_id) for mutation in mutations)
+            return False
+        return True
+
+    def record_failed_write(self, error: UnavailableError) -> None:
+        """Record that a write to the store has failed. If the store still applies it, no writer refreshes its key."""
+        if error.outcome == "unknown" and self.exists:
+            self._invalidator.expect_late_write()
+
+    # --- workers ------------------------------------------------------------------------------------------------------
+
+    async def refresh_queued(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> dict[str, Version]:
+        """Tell the cache the results of queued writes.
+
+        If the cache is down, return the keys and versions that some process must `invalidate` later.
+        """
+        if not self.exists:
+            return {}
+        requests = build_refreshes(mutations, results, self._ttl_policy)
+        pairs = list(zip(mutations, results, strict=True))
+        try:
+            if rejected := [mutation.version for mutation, result in pairs if result.status is ApplyStatus.REJECTED]:
+                await self._prevent_installs(up_to=max(rejected))
+            if restored := _find_restored(mutations, results):
+                requests += await self._build_tombstone_invalidations(restored)
+            await self._refresh_for_worker(requests)
+        except UnavailableError as error:
+            logger.debug("could not refresh the cache: %s", error)
+            # The invalidators repair the keys in the change log. Superseded and rejected writes are not in that log.
+            unlogged = {
+                mutation.key
+                for mutation, result in pairs
+                if result.status is not ApplyStatus.APPLIED or not self._invalidator.follows_log
+            }
+            return {request.key: request.version for request in requests if request.key in unlogged}
+        return {}
+
+    async def invalidate(self, stored: Iterable[tuple[str, Version]]) -> None:
+        """Drop the entries that are older than the stored versions, given as pairs of a key and a version.
+
+        Raises:
+            UnavailableError: the cache does not respond.
+        """
+        await self._invalidate(_build_invalidations(stored))
+
+    async def _prevent_installs(self, up_to: Version) -> None:
+        """Raise the cache floor above a rejected write.
+
+        A worker can reject a write before the node that accepted it has installed it. The worker's refresh would then
+        find nothing to drop, and the rejected write would stay in the cache.
+        """
+        if Capability.ACCEPTED_WRITES in self._cache.backend.capabilities:
+            raise_floor = require(self._cache.backend, Capability.ACCEPTED_WRITES).raise_cache_floor
+            await self._cache.guarded("floor", raise_floor, deadline_s=BACKGROUND_DEADLINE_S)(successor(up_to, ZERO))
+
+    # --- both ---------------------------------------------------------------------------------------------------------
+
+    async def _build_tombstone_invalidations(self, restored: Iterable[Mutation]) -> list[RefreshRequest]:
+        """Return the requests that drop cached tombstones which would hide restored entries: see `refresh_version`."""
+        purge_horizon = await self._invalidator.read_purge_horizon()
+        return _build_invalidations((write.key, refresh_version(write.version, purge_horizon)) for write in restored)
+
+
+def build_refreshes(
+    mutations: Sequence[Mutation], results: Sequence[ApplyResult], ttl_policy: TtlPolicy
+) -> list[RefreshRequest]:
+    """Return one request for each key, with the highest version that the store is known to have.
+
+    The cache may show a rejected mutation, because the queue had accepted it. Its request has a version just above the
+    rejected one, which drops that entry and keeps newer entries.
+    """
+    by_key: dict[str, RefreshRequest] = {}
+    for mutation, result in zip(mutations, results, strict=True):
+        stored_version, entry = result.version, None
+        if result.status is ApplyStatus.REJECTED:
+            stored_version = max(stored_version, successor(mutation.version, ZERO))
+        elif stored_version == mutation.entry.version != ZERO and not mutation.restored:
+            # A restored entry is not cached, because the store may already have had its version with another value.
+            entry = None if mutation.entry.is_large else mutation.entry
+        existing = by_key.get(mutation.key)
+        if (
+            existing is None
+            or existing.version < stored_version
+            or (existing.version == stored_version and existing.entry is None)
+        ):
+            by_key[mutation.key] = RefreshRequest(
+                mutation.key, stored_version, entry, ttl_policy.entry_ms(entry), mutation.lease_id
+            )
+    return list(by_key.values())
+
+
+def _build_invalidations(stored: Iterable[tuple[str, Version]]) -> list[RefreshRequest]:
+    return [RefreshRequest(key, version, None, LEASE_TTL_MS) for key, version in stored]
+
+
+def _find_restored(mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> list[Mutation]:
+    pairs = zip(mutations, results, strict=True)
+    return [mutation for mutation, result in pairs if mutation.restored and result.status is ApplyStatus.APPLIED]
