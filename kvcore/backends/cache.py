@@ -105,7 +105,29 @@ class Cache(Protocol):
 
     @abstractmethod
     async def clear(self) -> None:
-        """Empty all slots, including leases. Keep the checkpoint, if there is one."""
+        """Empty all slots, including leases. Keep the checkpoint."""
+
+    @abstractmethod
+    async def checkpoint(self) -> str:
+        """Return the checkpoint, which says how far the cache has followed the change log, or an empty string.
+
+        A cache may lose its checkpoint. But it should not evict it, even when it is full, because a node that finds no
+        checkpoint clears the cache.
+        """
+
+    @abstractmethod
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        """Replace the checkpoint atomically if it is still `previous`, and return whether it was.
+
+        Both strings are ASCII, and shorter than 1 KiB.
+        """
+
+    async def count_reads(self, hits: int, misses: int) -> None:
+        """Add a node's hits and misses to the statistics. A busy node calls this every second on a shared cache.
+
+        By default this does nothing, and `stats` must count the calls of `read`. A cache that overrides it counts more
+        exactly, because only a node knows which calls of `read` are for clients.
+        """
 
     @abstractmethod
     async def stats(self) -> CacheStats:
@@ -139,37 +161,5 @@ class AcceptedWrites(Protocol):
 
         The pages have every key that had an entry during the whole scan, at least once. A page may be empty. A call
         takes a fraction of a second at most.
-        """
-        ...
-
-
-class Checkpoint(Protocol):
-    """The capability CHECKPOINT of a cache: it keeps how far it has followed the store's change log.
-
-    With a shared cache that lacks it, each process clears the cache when it starts, and follows the whole log itself.
-    """
-
-    async def checkpoint(self) -> str:
-        """Return the saved checkpoint, or an empty string.
-
-        A cache may lose its checkpoint, but should not evict it, even when it is full: the core then clears the cache.
-        """
-        ...
-
-    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
-        """Replace the checkpoint atomically if it is still `previous`, and return whether it was.
-
-        Both are ASCII, below 1 KiB.
-        """
-        ...
-
-
-class ReadCounts(Protocol):
-    """The capability READ_COUNTS of a cache. Only a node knows which calls of `read` are for clients."""
-
-    async def count_reads(self, hits: int, misses: int) -> None:
-        """Add to the hits and misses in `Cache.stats`, which then counts nothing else.
-
-        A busy node calls this every second.
         """
         ...

@@ -9,11 +9,11 @@ from typing import Any, Generic, Literal, TypeVar, overload
 
 import msgspec
 
-from kvcore.backends.cache import AcceptedWrites, Cache, Checkpoint, ReadCounts
+from kvcore.backends.cache import AcceptedWrites, Cache
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import ChangeLog
 from kvcore.backends.identity import IdentityTracker
-from kvcore.backends.queue import DeadLetters, Probes, Queue
+from kvcore.backends.queue import Queue, QueueAdministration
 from kvcore.backends.reports import Reports
 from kvcore.backends.status import Status
 from kvcore.backends.store import Listing, PrefixFences, Store
@@ -113,13 +113,7 @@ def require(backend: Cache | Queue | Store, capability: Literal[Capability.REPOR
 @overload
 def require(backend: Cache, capability: Literal[Capability.ACCEPTED_WRITES]) -> AcceptedWrites: ...
 @overload
-def require(backend: Cache, capability: Literal[Capability.CHECKPOINT]) -> Checkpoint: ...
-@overload
-def require(backend: Cache, capability: Literal[Capability.READ_COUNTS]) -> ReadCounts: ...
-@overload
-def require(backend: Queue, capability: Literal[Capability.DEAD_LETTERS]) -> DeadLetters: ...
-@overload
-def require(backend: Queue, capability: Literal[Capability.PROBES]) -> Probes: ...
+def require(backend: Queue, capability: Literal[Capability.ADMINISTRATION]) -> QueueAdministration: ...
 @overload
 def require(backend: Store, capability: Literal[Capability.LISTING]) -> Listing: ...
 @overload

@@ -33,7 +33,7 @@ class Delivery(Protocol):
     async def settle(self, results: Sequence[ApplyResult]) -> None:
         """Acknowledge the messages, with a result for each.
 
-        In this order: rejected mutations become dead letters, if the queue has these; calls of `Probes.probe`
+        In this order: rejected mutations become dead letters, if the queue has these; calls of `probe`
         return; the messages are acknowledged. If this raises, messages may be delivered again.
         """
         ...
@@ -102,8 +102,19 @@ class Queue(Protocol):
         """
 
 
-class Probes(Protocol):
-    """The capability PROBES of a queue. The core needs it to measure the queue's lag on demand."""
+class DeadLetter(msgspec.Struct, frozen=True, gc=False):
+    """A mutation that the store refused, with its reason. `id` is unique within the queue."""
+
+    id: str
+    mutation: Mutation
+    reason: str
+
+
+class QueueAdministration(Protocol):
+    """The capability ADMINISTRATION of a queue: it measures its lag with probes, and keeps dead letters.
+
+    The methods that take ids of dead letters ignore unknown ids.
+    """
 
     async def probe(self, mutation: Mutation) -> None:
         """Put a mutation on "writes", and return when a worker has settled it. Concurrent probes may be equal.
@@ -113,18 +124,6 @@ class Probes(Protocol):
             UnavailableError: the server does not reply, or the queue was closed meanwhile.
         """
         ...
-
-
-class DeadLetter(msgspec.Struct, frozen=True, gc=False):
-    """A mutation that the store refused, with its reason. `id` is unique within the queue."""
-
-    id: str
-    mutation: Mutation
-    reason: str
-
-
-class DeadLetters(Protocol):
-    """The capability DEAD_LETTERS of a queue. Unknown ids are ignored."""
 
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         """Return up to `limit` dead letters, oldest first. A queue may move those that were read to the end."""

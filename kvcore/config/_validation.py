@@ -74,6 +74,14 @@ def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iter
             "several nodes can use this store, so they need a cache that they share, or none",
             ("cache.backend", "store.backend"),
         )
+    if has_cache and Capability.SHARED in cache and Capability.CHANGES not in store:
+        yield (
+            (
+                f"a shared cache needs a store with a change log (the capability '{Capability.CHANGES}'), or stale "
+                f"entries would stay in it: choose another store, or set cache.backend = '{NO_CACHE}'"
+            ),
+            ("cache.backend", "store.backend"),
+        )
     shared = cache & store
     if settings.queue.backend != NO_QUEUE:
         queue = plugins.choose("queue", settings.queue.backend).capabilities
@@ -81,6 +89,14 @@ def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iter
         if Capability.DURABLE in queue and Capability.DURABLE not in store:
             yield (
                 "the queue is durable, but this store loses its data at a restart",
+                ("queue.backend", "store.backend"),
+            )
+        if Capability.FENCES not in store:
+            yield (
+                (
+                    f"a queue needs a store with the capability '{Capability.FENCES}', or queued writes would outlive "
+                    f"a deletion by prefix: choose another store, or set queue.backend = '{NO_QUEUE}'"
+                ),
                 ("queue.backend", "store.backend"),
             )
         if not settings.worker.in_node and Capability.SHARED not in shared:

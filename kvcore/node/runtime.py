@@ -237,7 +237,7 @@ async def open_node(
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(run_task("worker", consume))
         administration = Administration(tiers, metrics, checks)
-        if administration.cache_statistics and Capability.READ_COUNTS in tiers["cache"].backend.capabilities:
+        if administration.cache_statistics and Capability.SHARED in tiers["cache"].backend.capabilities:
             stack.push_async_callback(administration.cache_statistics.send)
             await stack.enter_async_context(run_task("cache statistics", administration.cache_statistics.run))
         retention = Retention(settings, tiers=tiers, metrics=metrics, tuning=tuning, now_ms=clock.now_ms)
@@ -397,7 +397,8 @@ async def _open_components(
             await _try_to_connect(open_tiers[kind])
     tiers = {kind: open_tiers[kind] for kind in ("cache", "queue", "store") if kind in open_tiers}
     cache: Tier[Any] = tiers.get("cache") or Tier("cache", NoCache(), settings.cache)
-    invalidator = Invalidator(settings.cache, cache, tiers["store"], metrics)
+    is_shared = Capability.SHARED in cache.backend.capabilities
+    invalidator = Invalidator(settings.cache, cache, tiers["store"], metrics, is_shared=is_shared)
     if "cache" in tiers:
         await stack.enter_async_context(tasks.running("invalidator", invalidator.run))
     with suppress(TimeoutError):

@@ -404,7 +404,7 @@ class KeyValueService:
             RequestError: the prefix is not a valid beginning of a key.
             HistoryFullError: there is no room to keep the values.
             NotInHistoryError: the deletion that `after` continues is gone, or is not that of this caller.
-            UnsupportedError: the store cannot list keys, or this node has a queue and the store has no fences.
+            UnsupportedError: the store cannot list keys.
             UnavailableError: a tier does not respond. `outcome` says whether some keys may have been deleted.
         """
         write = partial(self.write, ack=ack, caller=caller)

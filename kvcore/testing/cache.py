@@ -257,32 +257,24 @@ class CacheConformance(BackendConformance):
 
     async def test_replaces_only_the_expected_checkpoint(self, cache: Cache, prefix: str) -> None:
         """Exactly one of many concurrent callers replaces a checkpoint. An empty string matches no saved one."""
-        if Capability.CHECKPOINT not in self.factory.capabilities:
-            return
-        keeper = require(cache, Capability.CHECKPOINT)
-        previous = await keeper.checkpoint()
+        previous = await cache.checkpoint()
         candidates = [f"{prefix}{n}".ljust(1023, ".") for n in range(20)]
-        saved = await asyncio.gather(*(keeper.save_checkpoint(previous, candidate) for candidate in candidates))
+        saved = await asyncio.gather(*(cache.save_checkpoint(previous, candidate) for candidate in candidates))
         assert saved.count(True) == 1
         winner = candidates[saved.index(True)]
-        assert not await keeper.save_checkpoint("", prefix)
-        assert await keeper.checkpoint() == winner
-        assert await keeper.save_checkpoint(winner, winner)
+        assert not await cache.save_checkpoint("", prefix)
+        assert await cache.checkpoint() == winner
+        assert await cache.save_checkpoint(winner, winner)
 
     async def test_clear_keeps_the_checkpoint(self, cache: Cache, prefix: str) -> None:
         """The checkpoint is not a slot: it is neither cleared nor scanned."""
-        if Capability.CHECKPOINT not in self.factory.capabilities:
-            return
-        keeper = require(cache, Capability.CHECKPOINT)
-        assert await keeper.save_checkpoint(await keeper.checkpoint(), prefix)
+        assert await cache.save_checkpoint(await cache.checkpoint(), prefix)
         await cache.clear()
-        assert await keeper.checkpoint() == prefix
+        assert await cache.checkpoint() == prefix
         assert Capability.ACCEPTED_WRITES not in cache.capabilities or await _scan(cache, "") == {}
 
     async def test_shares_the_checkpoint_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """Nodes have the same checkpoint exactly if they have the same slots."""
-        if Capability.CHECKPOINT not in self.factory.capabilities:
-            return
         async with self.open_twice(settings) as (first, second):
             assert await first.save_checkpoint(await first.checkpoint(), prefix)
             if second is not None:
@@ -392,8 +384,7 @@ class CacheConformance(BackendConformance):
         before = await cache.stats()
         await _fill(cache, {f"{prefix}{n}": FIVE for n in range(5)})
         await cache.read([f"{prefix}{n}" for n in range(9)])
-        if Capability.READ_COUNTS in cache.capabilities:
-            await require(cache, Capability.READ_COUNTS).count_reads(5, 4)
+        await cache.count_reads(5, 4)
         after = await cache.stats()
         assert isinstance(after, CacheStats)
         assert after.keys_count >= 5
@@ -424,9 +415,8 @@ class CacheConformance(BackendConformance):
                 unreachable.read(["a"]),
                 unreachable.reserve([ReserveRequest("a", "mine", True, 1000)]),
                 unreachable.clear(),
+                unreachable.checkpoint(),
             )
-            if Capability.CHECKPOINT in unreachable.capabilities:
-                await self.assert_unavailable(require(unreachable, Capability.CHECKPOINT).checkpoint())
 
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """A durable cache has its entries after reopening; an in-process one has lost them."""

@@ -15,10 +15,10 @@ from kvcore.backends import (
     BackendFactory,
     Capability,
     Channel,
-    DeadLetters,
     Delivery,
     Message,
     Queue,
+    QueueAdministration,
     QueueStats,
     require,
 )
@@ -200,7 +200,7 @@ class QueueConformance(BackendConformance):
     @pytest.mark.parametrize("equal", [False, True], ids=["different", "equal"])
     async def test_a_probe_waits_until_it_is_settled(self, queue: Queue, prefix: str, equal: bool) -> None:
         """Each of several probes returns when its own message is settled, even if they are all equal."""
-        if Capability.PROBES not in self.factory.capabilities:
+        if Capability.ADMINISTRATION not in self.factory.capabilities:
             return
         keys = [prefix if equal else f"{prefix}{n}" for n in range(5)]
         probes = {asyncio.ensure_future(_probe(queue, key)): key for key in keys}
@@ -215,7 +215,7 @@ class QueueConformance(BackendConformance):
 
     async def test_a_probe_waits_for_the_next_worker(self, queue: Queue, prefix: str) -> None:
         """If the first worker leaves, a probe returns when the next one has settled it."""
-        if Capability.PROBES not in self.factory.capabilities:
+        if Capability.ADMINISTRATION not in self.factory.capabilities:
             return
         probe = asyncio.ensure_future(_probe(queue, prefix))
         async with queue.consume("writes", 10) as deliveries:
@@ -226,7 +226,7 @@ class QueueConformance(BackendConformance):
 
     async def test_a_cancelled_probe_can_be_settled(self, queue: Queue, prefix: str) -> None:
         """A caller that stops waiting disturbs neither the worker nor the next probe."""
-        if Capability.PROBES not in self.factory.capabilities:
+        if Capability.ADMINISTRATION not in self.factory.capabilities:
             return
         probe = asyncio.ensure_future(_probe(queue, f"{prefix}left"))
         async with queue.consume("writes", 10) as deliveries:
@@ -242,12 +242,12 @@ class QueueConformance(BackendConformance):
     async def test_stays_usable_when_publishers_are_cancelled(self, queue: Queue, prefix: str) -> None:
         """A cancelled publish may have happened or not; those that were confirmed arrive, and results do not cross."""
         await cancel_midway(queue.publish("writes", [_mutation(f"{prefix}perhaps {n}", 1)]) for n in range(50))
-        if Capability.PROBES in queue.capabilities:
+        if Capability.ADMINISTRATION in queue.capabilities:
             await cancel_midway(_probe(queue, f"{prefix}perhaps {n}") for n in range(50))
         confirmed = [_mutation(f"{prefix}{n}", n + 1) for n in range(50)]
         await asyncio.gather(*(queue.publish("writes", [mutation]) for mutation in confirmed))
         async with self._worker(queue, {}) as seen:
-            if Capability.PROBES in queue.capabilities:
+            if Capability.ADMINISTRATION in queue.capabilities:
                 await self._with_timeout(_probe(queue, f"{prefix}last"))
                 assert f"{prefix}last" in seen
 
@@ -330,7 +330,7 @@ class QueueConformance(BackendConformance):
 
     async def test_lists_a_rejected_probe_before_it_returns_if_declared(self, queue: Queue, prefix: str) -> None:
         """When a probe returns, the dead letters of its delivery exist."""
-        if Capability.PROBES not in queue.capabilities or (dead_letter_queue := self._dead_letters(queue)) is None:
+        if (dead_letter_queue := self._dead_letters(queue)) is None:
             return
         results = {f"{prefix}{n}": ApplyResult(ApplyStatus.REJECTED, reason="for a test") for n in range(40)}
         async with self._worker(queue, results):
@@ -411,7 +411,7 @@ class QueueConformance(BackendConformance):
             if Capability.SHARED in self.factory.capabilities:
                 (message,) = await self._drain(second, 1)
                 assert message.mutation.key == f"{prefix}published"
-                if Capability.PROBES in self.factory.capabilities:
+                if Capability.ADMINISTRATION in self.factory.capabilities:
                     async with self._worker(second, {}) as seen:
                         await self._with_timeout(_probe(first, f"{prefix}probe"))
                     assert seen == [f"{prefix}probe"]
@@ -420,7 +420,7 @@ class QueueConformance(BackendConformance):
 
     async def test_closing_fails_waiting_probes(self, settings: msgspec.Struct, prefix: str) -> None:
         """Closing the queue fails waiting probes with the outcome "unknown"."""
-        if Capability.PROBES not in self.factory.capabilities:
+        if Capability.ADMINISTRATION not in self.factory.capabilities:
             return
         async with self.factory.open(settings) as queue:
             probe = asyncio.ensure_future(_probe(queue, prefix))
@@ -495,9 +495,9 @@ class QueueConformance(BackendConformance):
         finally:
             await _cancel(task)
 
-    def _dead_letters(self, queue: Queue) -> DeadLetters | None:
+    def _dead_letters(self, queue: Queue) -> QueueAdministration | None:
         """Return the queue, or None if it does not have the capability."""
-        return require(queue, Capability.DEAD_LETTERS) if Capability.DEAD_LETTERS in queue.capabilities else None
+        return require(queue, Capability.ADMINISTRATION) if Capability.ADMINISTRATION in queue.capabilities else None
 
     async def _reject(self, queue: Queue, *keys: str) -> None:
         """Create dead letters, in order."""
@@ -507,7 +507,7 @@ class QueueConformance(BackendConformance):
 
 
 async def _probe(queue: Queue, key: str) -> None:
-    await require(queue, Capability.PROBES).probe(Mutation(key, Entry(ZERO)))
+    await require(queue, Capability.ADMINISTRATION).probe(Mutation(key, Entry(ZERO)))
 
 
 def _mutation(key: str, number: int) -> Mutation:

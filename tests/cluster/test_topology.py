@@ -17,7 +17,7 @@ import pytest
 
 from deploy.servers.group import find_executable
 from deploy.servers.process import wait_until
-from kvcore.backends import Capability, DeadLetters, require
+from kvcore.backends import Capability, QueueAdministration, require
 from kvcore.client import Client
 from kvcore.config import resolve
 from kvcore.model import Entry, Mutation
@@ -246,7 +246,7 @@ async def test_a_mutation_that_the_store_refuses_is_moved_to_the_dead_letters(to
     poison = batch[25]
     constraint = f"CHECK (key <> '{poison.key}')"
     async with topology.queue() as queue, _database(topology) as database:
-        letters: DeadLetters = require(queue, Capability.DEAD_LETTERS)
+        letters: QueueAdministration = require(queue, Capability.ADMINISTRATION)
         await database.execute(f"ALTER TABLE kvcore_entries ADD CONSTRAINT no_poison {constraint}")
         try:
             await queue.publish("writes", batch)

@@ -81,7 +81,7 @@ def test_the_reference_has_each_method_of_each_contract(site: Path) -> None:
         for member, _ in inspect.getmembers(protocol, inspect.isfunction)
         if not member.startswith("_")
     ]
-    assert "kvcore.backends.Probes.probe" in paths
+    assert "kvcore.backends.QueueAdministration.probe" in paths
     assert [path for path in paths if not read_signature(page, path)] == []
 
 

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from kvcore.backends import Capability
 from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Ack, Entry
@@ -114,9 +115,12 @@ class FakeCluster:
         return Worker(self.settings, clock=HybridClock(max_ahead_ms=60_000, now_ms=loop_ms), **arguments)
 
     def _coordinator(self, tiers: dict[str, Any], metrics: Metrics, tag: str) -> CacheCoordinator:
-        invalidator = Invalidator(self.settings.cache, tiers["cache"], tiers["store"], metrics)
+        # Only with a `ChangeLogStore` does the invalidator always run. Otherwise it would take the planned faults.
+        cache, store = tiers["cache"], tiers["store"]
+        is_shared = Capability.SHARED in cache.backend.capabilities and Capability.CHANGES in store.backend.capabilities
+        invalidator = Invalidator(self.settings.cache, cache, store, metrics, is_shared=is_shared)
         return CacheCoordinator(
-            self.settings, tiers["cache"], invalidator=invalidator, metrics=metrics, tag=tag, tuning=self.tuning
+            self.settings, cache, invalidator=invalidator, metrics=metrics, tag=tag, tuning=self.tuning
         )
 
     def _tiers(self, **backends: Any) -> dict[str, Any]:

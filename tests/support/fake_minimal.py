@@ -51,6 +51,12 @@ class MinimalCache(Cache):
     async def clear(self) -> None:
         await self._cache.clear()
 
+    async def checkpoint(self) -> str:
+        return await self._cache.checkpoint()
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        return await self._cache.save_checkpoint(previous, checkpoint)
+
     async def stats(self) -> CacheStats:
         return await self._cache.stats()
 
@@ -59,7 +65,7 @@ class MinimalCache(Cache):
 
 
 class SharedMinimalCache(MinimalCache):
-    """A shared cache that has no checkpoint."""
+    """A shared cache that cannot show accepted writes."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.SHARED})
 

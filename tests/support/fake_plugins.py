@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from kvcore.backends import BackendFactory
+from kvcore.backends import BackendFactory, Capability
 from kvcore.hookspecs import hookimpl
 from kvcore.registry import PluginRegistry, load_plugins
-from tests.support.fakes import FakeCache, FakeQueue, FakeStore
+from tests.support.fakes import ChangeLogStore, FakeCache, FakeQueue
 
 __all__ = ("FakePlugin", "FakeSettings", "Log", "fake_plugins")
 
@@ -34,12 +34,16 @@ class RequiredUrlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     url: str
 
 
+class FakeStore(ChangeLogStore):
+    """The store of the plugin. It has a change log, because the plugin's cache is shared."""
+
+
 class VolatileQueue(FakeQueue):
     capabilities = frozenset()
 
 
 class VolatileStore(FakeStore):
-    capabilities = frozenset()
+    capabilities = frozenset({Capability.FENCES})
 
 
 class PrivateCache(FakeCache):

@@ -20,8 +20,8 @@ from kvcore.backends import (
     ChangeRecord,
     ChangeRecordHeader,
     Channel,
-    Checkpoint,
     Commit,
+    DeadLetter,
     HighWatermarks,
     InstallRequest,
     KeyMetadata,
@@ -29,9 +29,9 @@ from kvcore.backends import (
     Listing,
     Message,
     PrefixFences,
-    Probes,
     PurgeResult,
     Queue,
+    QueueAdministration,
     QueueStats,
     RecordId,
     RefreshRequest,
@@ -108,12 +108,10 @@ async def _hang_until_healed(healed: asyncio.Event) -> NoReturn:
     raise UnavailableError("the connection was lost")
 
 
-class FakeCache(Cache, AcceptedWrites, Checkpoint):
+class FakeCache(Cache, AcceptedWrites):
     """Slots in a dict."""
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset(
-        {Capability.SHARED, Capability.ACCEPTED_WRITES, Capability.CHECKPOINT}
-    )
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.SHARED, Capability.ACCEPTED_WRITES})
 
     def __init__(self) -> None:
         self.faults = Faults()
@@ -216,11 +214,11 @@ class FakeDelivery:
                 probe.set()
 
 
-class FakeQueue(Queue, Probes):
-    """Two lists of messages."""
+class FakeQueue(Queue, QueueAdministration):
+    """Two lists of messages. Rejected writes are in `rejected`, and are not listed as dead letters."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset(
-        {Capability.SHARED, Capability.DURABLE, Capability.PROBES}
+        {Capability.SHARED, Capability.DURABLE, Capability.ADMINISTRATION}
     )
 
     def __init__(self, max_messages: int = 10_000) -> None:
@@ -256,6 +254,15 @@ class FakeQueue(Queue, Probes):
             await settled.wait()
         finally:
             self.probes.pop(id(copy), None)
+
+    async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
+        return []
+
+    async def replay(self, ids: Sequence[str]) -> int:
+        return 0
+
+    async def discard(self, ids: Sequence[str]) -> int:
+        return 0
 
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[FakeDelivery]]:

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvcore.backends import Cache, CacheStats, Capability, ReadCounts, require
+from kvcore.backends import Cache, CacheStats, Capability
 from kvcore.errors import UnavailableError
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
@@ -35,7 +35,7 @@ class CacheStatistics:
         self._send_lock = asyncio.Lock()
         cache = cache.without_breaker()
         self._stats = cache.guarded("stats", cache.backend.stats, deadline_s=_TIMEOUT_S)
-        self._send_counts = cache.guarded("stats", self._count_reads)
+        self._send_counts = cache.guarded("stats", cache.backend.count_reads)
 
     async def read(self) -> CacheStats:
         """Return the statistics. Raises `UnavailableError` if the cache does not respond."""
@@ -56,10 +56,6 @@ class CacheStatistics:
         """Send the new counts. They are dropped after a failure, since they could otherwise count twice."""
         async with self._send_lock:
             previous, self._sent_counts = self._sent_counts, get_read_counts(self._metrics)
-            if previous != self._sent_counts and Capability.READ_COUNTS in self._cache.capabilities:
+            if previous != self._sent_counts and Capability.SHARED in self._cache.capabilities:
                 with suppress(UnavailableError):
-                    await self._send_counts((self._sent_counts[0] - previous[0], self._sent_counts[1] - previous[1]))
-
-    async def _count_reads(self, counts: tuple[int, int]) -> None:
-        cache: ReadCounts = require(self._cache, Capability.READ_COUNTS)
-        await cache.count_reads(*counts)
+                    await self._send_counts(self._sent_counts[0] - previous[0], self._sent_counts[1] - previous[1])

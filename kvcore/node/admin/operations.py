@@ -12,9 +12,9 @@ from kvcore.backends import (
     CacheStats,
     Capability,
     DeadLetter,
-    DeadLetters,
     Kind,
     Queue,
+    QueueAdministration,
     QueueStats,
     require,
 )
@@ -96,7 +96,7 @@ class Administration:
             UnsupportedError: there is no queue, or it does not support probes.
             UnavailableError: the queue does not respond, or no worker replies within five seconds.
         """
-        require(self._require_queue().backend, Capability.PROBES)
+        self._require_administration()
         with read_only_call():
             try:
                 async with asyncio.timeout(_PROBE_TIMEOUT_S):
@@ -107,9 +107,8 @@ class Administration:
                 ) from None
 
     async def _probe(self) -> float:
-        queue = self._require_queue()
-        probes = require(queue.backend, Capability.PROBES)
-        send = queue.guarded("probe", probes.probe, deadline_s=_PROBE_TIMEOUT_S)
+        queue, backend = self._require_administration()
+        send = queue.guarded("probe", backend.probe, deadline_s=_PROBE_TIMEOUT_S)
         started_at = time.perf_counter()
         await send(PROBE)
         return time.perf_counter() - started_at
@@ -123,7 +122,7 @@ class Administration:
             UnsupportedError: there is no queue, or it does not support dead letters.
             UnavailableError: the queue does not respond.
         """
-        self._require_dead_letters()
+        self._require_administration()
         self._letters_wanted = max(self._letters_wanted, limit)
         with read_only_call():
             return (await self._letters.fresh())[:limit]
@@ -140,7 +139,7 @@ class Administration:
             UnsupportedError: there is no queue, or it does not support dead letters.
             UnavailableError: the queue does not respond. Retrying is safe.
         """
-        queue, letters = self._require_dead_letters()
+        queue, backend = self._require_administration()
         if self._checks is not None:  # they passed the checks once, but the rules may have changed
             wanted, now = set(ids), now_ms()
             found = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
@@ -151,21 +150,21 @@ class Administration:
                 if refusal is not None:
                     raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
             ids = [letter.id for letter in found]
-        return await queue.guarded("replay", letters.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
+        return await queue.guarded("replay", backend.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
 
     async def discard(self, ids: Sequence[str]) -> int:
         """Delete dead letters. Return how many were found. Raises the errors of `replay`."""
-        queue, letters = self._require_dead_letters()
-        return await queue.guarded("discard", letters.discard, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
+        queue, backend = self._require_administration()
+        return await queue.guarded("discard", backend.discard, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
 
     async def _list_dead_letters(self) -> Sequence[DeadLetter]:
         limit, self._letters_wanted = self._letters_wanted, 0
-        queue, letters = self._require_dead_letters()
-        return await queue.guarded("dead-letters", letters.dead_letters, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(limit)
+        queue, backend = self._require_administration()
+        return await queue.guarded("dead-letters", backend.dead_letters, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(limit)
 
-    def _require_dead_letters(self) -> tuple[Tier[Queue], DeadLetters]:
+    def _require_administration(self) -> tuple[Tier[Queue], QueueAdministration]:
         queue = self._require_queue()
-        return queue, require(queue.backend, Capability.DEAD_LETTERS)
+        return queue, require(queue.backend, Capability.ADMINISTRATION)
 
     def _require_queue(self) -> Tier[Queue]:
         if self._queue is None:

@@ -15,7 +15,7 @@ import math
 from contextlib import suppress
 from typing import Final
 
-from kvcore.backends import Cache, Capability, Checkpoint, HighWatermarks, RefreshRequest, Store, require
+from kvcore.backends import Cache, Capability, HighWatermarks, RefreshRequest, Store
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
 from kvcore.model import ZERO, Version, successor, version_stamp
@@ -43,45 +43,30 @@ def refresh_version(stored: Version, purge_horizon: Version) -> Version:
     return successor(purge_horizon, ZERO) if version_stamp(stored) < purge_horizon else stored
 
 
-class _OwnCheckpoint:
-    """The checkpoint of a cache that cannot keep one. It covers only the work of this process."""
-
-    def __init__(self, cache: Cache) -> None:
-        self._cache = cache
-        self._checkpoint = ""
-
-    async def checkpoint(self) -> str:
-        """Return the checkpoint. Raise `UnavailableError` if the cache is down, since writers may then miss it too."""
-        await self._cache.ping()
-        return self._checkpoint
-
-    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
-        """Replace the checkpoint."""
-        self._checkpoint = checkpoint
-        return True
-
-
 class Invalidator:
     """Repairs the cache while `run` runs.
 
-    If the cache ends with this process, only this process can leave it stale. The invalidator then sleeps until
-    `distrust_cache` is called, and stays awake afterwards. It also sleeps if the store has no change log, and clears
-    the cache after each `distrust_cache`.
+    Any process can leave a shared cache stale, so the invalidator of a shared cache always runs. The settings ensure
+    that the store has a change log then.
+
+    A cache in the memory of this process becomes stale only if a call of this process fails. So its invalidator sleeps
+    until the first `distrust_cache`, and follows the log from then on. If the store has no log, the invalidator can
+    only clear the cache, and then sleeps again.
 
     Attributes:
-        follows_log: It never sleeps, and neither do those of other processes.
+        is_shared: Other processes use the cache too.
         started: Set when the first round has ended, or none is needed.
         store_is_down: The store did not respond in the last round.
     """
 
-    def __init__(self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics) -> None:
+    def __init__(
+        self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics, *, is_shared: bool
+    ) -> None:
         self._max_staleness_s = settings.max_staleness_s
         self._interval_s = min(_INTERVAL_S, settings.max_staleness_s / 5)
         self._metrics = metrics.invalidation
         self._now_s = asyncio.get_running_loop().time
-        self.follows_log = (
-            Capability.SHARED in cache.backend.capabilities and Capability.CHANGES in store.backend.capabilities
-        )
+        self.is_shared = is_shared
         cache, store = cache.without_breaker(), store.without_breaker()
         self._log = (
             ChangeLogReader(store, BACKGROUND_DEADLINE_S) if Capability.CHANGES in store.backend.capabilities else None
@@ -89,11 +74,8 @@ class Invalidator:
         self._probe_store = store.guarded("versions", store.backend.versions)
         backend, timeout_s = cache.backend, BACKGROUND_DEADLINE_S
         self._refresh = background_refresh(cache)
-        keeper: Checkpoint = _OwnCheckpoint(backend)
-        if Capability.CHECKPOINT in backend.capabilities:
-            keeper = require(backend, Capability.CHECKPOINT)
-        self._checkpoint = cache.guarded("checkpoint", keeper.checkpoint, deadline_s=timeout_s)
-        self._save_checkpoint = cache.guarded("save_checkpoint", keeper.save_checkpoint, deadline_s=timeout_s)
+        self._checkpoint = cache.guarded("checkpoint", backend.checkpoint, deadline_s=timeout_s)
+        self._save_checkpoint = cache.guarded("save_checkpoint", backend.save_checkpoint, deadline_s=timeout_s)
         self._clear = cache.guarded("clear", backend.clear, deadline_s=_CLEAR_TIMEOUT_S)
         self._verified: tuple[str, HighWatermarks] | None = None
         self._error = ""
@@ -103,7 +85,7 @@ class Invalidator:
         self._active = asyncio.Event()
         self.started = asyncio.Event()
         self.store_is_down = False
-        if self.follows_log:
+        if self.is_shared:
             self.distrust_cache()
         else:
             self.started.set()
@@ -123,7 +105,7 @@ class Invalidator:
 
     def expect_late_write(self) -> None:
         """Prepare for a write that the store may apply without a response, so that nothing refreshes the cache."""
-        if not self.follows_log:
+        if not self.is_shared:
             self.distrust_cache()
 
     async def read_purge_horizon(self) -> Version:

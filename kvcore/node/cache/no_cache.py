@@ -33,6 +33,14 @@ class NoCache(Cache):
     async def clear(self) -> None:
         """Do nothing."""
 
+    async def checkpoint(self) -> str:
+        """Have no checkpoint."""
+        return ""
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        """Save nothing."""
+        return False
+
     async def stats(self) -> CacheStats:
         """Count nothing."""
         return CacheStats(keys_count=0, memory_used_bytes=0, hits=0, misses=0, evictions=0)

@@ -90,7 +90,7 @@ class CacheRefresher:
             unlogged = {
                 mutation.key
                 for mutation, result in pairs
-                if result.status is not ApplyStatus.APPLIED or not self._invalidator.follows_log
+                if result.status is not ApplyStatus.APPLIED or not self._invalidator.is_shared
             }
             return {request.key: request.version for request in requests if request.key in unlogged}
         return {}

@@ -18,7 +18,6 @@ from kvcore.plugin import (
     CachePage,
     CacheStats,
     Capability,
-    Checkpoint,
     Entry,
     InstallRequest,
     RefreshRequest,
@@ -57,10 +56,10 @@ class _Item(msgspec.Struct, gc=False):
     size_bytes: int
 
 
-class MemoryCache(Cache, AcceptedWrites, Checkpoint):
+class MemoryCache(Cache, AcceptedWrites):
     """Slots in the order of their use. Each write frees up to two expired slots."""
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.ACCEPTED_WRITES, Capability.CHECKPOINT})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.ACCEPTED_WRITES})
     in_process: ClassVar[bool] = True
 
     def __init__(self, settings: MemoryCacheSettings, *, clock_s: Callable[[], float] = time.monotonic) -> None:

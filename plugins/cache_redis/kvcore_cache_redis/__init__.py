@@ -16,8 +16,6 @@ CAPABILITIES = frozenset(
         Capability.REPORTS,
         Capability.IDENTITY,
         Capability.ACCEPTED_WRITES,
-        Capability.CHECKPOINT,
-        Capability.READ_COUNTS,
     }
 )
 

@@ -23,12 +23,10 @@ from kvcore.plugin import (
     CachePage,
     CacheStats,
     Capability,
-    Checkpoint,
     Entry,
     IdentityTracker,
     InstallRequest,
     PoolStats,
-    ReadCounts,
     RefreshRequest,
     Reports,
     Reservation,
@@ -71,7 +69,7 @@ _decode: Final = msgpack_decoder(Entry).decode
 T = TypeVar("T")
 
 
-class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status):
+class RedisCache(Cache, AcceptedWrites, Reports, Status):
     """A cache in Redis.
 
     With a server in cluster mode it acts like a cache that evicts everything at once. Errors would make the workers

@@ -15,12 +15,11 @@ from kvcore.plugin import (
     Capability,
     Channel,
     DeadLetter,
-    DeadLetters,
     Delivery,
     Mutation,
     OverloadedError,
-    Probes,
     Queue,
+    QueueAdministration,
     QueueStats,
     UnavailableError,
 )
@@ -43,10 +42,10 @@ class MemoryQueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     ] = 100_000
 
 
-class MemoryQueue(Queue, Probes, DeadLetters):
+class MemoryQueue(Queue, QueueAdministration):
     """Two channels in memory. Messages keep their order."""
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.PROBES, Capability.DEAD_LETTERS})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.ADMINISTRATION})
 
     def __init__(self, settings: MemoryQueueSettings) -> None:
         self._max_messages = settings.max_messages

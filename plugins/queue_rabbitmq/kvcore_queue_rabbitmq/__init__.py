@@ -13,8 +13,7 @@ CAPABILITIES = frozenset(
     {
         Capability.DURABLE,
         Capability.SHARED,
-        Capability.DEAD_LETTERS,
-        Capability.PROBES,
+        Capability.ADMINISTRATION,
         Capability.STATUS,
         Capability.IDENTITY,
     }

@@ -93,7 +93,7 @@ class Publisher:
             await self._publish(queue, pack(mutations))
 
     async def round_trip(self, queue: str, mutation: Mutation) -> None:
-        """Publish a mutation and wait until it is settled. Raises the same errors as `kvcore.backends.Probes.probe`."""
+        """Publish a mutation and wait until it is settled. Raises the errors of `QueueAdministration.probe`."""
         message_id = secrets.token_hex(12)
         reply = self._replies[message_id] = asyncio.Future()
         try:

@@ -17,13 +17,12 @@ from kvcore.plugin import (
     Capability,
     Channel,
     DeadLetter,
-    DeadLetters,
     Delivery,
     IdentityTracker,
     Mutation,
     PoolStats,
-    Probes,
     Queue,
+    QueueAdministration,
     QueueStats,
     ReloadedFiles,
     ServerState,
@@ -69,7 +68,7 @@ class Session(NamedTuple):
     dead_letters: DeadLetterQueue
 
 
-class RabbitQueue(Queue, Probes, DeadLetters, Status):
+class RabbitQueue(Queue, QueueAdministration, Status):
     """Quorum queues of RabbitMQ."""
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES

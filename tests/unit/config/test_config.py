@@ -19,7 +19,7 @@ from kvcore.registry import load_plugins
 from kvcore.system.environment import LOCAL_URL
 from kvcore.system.secret import Secret
 from tests.support.fake_plugins import FakePlugin, FakeSettings
-from tests.support.fakes import FakeStore
+from tests.support.fakes import ChangeLogStore
 
 EMPTY: Mapping[str, str] = MappingProxyType({})
 PLAINTEXT = "swordfish"
@@ -32,7 +32,9 @@ class LockedSettings(FakeSettings, frozen=True, forbid_unknown_fields=True, kw_o
     name_file: str = "an ordinary setting, since there is no secret `name`"
 
 
-LOCKED = SimpleNamespace(kvcore_stores=hookimpl(lambda: [FakePlugin().factory("locked", FakeStore, LockedSettings)]))
+LOCKED = SimpleNamespace(
+    kvcore_stores=hookimpl(lambda: [FakePlugin().factory("locked", ChangeLogStore, LockedSettings)])
+)
 PLUGINS = load_plugins((), extra=[("fake", FakePlugin()), ("locked", LOCKED)])
 BACKENDS = {"KVCORE_CACHE__BACKEND": "fake", "KVCORE_QUEUE__BACKEND": "none", "KVCORE_STORE__BACKEND": "locked"}
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import Capability, DeadLetter, QueueStats
+from kvcore.backends import DeadLetter, QueueStats
 from kvcore.errors import UnavailableError, UnsupportedError
 from kvcore.model import Entry, Mutation, Version
 from kvcore.node.admin.operations import Administration
@@ -37,8 +37,6 @@ class InspectableAdministration(Administration):
 
 class DeadLetterQueue(FakeQueue):
     """Has a number of dead letters."""
-
-    capabilities = FakeQueue.capabilities | {Capability.DEAD_LETTERS}
 
     def __init__(self, count: int) -> None:
         super().__init__()

@@ -100,11 +100,10 @@ async def test_the_cache_is_cleared_if_the_log_does_not_have_its_checkpoint(even
     assert cluster.cache.faults.calls["clear"] == 1
 
 
-@pytest.mark.parametrize("store", [FakeStore, ChangeLogStore])
 @pytest.mark.parametrize("fault", ["before", "after", "hang"])
-async def test_old_values_do_not_return_with_the_cache(fault: Fault, store: type[FakeStore]) -> None:
-    """The node that wrote reads what is new at once, and the others soon, also without a change log."""
-    cluster = await make_cached_cluster(store())
+async def test_old_values_do_not_return_with_the_cache(fault: Fault) -> None:
+    """The node that wrote reads what is new at once, and the others soon."""
+    cluster = await make_cached_cluster()
     other = cluster.node()
     cluster.fail(cache=fault)
     assert await write_status(cluster.service.delete("key", ack="stored")) == "stored"

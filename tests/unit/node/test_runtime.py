@@ -85,10 +85,7 @@ async def test_health_depends_on_which_tiers_respond(down: str, status: str, wor
             for kind, component in health.components.items():
                 is_down = kind.capitalize() in down
                 assert component.status == ("down" if is_down else "up")
-                if kind == "cache" and not is_down:
-                    assert "cache.ttl_s" in component.detail  # this store has no change log
-                else:
-                    assert bool(component.detail) is is_down
+                assert bool(component.detail) is is_down
             for backend in plugin.opened.values():
                 backend.faults.heal()
             assert (await instance.health()).status == "healthy"

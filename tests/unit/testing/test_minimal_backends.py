@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from kvcore.backends import BackendFactory, Cache, Capability, Queue, Store
 from kvcore.config import resolve
+from kvcore.errors import SettingsError
 from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.model import Entry, Mutation, version_stamp
@@ -41,6 +42,7 @@ GUIDES = Path(__file__).parents[3] / "docs/extend"
 async def serve(plugins: PluginRegistry, **backends: str) -> AsyncIterator[httpx.AsyncClient]:
     """Yield a client of a node in this process, with backends by kind."""
     flags = {"profile": "memory"} | {f"{kind}.backend": name for kind, name in backends.items()}
+    flags["worker.in_node"] = str(backends["queue"] != "none").lower()
     async with open_node(resolve(plugins, environment={}, flags=flags), plugins) as node:
         transport = httpx.ASGITransport(build_app(node, plugins))  # type: ignore[arg-type]  # two ways to type ASGI
         async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
@@ -92,7 +94,7 @@ def test_the_store_of_the_guide_passes_the_test_of_the_guide(project: Path) -> N
 
 async def test_the_store_of_the_guide_serves_every_kind_of_write(guide_plugins: PluginRegistry) -> None:
     """Conditions, patches and idempotency keys need nothing but `transact`."""
-    async with serve(guide_plugins, store="example") as client:
+    async with serve(guide_plugins, store="example", queue="none") as client:
         assert (await client.get("/health")).json()["status"] == "healthy"
         assert (await client.put("/kv?ack=stored", json={"data": {"key": "count", "value": 0}})).is_success
         etag = (await client.get("/kv?key=count")).headers["ETag"]
@@ -115,6 +117,18 @@ async def test_the_store_of_the_guide_serves_every_kind_of_write(guide_plugins: 
         assert [(await client.get(path)).status_code for path in ("/keys", "/changes")] == [501, 501]
 
 
+@pytest.mark.parametrize(
+    ("flags", "capability"),
+    [({"cache.backend": "redis", "cache.redis.url": "redis://cache"}, "changes"), ({"profile": "memory"}, "fences")],
+)
+def test_the_store_of_the_guide_is_refused_with_a_shared_cache_or_a_queue(
+    guide_plugins: PluginRegistry, flags: dict[str, str], capability: str
+) -> None:
+    """The message names the capability that the store lacks."""
+    with pytest.raises(SettingsError, match=f"store.backend = 'example'.*the capability '{capability}'"):
+        resolve(guide_plugins, environment={}, flags=flags | {"store.backend": "example"})
+
+
 # --- a minimal cache and a minimal queue ------------------------------------------------------------------------------
 
 
@@ -127,7 +141,7 @@ class TestMinimalCache(CacheConformance):
 
 @pytest.mark.slow
 class TestSharedMinimalCache(CacheConformance):
-    """A shared cache needs no checkpoint."""
+    """A shared cache needs no other capability."""
 
     factory: ClassVar[BackendFactory[Cache]] = build_shared_cache_factory()
 
@@ -227,8 +241,8 @@ async def test_what_the_queue_cannot_do_is_unsupported(plugin: MinimalPlugin, pa
         assert (await client.get("/admin/queue")).is_success
 
 
-async def test_nodes_keep_a_shared_cache_fresh_without_a_checkpoint() -> None:
-    """A node clears what has changed while none was running, and follows the change log from then on."""
+async def test_nodes_keep_a_minimal_shared_cache_fresh() -> None:
+    """A node repairs what has changed while none was running, and follows the change log from then on."""
     plugin = MinimalPlugin(shared=True)
 
     async def write_behind_the_cache(value: int) -> None:

@@ -287,7 +287,7 @@ class _KeepsReplayedLetters(MemoryQueue):
 
 @breaks("test_survives_reopening_if_declared")
 class _DeclaresDurability(MemoryQueue):
-    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.DEAD_LETTERS, Capability.DURABLE})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.ADMINISTRATION, Capability.DURABLE})
 
 
 # --- stores -----------------------------------------------------------------------------------------------------------
