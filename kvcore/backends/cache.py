@@ -128,6 +128,7 @@ class Cache(Protocol):
         By default this does nothing, and `stats` must count the calls of `read`. A cache that overrides it counts more
         exactly, because only a node knows which calls of `read` are for clients.
         """
+        del hits, misses  # without a statement, type checkers would take this method for an abstract one
 
     @abstractmethod
     async def stats(self) -> CacheStats:

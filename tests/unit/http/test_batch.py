@@ -183,7 +183,7 @@ async def test_a_deletion_that_fails_says_what_happened(faults: list[Any], outco
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
 async def test_a_store_without_listing_is_distinguished_from_a_failure(method: str) -> None:
     """`/keys` is 501 there, and nothing is deleted."""
-    async with serve_node(FakePlugin(), store__backend="volatile") as (node, client):
+    async with serve_node(FakePlugin(), cache__backend="private", store__backend="volatile") as (node, client):
         store(node, make_keys(1))
         response = await client.request(method, "/keys?prefix=")
         assert (response.status_code, response.json()["type"]) == (501, "/problems/unsupported")

@@ -541,6 +541,7 @@ async def test_both_paths_count_and_log_alike(
         async with open_server(
             fast_path=fast_path, in_process=in_process, auth__tokens=TOKENS, log__requests="true"
         ) as server:
+            log_lines.clear()  # the node has logged its start
             server.send(payload + request("GET /kv/a", None, headers))
             await server.wait_until_idle()
             samples = [sample for family in server.node.metrics.registry.collect() for sample in family.samples]
@@ -548,7 +549,6 @@ async def test_both_paths_count_and_log_alike(
         logged = [line | {"time": 0, "duration_ms": 0, "version": 0} for line in log_lines]
         assert [line["trace_id"] for line in logged] == ["a1" * 16] * 7
         results.append((counts, logged))
-        log_lines.clear()
     assert results[0] == results[1]
 
 
@@ -1001,6 +1001,7 @@ async def test_a_late_body_is_not_sampled_again() -> None:
 async def test_a_request_that_is_not_sampled_has_a_trace_id(log_lines: list[dict[str, Any]], fast_path: bool) -> None:
     """The line of a request and that of its write share it."""
     async with open_server(fast_path=fast_path, tracer=fake_tracer(False, False), log__requests="true") as server:
+        log_lines.clear()  # the node has logged its start
         await server.statuses(request("PUT /kv/a", b"1"), request("PUT /kv/b", b"1"))
     assert list(Counter((line["key"], line["trace_id"]) for line in log_lines).values()) == [2, 2]
     assert len({line["trace_id"] for line in log_lines}) == 2

@@ -17,6 +17,7 @@ from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 from tests.support.fake_cluster import FakeCluster
+from tests.support.fake_plugins import VolatileQueue
 from tests.support.fakes import FakeQueue
 
 
@@ -128,7 +129,7 @@ async def test_unsupported_operations_are_refused() -> None:
     """A node may have no queue, and a queue may keep no dead letters."""
     without_queue, without_letters = (
         InspectableAdministration(FakeCluster(), queue=None),
-        InspectableAdministration(FakeCluster()),
+        InspectableAdministration(FakeCluster(), queue=VolatileQueue()),
     )
     for admin in (without_queue, without_letters):
         for call in (admin.dead_letters(1), admin.dead_letter("1"), admin.replay([]), admin.discard([])):

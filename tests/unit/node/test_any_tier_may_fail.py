@@ -124,7 +124,7 @@ async def test_a_queued_write_is_not_accepted_if_the_node_sees_the_store_reject_
 async def test_a_queued_write_is_not_accepted_if_the_node_sees_that_it_is_below_the_purge_horizon() -> None:
     """The cache may have shown the write before its reply was lost, so the node does not send the write again."""
     cluster = FakeCluster()
-    cluster.store.horizon = version_at(loop_ms() + 500)
+    cluster.store.purge_horizon = version_at(loop_ms() + 500)
     cluster.fail(cache="after")
     assert await write_status(cluster.service.put("key", b"value")) == "unknown"
 

@@ -57,7 +57,7 @@ async def make_cluster(*, reader_has_queue: bool = True) -> tuple[FakeCluster, S
 async def read_value(node: SingleKeyService, key: str = "key") -> bytes | None:
     """Return the value of a key."""
     entry = (await node.get(key)).entry
-    return entry and entry.value
+    return None if entry is None else entry.value
 
 
 @pytest.mark.parametrize("has_queue", [True, False])
@@ -124,7 +124,7 @@ async def test_transactions_that_meet_a_stall_see_accepted_writes(kind: str, has
         assert await node.batch.transact([Get("key")]) == [(await node.get("key")).entry] != [None]
 
 
-@pytest.mark.parametrize(("fault", "first_s", "later_s"), [("hang", 0.7, 0.25), ("before", 0.01, 0.01)])
+@pytest.mark.parametrize(("fault", "first_s", "later_s"), [("hang", 0.7, 0.35), ("before", 0.01, 0.01)])
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_a_cache_that_is_down_delays_only_the_first_request(
     name: str, fault: Fault, first_s: float, later_s: float

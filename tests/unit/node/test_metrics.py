@@ -211,7 +211,7 @@ async def test_a_failed_call_is_counted_by_its_outcome(fault: Fault, outcome: st
         await SingleKeyService(node.service).get("key")
         assert get_samples(node.metrics, "cache_reads_total") == reads
         calls = get_samples(node.metrics, "backend_call_duration_seconds_count")
-        assert calls[f"cache read {outcome}"] == reads["error"]
+        assert calls[f"cache read {outcome}"] == 2  # two attempts of one read, or two reads
         opened = {"cache": 1} if "bypass" in reads else {}
         assert get_samples(node.metrics, "breaker_open") == opened
         assert get_samples(node.metrics, "breaker_transitions_total") == {f"{tier} open": 1 for tier in opened}
@@ -271,6 +271,8 @@ async def test_a_worker_counts_what_it_applies() -> None:
         get_backend(node, "cache").faults.always = "before"
         await SingleKeyService(node.service).put("key", b"value")
         assert get_value(node.metrics, "writes_uncached_total") == 1
+        superseded = Mutation("key", Entry(version_at(loop_ms() - 1000), b"older"))
+        await get_backend(node, "queue").publish("writes", [superseded])
         await wait_until(lambda: get_value(node.metrics, "refreshes_deferred_total") == 1)
 
 

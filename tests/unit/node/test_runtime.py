@@ -118,7 +118,10 @@ async def test_a_background_task_that_crashes_is_restarted_and_shows_in_health(
 async def test_a_clock_that_was_set_back_stops_no_node_that_has_its_store_for_itself() -> None:
     """Its versions go on from the highest one."""
     resolved, plugins, _ = make_config(
-        KVCORE_STORE__BACKEND="volatile", KVCORE_QUEUE__BACKEND="none", KVCORE_WORKER__IN_NODE="false"
+        KVCORE_CACHE__BACKEND="private",
+        KVCORE_STORE__BACKEND="volatile",
+        KVCORE_QUEUE__BACKEND="none",
+        KVCORE_WORKER__IN_NODE="false",
     )
     async with open_node(resolved, plugins) as node:
         before = version_at(node.clock.now_ms() + 5 * HOUR_MS)
@@ -157,3 +160,11 @@ def test_importing_kvcore_imports_nothing_else() -> None:
     )
     run = subprocess.run([sys.executable, "-I", "-c", code], capture_output=True, text=True, check=True)
     assert run.stdout.split() == ["kvcore"]
+
+
+async def test_health_warns_of_a_store_without_a_change_log() -> None:
+    """Only the TTL limits how long the node's cache can be stale then."""
+    plugins = fake_plugins()
+    flags = {"cache.backend": "private", "store.backend": "volatile"}
+    async with open_node(resolve(plugins, environment={}, flags=flags), plugins) as node:
+        assert "cache.ttl_s" in (await node.health()).components["cache"].detail
