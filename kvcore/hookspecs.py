@@ -1,9 +1,8 @@
 """The hooks of plugins.
 
-A plugin is a module that an entry point in the group `kvcore.plugins` names. Its functions with `@hookimpl` are called
-when a process starts. They must return at once, and are never `async`. They can return None or an empty list. They can
-omit arguments. If one fails, kvcore reports the plugin and continues without that result, unless the hook checks writes
-or wraps the store.
+A plugin is a module that is named by an entry point in the group `kvcore.plugins`. Its functions with `@hookimpl` are
+called when a process starts. They must return at once, and must not be `async`. They may leave out arguments that they
+do not need, and may return None. If a hook raises an exception or returns the wrong type, the process does not start.
 
 The argument `settings` is the `Settings` of the node or worker. `plugin_settings` is an instance of the Struct that
 the same plugin returns from `kvcore_settings`, or None if it has none.
@@ -37,9 +36,11 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 def kvcore_settings() -> type[msgspec.Struct] | None:
     """Return the class of the plugin's settings: a frozen Struct.
 
-    Their table is `[plugins.<name>]`, with the name of the entry point in lower case, and `_` in place of `-`. If the
-    Struct has a required field and the configuration has no such table, the plugin is off: kvcore calls none of its
-    hooks that can take `plugin_settings`.
+    The settings are in the table `[plugins.<name>]`, where the name is the plugin's entry point in lower case, with `_`
+    in place of `-`.
+
+    If the Struct has a required field and the configuration has no such table, the plugin is off: kvcore calls none of
+    its hooks that can take `plugin_settings`.
     """
 
 
@@ -60,10 +61,11 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:  # type: ignore[empty-bo
 
 @hookspec
 def kvcore_wrap_store(settings: Any, plugin_settings: Any) -> Callable[[Store], StoreWrapper] | None:
-    """Return a function that takes the open store and returns a `StoreWrapper` around it, such as that class itself.
+    """Return a function that takes the open store and returns a `StoreWrapper` around it.
 
-    Every node and worker then uses the wrapper. The plugin that pluggy calls first is the outermost. If this hook or
-    its function fails, the process does not start.
+    A subclass of `StoreWrapper` is such a function. Every node and worker then uses the wrapper in place of the store.
+    The wrapper of the plugin that pluggy calls first is the outermost. If the function fails, the process does not
+    start.
     """
 
 
@@ -83,9 +85,9 @@ def kvcore_routes(settings: Any, plugin_settings: Any) -> Iterable[Any] | None:
 
     They can inject `service` and `grant`, and declare the token that they need in `opt["access"]`.
 
-    Their errors become problem documents. If a route is invalid or its path is taken, all routes of its plugin are left
-    out. Paths of more than 1,024 characters get 404. The headers of a response are sent with the first part of its
-    body.
+    The errors of a handler become problem documents. If a route is invalid or its path is taken, all routes of its
+    plugin are left out. Paths of more than 1,024 characters get 404. The headers of a response are sent with the first
+    part of its body.
     """
 
 
@@ -99,8 +101,8 @@ def kvcore_check_write(settings: Any, plugin_settings: Any) -> Callable[[Any], N
     """Return a function that gets each `ProposedWrite` before it is queued or stored, or None to check nothing.
 
     The function returns None to allow the write, and raises `RefusedByPluginError` with the reason to refuse it. Any
-    other exception or result refuses it too. It must be fast, do no I/O and change nothing: it may run in any thread,
-    while the store holds locks, and several times for one write. If this hook fails, the node does not start.
+    other exception or result refuses the write too. The function must be fast, do no I/O and change nothing, because it
+    may run in any thread, while the store holds locks, and several times for one write.
     """
 
 
@@ -108,7 +110,7 @@ def kvcore_check_write(settings: Any, plugin_settings: Any) -> Callable[[Any], N
 def kvcore_lifespan(context: Any, settings: Any, plugin_settings: Any) -> AbstractAsyncContextManager[object] | None:
     """Return an async context manager that runs with each node and worker. `context` is a `PluginContext`.
 
-    It is entered before the process serves requests, and left after the last one. If it raises `SettingsError` while it
-    is entered, the process does not start. After any other failure, or if it needs more than 5 seconds to start or 3 to
-    stop, kvcore names the plugin in the log and in `/health`, and goes on.
+    It is entered before the process serves requests, and left after the last one. If entering it raises an exception,
+    the process does not start. If it needs more than 5 seconds to start or 3 to stop, kvcore names the plugin in the
+    log, and goes on without waiting.
     """

@@ -1,4 +1,4 @@
-"""Everything that a plugin needs from kvcore. Plugins import no other module of it, except `kvcore.client`.
+"""Everything that a plugin needs from kvcore. A plugin imports only this module and `kvcore.client`.
 
 Every process loads every installed plugin, so this module imports neither the server nor Typer until a plugin asks for
 a name that needs them: `KeyValueService`, `PluginContext`, `ReadResult`, `Settings`, and the helpers for commands.

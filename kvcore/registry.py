@@ -1,16 +1,20 @@
-"""Loads plugins and calls their hooks. A broken plugin is reported, and stops only the nodes that need it."""
+"""Loads plugins, and calls their hooks through pluggy.
+
+The operator has chosen the plugins, so they are trusted. A plugin that cannot be loaded is reported and skipped,
+because a node may not need it. A hook that fails stops the start, with an error that names the plugin.
+"""
 
 from __future__ import annotations
 
 import inspect
 import logging
 import re
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager
-from functools import cache, partial
+from functools import cache
 from importlib.metadata import Distribution, EntryPoint, entry_points
 from pkgutil import resolve_name
-from typing import Any, Literal, Protocol, get_args, overload
+from typing import Any, Final, Literal, Protocol, get_args, overload
 
 import msgspec
 import pluggy
@@ -40,7 +44,8 @@ _FACTORY_HOOKS: dict[Section, str] = {
     "auth": "kvcore_authenticators",
     "tracing": "kvcore_tracers",
 }
-# By name, so that Litestar and Typer are imported only for a plugin that uses them.
+# The hooks that return a list, and the types that its items may have. The types are given by name, so that Litestar and
+# Typer are imported only for a plugin that uses them.
 _ITEM_TYPES = {
     "kvcore_caches": ["kvcore.backends:BackendFactory"],
     "kvcore_queues": ["kvcore.backends:BackendFactory"],
@@ -50,8 +55,8 @@ _ITEM_TYPES = {
     "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],
     "kvcore_commands": ["typer:Typer"],
 }
-_FUNCTION_HOOKS = ("kvcore_check_write", "kvcore_wrap_store")
-"""Hooks that return one function. They protect data, so a process does not start if one of them fails."""
+_PROTECTIVE_HOOKS: Final = ("kvcore_check_write", "kvcore_wrap_store")
+"""A process does not start without a plugin that implements one of these, because they protect data."""
 
 
 class _Resolved(Protocol):
@@ -66,98 +71,118 @@ class _Resolved(Protocol):
 def load_plugins(
     points: Iterable[EntryPoint] | None = None, *, extra: Iterable[tuple[str, object]] = ()
 ) -> PluginRegistry:
-    """Load entry points (default: the installed ones), and `extra` plugins as pairs of name and object."""
-    return PluginRegistry(entry_points(group=GROUP) if points is None else points, extra)
+    """Return a registry of the plugins, with their factories and settings classes. See `PluginRegistry`.
+
+    Raises:
+        PluginError: a hook has failed.
+    """
+    registry = PluginRegistry(points, extra)
+    registry.collect_declarations()
+    return registry
 
 
 class PluginRegistry:
-    """The plugins of a process.
+    """The plugins of a process. Creating the registry imports them, but calls none of their hooks.
+
+    Args:
+        points: The entry points to load. None: the installed ones.
+        extra: Further plugins, as pairs of a name and a module or object.
 
     Attributes:
-        factories: What the settings can choose, by section and name. Use `choose` to get one that you will open.
-        settings_classes: The result of `kvcore_settings` of each plugin, by the name of its table.
-        broken: Each failure so far. A plugin that cannot be loaded provides nothing. A hook that fails loses its
-            result.
+        factories: What the settings can choose, by section and name. Use `choose` to get a factory that you will open.
+        settings_classes: The result of `kvcore_settings` of each plugin, by the name of the plugin's table.
+        broken: The failures of plugins so far.
     """
 
-    def __init__(self, points: Iterable[EntryPoint], extra: Iterable[tuple[str, object]]) -> None:
+    def __init__(self, points: Iterable[EntryPoint] | None = None, extra: Iterable[tuple[str, object]] = ()) -> None:
+        self.factories: dict[Section, dict[str, Any]] = {section: {} for section in _FACTORY_HOOKS}
+        self.settings_classes: dict[str, type[msgspec.Struct]] = {}
         self.broken: list[BrokenPlugin] = []
+        # A call of pluggy gives all plugins the same arguments, and does not say whose result or exception it returns.
+        # So each plugin is called through its own manager. The shared manager decides the order of these calls.
         self._manager = _create_manager()
+        self._own_managers: dict[str, pluggy.PluginManager] = {}
         self._distributions: dict[str, str] = {}
         self._factory_plugins: dict[tuple[Section, str], str] = {}
         self._conflicts: dict[tuple[Section, str], str] = {}
-        self._auth_wrappers: set[str] = set()
-        self._hooks: dict[str, set[str]] = {}  # by plugin, also if it was refused
-        # These three belong to the running call of `collect`.
-        self._failures: list[BrokenPlugin] = []
-        self._providers: list[tuple[object, str]] = []  # each item that the hook has returned, and its plugin
-        self._get_own_arguments: Callable[[str], Mapping[str, object] | None] = _no_arguments
+        self._missing_protections: dict[str, BrokenPlugin] = {}  # by hook: a skipped plugin that implements it
         self._is_logging = False
-        for point in sorted(points, key=lambda point: point.name):
+        for point in sorted(entry_points(group=GROUP) if points is None else points, key=lambda point: point.name):
             self._register(point.name, _describe_distribution(point.dist) if point.dist else point.value, point)
         for name, plugin in extra:
             self._register(name, "passed by the caller", plugin)
-        self.factories = {section: self._collect_factories(section) for section in _FACTORY_HOOKS}
-        self.settings_classes = self._collect_settings_classes()
+
+    def collect_declarations(self) -> None:
+        """Fill `factories` and `settings_classes`, which are needed to read the settings.
+
+        Raises:
+            PluginError: a hook has failed.
+        """
+        for section, hook in _FACTORY_HOOKS.items():
+            for plugin, factory in self.collect(hook):
+                self._add_factory(plugin, section, factory)
+        for plugin, struct in self.collect("kvcore_settings"):
+            if (table := _get_table(plugin)) in self.settings_classes:
+                self.add_broken(plugin, f"another plugin has the table [plugins.{table}]; remove one of them")
+            self.settings_classes.setdefault(table, struct)
 
     def collect(
         self, hook: str, resolved: _Resolved | None = None, **own: Callable[[str], object]
     ) -> list[tuple[str, Any]]:
-        """Call a hook. Return each item of the results with its plugin, in pluggy's order. Failed ones are left out.
+        """Call a hook. Return each item of the results with the name of its plugin, in pluggy's order.
 
-        A hook that takes settings needs `resolved`, and skips the plugins that are off. `own` has further arguments, as
-        functions of the name of the plugin.
+        Args:
+            hook: The name of the hook.
+            resolved: The settings, for a hook that takes them. Plugins that they leave off are not called.
+            own: Further arguments of the hook. Each is a function that takes the name of a plugin, and returns the
+                argument for that plugin.
 
         Raises:
-            PluginError: the hook protects data, and a plugin that implements it is broken.
+            PluginError: the hook has failed, or it protects data and a plugin that implements it was skipped.
         """
-
-        def get_own_arguments(plugin: str) -> Mapping[str, object] | None:
+        if hook in _PROTECTIVE_HOOKS:
+            self._check_protection(hook)
+        results: list[Any] = []
+        providers: list[tuple[str, object]] = []  # each item that a plugin has returned, with that plugin
+        for plugin, is_wrapper in self._list_implementers(hook).items():
             table = _get_table(plugin)
             if resolved and table in self.settings_classes and table not in resolved.plugins:
-                return None
-            plugin_settings = resolved and resolved.plugins.get(table)
-            return {"plugin_settings": plugin_settings} | {name: get(plugin) for name, get in own.items()}
-
-        self._get_own_arguments = get_own_arguments
-        self._failures = [
-            broken
-            for broken in self.broken
-            if hook in self._hooks.get(broken.name, ()) and not self._manager.has_plugin(broken.name)
-        ]
-        try:
-            results = getattr(self._manager.hook, hook)(
-                settings=resolved and resolved.settings, plugin_settings=None, **own
-            )
-        finally:
-            self._get_own_arguments = _no_arguments
-            providers, self._providers = self._providers, []  # the items belong to a node, which this may outlive
-        if hook in _FUNCTION_HOOKS:
-            self._raise_failure(hook)
+                continue  # the plugin is off
+            arguments = {name: get_argument(plugin) for name, get_argument in own.items()}
+            arguments["settings"] = resolved and resolved.settings
+            arguments["plugin_settings"] = resolved and resolved.plugins.get(table)
+            caller: pluggy.HookCaller = getattr(self._own_managers[plugin].hook, hook)
+            with self._blame(plugin, hook):
+                # A wrapper gets the results so far from stand-ins for their plugins. pluggy calls the last one first.
+                stand_ins = [_returning(result) for result in reversed(results)] if is_wrapper else []
+                returned = _to_list(caller.call_extra(stand_ins, arguments))
+                returned = [_check_result(hook, result) for result in returned if result is not None]
+            providers += [(plugin, item) for item in _flatten(hook, returned)]
+            results = returned if is_wrapper else results + returned
+        # A wrapper also returns the items that it only passes on, so the first plugin that has returned an item counts.
+        # The entry is then removed, because two plugins may return the same object.
         pairs = []
-        for item in [item for result in results for item in result] if hook in _ITEM_TYPES else results:
-            index = next(index for index, (candidate, _) in enumerate(providers) if candidate is item)
-            pairs.append((providers.pop(index)[1], item))  # two plugins may return the same object
+        for item in _flatten(hook, results):
+            index = next(index for index, (_, candidate) in enumerate(providers) if candidate is item)
+            pairs.append(providers.pop(index))
         return pairs
 
     def wrap_store(self, store: Store, resolved: _Resolved) -> Store:
-        """Return an open store inside the wrappers of all plugins. Use no store without this.
+        """Return an open store inside the wrappers of all plugins. Call this for every store before you use it.
 
         Raises:
             PluginError: a wrapper is broken.
         """
         names: set[str] = set()
         for plugin, wrap in reversed(self.collect("kvcore_wrap_store", resolved)):
-            self._failures = []
-            with self._catch_failure(plugin, "kvcore_wrap_store"):
+            with self._blame(plugin, "kvcore_wrap_store"):
                 wrapper = wrap(store)
                 if not isinstance(wrapper, StoreWrapper) or wrapper.inner is not store:
                     raise TypeError(f"expected a StoreWrapper around the store, got {type(wrapper).__name__}")
                 if wrapper.name in names:
                     raise ValueError(f"another store wrapper has the name {wrapper.name!r}")
-                names.add(wrapper.name)
-                store = wrapper
-            self._raise_failure("kvcore_wrap_store")
+            names.add(wrapper.name)
+            store = wrapper
         return store
 
     @overload
@@ -175,9 +200,8 @@ class PluginRegistry:
         label = {"auth": "auth.mode =", "tracing": "tracing.exporter ="}.get(section, f"the {section} backend")
         if conflict := self._conflicts.get((section, name)):
             raise PluginError(conflict)
-        if section == "auth" and any(broken.name in self._auth_wrappers for broken in self.broken):
-            # Without its wrapper, an authenticator could allow more than the operator intends.
-            raise PluginError(f"{label} {name!r} is wrapped by a broken plugin{self._describe_broken()}")
+        if section == "auth":
+            self._check_protection("kvcore_authenticators")
         factory = self.factories[section].get(name)
         if factory is None:
             built_in = ["none", "tokens"] if section == "auth" else []
@@ -226,7 +250,7 @@ class PluginRegistry:
         ]
 
     def explain_missing_table(self, table: str) -> str:
-        """Return why the installed plugin of this name has no table of settings, or "" if none is installed."""
+        """Return why a table of settings is unknown although its plugin is installed. "": no such plugin exists."""
         if reasons := [str(broken) for broken in self.broken if _get_table(broken.name) == table]:
             return "; ".join(reasons)
         for name in self._distributions:
@@ -243,14 +267,14 @@ class PluginRegistry:
         del self.factories[section][name]
         self.add_broken(self._factory_plugins[section, name], reason)
 
-    def add_broken(self, plugin: str, reason: str) -> None:
-        """List a plugin as broken."""
+    def add_broken(self, plugin: str, reason: str) -> BrokenPlugin:
+        """List a plugin as broken, and return the entry. Secrets are removed from the reason."""
         broken = BrokenPlugin(plugin, self._distributions[plugin], " ".join(redact(reason).split()))
-        self._failures.append(broken)
         if broken not in self.broken:
             self.broken.append(broken)
             if self._is_logging:
                 logger.warning("%s", broken)
+        return broken
 
     def start_logging(self) -> None:
         """Log the failures so far, and later ones as they happen. Plugins are loaded before logging is configured."""
@@ -262,141 +286,63 @@ class PluginRegistry:
         while name in self._distributions:  # two distributions can use the same name for an entry point
             name = f"{name} ({distribution})"
         self._distributions[name] = distribution
-        with self._catch_failure(name):
+        plugin = None
+        try:
             plugin = source.load() if isinstance(source, EntryPoint) else source
-            # Try it alone first, so that an invalid plugin leaves none of its hooks behind.
-            trial = _create_manager()
-            try:
-                trial.register(plugin, name)
-            finally:
-                self._hooks[name] = set(_list_hook_names(plugin)).intersection(_FUNCTION_HOOKS)
-            if any(impl.wrapper or impl.hookwrapper for impl in trial.hook.kvcore_authenticators.get_hookimpls()):
-                self._auth_wrappers.add(name)
-            trial.check_pending()
-            for hook, impl in _get_implementations(trial, plugin):
-                if _is_async(impl.function):
-                    advice = ": put @asynccontextmanager below @hookimpl" if hook == "kvcore_lifespan" else ""
-                    raise TypeError(f"{hook} must not be async{advice}")
+            self._own_managers[name] = _register_alone(plugin, name)
             self._manager.register(plugin, name)
-            # pluggy ends a call at the first exception, and does not say whose result is whose. The guards add both.
-            for hook, impl in _get_implementations(self._manager, plugin):
-                guard = self._guard_wrapper if impl.wrapper or impl.hookwrapper else self._guard
-                impl.function = partial(guard, name, hook, self._bind(name, impl))  # type: ignore[misc]  # declared Final
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - importing a module can raise anything
+            broken = self.add_broken(name, _describe_error(error))
+            self._missing_protections |= dict.fromkeys(_list_protections(plugin), broken)
 
-    def _bind(self, plugin: str, impl: pluggy.HookImpl) -> Callable[..., Any]:
-        """Return an implementation that gets its plugin's own arguments. pluggy gives all plugins the same."""
-        function = impl.function
+    def _list_implementers(self, hook: str) -> dict[str, bool]:
+        """Return the plugins that implement a hook, and whether each is a wrapper, in the order in which they return.
 
-        def call(*args: object, **kwargs: object) -> Any:
-            own = self._get_own_arguments(plugin)
-            if own is None:
-                return _pass_through() if impl.wrapper or impl.hookwrapper else None
-            return function(
-                *(own.get(name, value) for name, value in zip(impl.argnames, args, strict=False)),
-                **{name: own.get(name, value) for name, value in kwargs.items()},
-            )
+        Ordinary implementations come first, in pluggy's order. Wrappers follow, from the innermost to the outermost.
+        """
+        implementations: list[pluggy.HookImpl] = getattr(self._manager.hook, hook).get_hookimpls()
+        wrappers = {impl.plugin_name: True for impl in implementations if impl.wrapper or impl.hookwrapper}
+        ordinary = {impl.plugin_name: False for impl in reversed(implementations) if impl.plugin_name not in wrappers}
+        return ordinary | wrappers
 
-        return call
-
-    def _guard(self, plugin: str, hook: str, function: Callable[..., Any], *args: object, **kwargs: object) -> Any:
-        """Run an implementation. If it fails, its result is None."""
-        with self._catch_failure(plugin, hook):
-            return self._accept(plugin, hook, function(*args, **kwargs))
-        return None  # type: ignore[unreachable,unused-ignore]  # after a failure
-
-    def _guard_wrapper(
-        self, plugin: str, hook: str, function: Callable[..., Any], *args: object, **kwargs: object
-    ) -> Generator[None, Any, list[Any]]:
-        """Run a wrapper of either style. If it fails, the results pass through unchanged."""
-        wrapper = None
-        with self._catch_failure(plugin, hook):
-            wrapper = _start_wrapper(function(*args, **kwargs))
-        outcome = yield
-        is_old_style = isinstance(outcome, pluggy.Result)
-        results: list[Any] = outcome.get_result() if is_old_style else outcome
-        if wrapper is not None:
-            with self._catch_failure(plugin, hook):
-                # A wrapper may edit the lists in place before it fails.
-                copies = [list(result) if isinstance(result, list) else result for result in results]
-                if is_old_style:
-                    outcome.force_result(copies)
-                    _finish_wrapper(wrapper, outcome)
-                    returned = outcome.get_result()
-                else:
-                    returned = _finish_wrapper(wrapper, copies)
-                results = [self._accept(plugin, hook, result) for result in _to_list(returned) if result is not None]
-        if is_old_style:
-            outcome.force_result(results)
-        return results
-
-    def _accept(self, plugin: str, hook: str, result: object) -> object:
-        """Check a result, run it if it is a generator, and remember who provided its items."""
-        if result is None:
-            return None
-        if hook not in _ITEM_TYPES:
-            _check_result(hook, result)
-            self._providers.append((result, plugin))
-            return result
-        items = _to_list(result)
-        for item in items:
-            _check_item(hook, item)
-        self._providers += [(item, plugin) for item in items]
-        return items
-
-    def _collect_factories(self, section: Section) -> dict[str, Any]:
-        factories: dict[str, Any] = {}
-        for plugin, factory in self.collect(_FACTORY_HOOKS[section]):
-            first_plugin = self._factory_plugins.setdefault((section, factory.name), plugin)
-            if factories.setdefault(factory.name, factory) is not factory:
-                plugins = " and ".join(sorted(map(repr, (first_plugin, plugin))))
-                reason = f"two plugins provide the {section} name {factory.name!r}: {plugins}; remove one of them"
-                self._conflicts[section, factory.name] = reason
-                self.add_broken(first_plugin, reason)
-                self.add_broken(plugin, reason)
-        return factories
-
-    def _collect_settings_classes(self) -> dict[str, type[msgspec.Struct]]:
-        classes: dict[str, type[msgspec.Struct]] = {}
-        for plugin, struct in self.collect("kvcore_settings"):
-            if (table := _get_table(plugin)) in classes:
-                self.add_broken(plugin, f"another plugin has the table [plugins.{table}]; remove one of them")
-            classes.setdefault(table, struct)
-        return classes
+    def _add_factory(self, plugin: str, section: Section, factory: Any) -> None:
+        first_plugin = self._factory_plugins.setdefault((section, factory.name), plugin)
+        if self.factories[section].setdefault(factory.name, factory) is not factory:
+            plugins = " and ".join(sorted(map(repr, (first_plugin, plugin))))
+            reason = f"two plugins provide the {section} name {factory.name!r}: {plugins}; remove one of them"
+            self._conflicts[section, factory.name] = reason
+            self.add_broken(first_plugin, reason)
+            self.add_broken(plugin, reason)
 
     @contextmanager
-    def _catch_failure(self, plugin: str, hook: str = "") -> Iterator[None]:
+    def _blame(self, plugin: str, hook: str) -> Iterator[None]:
+        """Turn an exception into a `PluginError` that names the plugin and its hook."""
         try:
             yield
-        except KeyboardInterrupt:
-            raise
-        except BaseException as error:  # noqa: BLE001 - a plugin can raise anything, even SystemExit
-            self.add_broken(plugin, ": ".join(filter(None, (hook, type(error).__name__, str(error)))))
+        except (Exception, SystemExit) as error:
+            broken = self.add_broken(plugin, f"{hook}: {_describe_error(error)}")
+            raise PluginError(f"{broken}; correct its settings, repair it, or uninstall it") from error
 
-    def _raise_failure(self, hook: str) -> None:
-        if self._failures:
-            advice = "correct its settings, repair it, or remove it"
-            raise PluginError(f"{self._failures[0]}; kvcore does not run without its {hook}: {advice}")
+    def _check_protection(self, hook: str) -> None:
+        if broken := self._missing_protections.get(hook):
+            raise PluginError(f"{broken}; kvcore does not run without its {hook}: repair it, or uninstall it")
 
     def _describe_broken(self) -> str:
         return "".join(f"; {broken}" for broken in self.broken)
 
 
-@cache  # each access to a name or version parses all metadata, with the README
+@cache  # each access to the name or version parses all metadata of the distribution, including its README
 def _describe_distribution(distribution: Distribution) -> str:
     return f"{distribution.name} {distribution.version}"
 
 
 def _get_table(plugin: str) -> str:
-    """Return the name of a plugin's table of settings. It must suit an environment variable."""
+    """Return the name of a plugin's table of settings. The name must be valid in an environment variable."""
     return re.sub(r"[^a-z0-9]+", "_", plugin.lower()).strip("_")
 
 
-def _no_arguments(plugin: str) -> Mapping[str, object]:
-    return {}
-
-
-def _pass_through() -> Generator[None, object, object]:
-    return (yield)
+def _describe_error(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
 def _create_manager() -> pluggy.PluginManager:
@@ -405,33 +351,33 @@ def _create_manager() -> pluggy.PluginManager:
     return manager
 
 
-def _get_implementations(manager: pluggy.PluginManager, plugin: object) -> list[tuple[str, pluggy.HookImpl]]:
-    hooks = dict.fromkeys(hook for hook in manager.get_hookcallers(plugin) or () if hook.has_spec())
-    return [(hook.name, impl) for hook in hooks for impl in hook.get_hookimpls() if impl.plugin is plugin]
+def _register_alone(plugin: object, name: str) -> pluggy.PluginManager:
+    """Return a manager with one plugin. Raise an error if a hook is unknown or async, or has an unknown argument."""
+    manager = _create_manager()
+    manager.register(plugin, name)
+    manager.check_pending()
+    for hook in manager.get_hookcallers(plugin) or ():
+        if hook.has_spec() and any(_is_async(impl.function) for impl in hook.get_hookimpls()):
+            advice = ": put @asynccontextmanager below @hookimpl" if hook.name == "kvcore_lifespan" else ""
+            raise TypeError(f"{hook.name} must not be async{advice}")
+    return manager
 
 
-def _list_hook_names(plugin: object) -> Iterator[str]:
-    """Yield the names of all hooks that a plugin may implement, also if pluggy refuses the plugin."""
+def _list_protections(plugin: object) -> Iterator[str]:
+    """Yield the hooks with which a plugin protects data. This also works for a plugin that pluggy refuses.
+
+    A wrapper of `kvcore_authenticators` counts too: without it, an authenticator could allow more than is intended.
+    """
     for name in dir(plugin):
         options = getattr(inspect.getattr_static(plugin, name, None), f"{hookspecs.PROJECT}_impl", None)
-        yield (isinstance(options, dict) and options.get("specname")) or name
+        options = options if isinstance(options, dict) else {}
+        hook, is_wrapper = options.get("specname") or name, options.get("wrapper") or options.get("hookwrapper")
+        if hook in _PROTECTIVE_HOOKS or (hook == "kvcore_authenticators" and is_wrapper):
+            yield hook
 
 
-def _start_wrapper(wrapper: Generator[None, object, object]) -> Generator[None, object, object]:
-    try:
-        next(wrapper)
-    except StopIteration:
-        raise RuntimeError("the wrapper did not yield") from None
-    return wrapper
-
-
-def _finish_wrapper(wrapper: Generator[None, object, object], outcome: object) -> object:
-    try:
-        wrapper.send(outcome)
-    except StopIteration as stop:
-        return stop.value
-    wrapper.close()
-    raise RuntimeError("the wrapper yielded twice")
+def _returning(result: object) -> Callable[[], object]:
+    return lambda: result
 
 
 def _is_async(function: object) -> bool:
@@ -444,8 +390,18 @@ def _to_list(result: object) -> list[Any]:
     return list(result)
 
 
-def _check_result(hook: str, result: object) -> None:
-    if hook == "kvcore_settings":
+def _flatten(hook: str, results: list[Any]) -> list[Any]:
+    """Return the items of a hook's results. If the hook does not return a list, each result is one item."""
+    return [item for result in results for item in result] if hook in _ITEM_TYPES else results
+
+
+def _check_result(hook: str, result: object) -> object:
+    """Return the result of one plugin, with any iterable as a list. Raise an exception if the type is wrong."""
+    if hook in _ITEM_TYPES:
+        result = _to_list(result)
+        for item in result:
+            _check_item(hook, item)
+    elif hook == "kvcore_settings":
         if not (isinstance(result, type) and issubclass(result, msgspec.Struct)):
             raise TypeError(f"expected a subclass of msgspec.Struct, got {type(result).__name__}")
         _ = msgspec.structs.fields(result)  # raises if an annotation cannot be evaluated
@@ -454,6 +410,7 @@ def _check_result(hook: str, result: object) -> None:
             raise TypeError(f"expected an async context manager, got {type(result).__name__}")
     elif not callable(result) or _is_async(result):
         raise TypeError(f"expected a function that is not async, got {type(result).__name__}")
+    return result
 
 
 def _check_item(hook: str, item: Any) -> None:

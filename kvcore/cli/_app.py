@@ -153,9 +153,9 @@ class RootGroup(TyperGroup):
 
     @cached_property
     def _plugin_commands(self) -> dict[str, TyperGroup]:
-        from kvcore.registry import load_plugins
+        from kvcore.registry import PluginRegistry
 
-        registry = load_plugins()
+        registry = PluginRegistry()  # calls no hooks, so that `kvctl --help` works even if a node would not start
         commands = _config.build_plugin_commands(registry, {*self.commands, *SYNONYMS})
         for broken in registry.broken:
             print_message(str(broken))

@@ -18,7 +18,7 @@ from typer.main import get_group
 from kvcore.cli._output import AsJson, format_table, print_message, show
 from kvcore.cli._tls import add_tls_options
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.errors import KvcoreError, SettingsError
+from kvcore.errors import KvcoreError, PluginError, SettingsError
 from kvcore.system.extras import require_server
 
 if TYPE_CHECKING:
@@ -173,7 +173,11 @@ def format_toml(value: Any) -> str:
 def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) -> dict[str, TyperGroup]:
     """Return the command groups of plugins by name. Invalid ones are marked as broken and left out."""
     commands: dict[str, TyperGroup] = {}
-    for plugin, group in registry.collect("kvcore_commands"):
+    try:
+        groups = registry.collect("kvcore_commands")
+    except PluginError:  # the registry lists the plugin as broken, and kvctl's own commands must still work
+        return commands
+    for plugin, group in groups:
         name = group.info.name
         if name in reserved or name in commands:
             registry.add_broken(plugin, f"the command {name!r} exists already")
@@ -194,11 +198,12 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
     import msgspec
 
     from kvcore.config import resolve
-    from kvcore.registry import load_plugins
+    from kvcore.registry import PluginRegistry
 
-    registry = load_plugins()
+    registry = PluginRegistry()
     build_plugin_commands(registry, cast("TyperGroup", ctx.find_root().command).commands)
     try:
+        registry.collect_declarations()
         resolved = resolve(registry)
         registry.collect("kvcore_check_write", resolved)
         registry.collect("kvcore_wrap_store", resolved)
@@ -208,7 +213,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
 
             build_routes(registry, resolved)
     except KvcoreError as error:
-        print_message(f"the hooks that take settings were not checked: {error}")
+        print_message(f"not all hooks were checked: {error}")
     installed = registry.listing()
     rows = [("PLUGIN", "DISTRIBUTION", "PROVIDES", "CAPABILITIES")]
     for plugin in installed:

@@ -227,7 +227,7 @@ async def open_node(
     check_exposure(resolved)
     settings = resolved.settings
     async with AsyncExitStack() as stack:
-        checks = _open_checks(stack, resolved, plugins)
+        checks = _build_checks(resolved, plugins)
         clock = clock or _build_clock(resolved, plugins)
         components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
         tiers, metrics, run_task = components.tiers, components.metrics, components.tasks.running
@@ -280,7 +280,7 @@ async def open_worker(
         instance = WorkerInstance(resolved, clock.tag, components, _build_worker(settings, components, clock, tuning))
         await _start_reporting(stack, instance)
         if plugins.implements("kvcore_lifespan"):  # nothing else in a worker needs the service
-            checks = _open_checks(stack, resolved, plugins)
+            checks = _build_checks(resolved, plugins)
             service, feed = await _open_service(stack, resolved, components, clock, checks)
             await _start_lifespans(stack, instance, plugins, service, feed)
         yield instance
@@ -415,12 +415,9 @@ async def _try_to_connect(store: Tier[Store]) -> None:
         await store.without_breaker().guarded("now_ms", store.backend.now_ms, deadline_s=_IDENTITY_TIMEOUT_S)()
 
 
-def _open_checks(stack: AsyncExitStack, resolved: ResolvedSettings, plugins: PluginRegistry) -> WriteChecks | None:
-    if not (functions := plugins.collect("kvcore_check_write", resolved)):
-        return None
-    checks = WriteChecks(functions)
-    stack.enter_context(checks.log_slow())
-    return checks
+def _build_checks(resolved: ResolvedSettings, plugins: PluginRegistry) -> WriteChecks | None:
+    functions = plugins.collect("kvcore_check_write", resolved)
+    return WriteChecks(functions) if functions else None
 
 
 def _build_waker(feed: Feed | None) -> Callable[[], None]:

@@ -36,14 +36,13 @@ async def kvcore_lifespan(context):
     ("stop", "exit_code", "clue"),
     [
         ("pass", 0, "kvcore has stopped"),
-        ("await ignore(asyncio.CancelledError)", 0, "'stubborn' ignores its cancellation"),
-        ("await ignore(BaseException)", None, "'stubborn' ignores its cancellation"),
+        ("await ignore(asyncio.CancelledError)", 1, "'stubborn' ignores its cancellation"),
         ("threading.Thread(target=lambda: time.sleep(60)).start()", 1, "stubborn.py"),  # a thread left behind
         ("time.sleep(60)", 1, "stubborn.py"),  # it blocks the event loop
     ],
 )
 def test_a_plugin_cannot_keep_a_node_from_exiting(
-    stop: str, exit_code: int | None, clue: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stop: str, exit_code: int, clue: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log names the plugin or its file."""
     (info := tmp_path / "stubborn-1.dist-info").mkdir()
@@ -53,5 +52,5 @@ def test_a_plugin_cannot_keep_a_node_from_exiting(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     with running_node({"http.shutdown_s": "0.1", "worker.shutdown_s": "0.1"}) as node:
         node.signal(signal.SIGTERM)
-        assert node.wait(20) in ((0, 1) if exit_code is None else (exit_code,))
+        assert node.wait(20) == exit_code
         assert clue in "\n".join(node.lines)

@@ -1,4 +1,4 @@
-"""Loading plugins: a broken one is named, and does not affect the others."""
+"""Loading plugins: one that cannot be loaded is skipped, and a hook that fails stops the start."""
 
 from __future__ import annotations
 
@@ -159,29 +159,30 @@ def _returns_nothing() -> Wrapper:
 
 
 @every_hook
-def test_a_faulty_implementation_is_named_and_the_other_results_stay(hook: str) -> None:
-    """This holds for exceptions, wrong signatures, wrong results and wrappers of both styles."""
-    functions: list[Any] = [
-        bug,
-        late_bug,
-        _async_hook,
-        lambda: sys.exit(3),
-        lambda unknown: None,
-        lambda: 1,
-        lambda: [1],
-    ]
-    wrappers = [bug, _fails_early, _clears_and_fails, _never_yields, _yields_twice]
+def test_a_hook_that_fails_stops_the_start(hook: str) -> None:
+    """The error names the plugin and the hook. This holds for exceptions, wrong results and wrappers."""
+    functions: list[Any] = [bug, late_bug, lambda: sys.exit(3), lambda: 1, lambda: [1]]
+    wrappers = [_fails_early, _clears_and_fails, _never_yields, _yields_twice, _returns_nothing]
     faults: list[tuple[Any, dict[str, bool]]] = [(function, {}) for function in functions]
-    faults += [(wrapper, {style: True}) for wrapper in wrappers for style in ("wrapper", "hookwrapper")]
+    faults += [(wrapper, {"wrapper": True}) for wrapper in wrappers]
+    for function, options in [*faults, (_fails_early, {"hookwrapper": True})]:
+        good, bad = implement(hook, lambda: RESULTS[hook]("a")), implement(hook, function, **options)
+        with pytest.raises(PluginError, match=f"'bad'.*{hook}"):
+            call(load(good=good, bad=bad), hook)
+
+
+@every_hook
+@pytest.mark.parametrize("function", [_async_hook, lambda unknown: None])
+def test_a_plugin_with_a_wrong_signature_is_skipped(hook: str, function: Callable[..., object]) -> None:
+    """The results of the other plugins stay, but no process runs without a check of writes."""
     result = RESULTS[hook]("a")
-    for function, options in [*faults, (_returns_nothing, {"wrapper": True})]:
-        plugins = load(good=implement(hook, lambda: result), bad=implement(hook, function, **options))
-        if hook == "kvcore_check_write":  # no process runs without it
-            with pytest.raises(PluginError, match="'bad'"):
-                call(plugins, hook)
-        else:
-            assert call(plugins, hook) == get_items("good", result), function
-        assert [(broken.name, hook in broken.reason) for broken in plugins.broken] == [("bad", True)], function
+    plugins = load(good=implement(hook, lambda: result), bad=implement(hook, function))
+    if hook == "kvcore_check_write":
+        with pytest.raises(PluginError, match="'bad'"):
+            call(plugins, hook)
+    else:
+        assert call(plugins, hook) == get_items("good", result)
+    assert [(broken.name, hook in broken.reason) for broken in plugins.broken] == [("bad", True)]
 
 
 @pytest.mark.parametrize("optional", [False, True])
@@ -211,7 +212,7 @@ def test_a_duplicate_name_or_scheme_fails_only_when_chosen() -> None:
         plugins.by_scheme("store", "same")
 
 
-@pytest.mark.parametrize("fault", ["raises", "duplicate", "wrapper"])
+@pytest.mark.parametrize("fault", ["raises", "duplicate", "wrapper", "skipped wrapper"])
 def test_a_node_does_not_start_with_a_broken_authenticator(fault: str) -> None:
     """It never falls back to open access, or to an authenticator without its wrapper."""
     hook = "kvcore_authenticators"
@@ -219,11 +220,12 @@ def test_a_node_does_not_start_with_a_broken_authenticator(fault: str) -> None:
         "raises": implement(hook, bug),
         "duplicate": implement(hook, lambda: RESULTS[hook]("a")),
         "wrapper": implement(hook, _fails_early, wrapper=True),
+        "skipped wrapper": implement(hook, lambda unknown: (yield), wrapper=True),
     }[fault]
     good = implement(hook, lambda: None if fault == "raises" else RESULTS[hook]("a"))
-    plugins = load_plugins(extra=[("bad", bad), ("good", good)])
+    environment = {"KVCORE_PROFILE": "memory", "KVCORE_AUTH__MODE": "a"}
     with pytest.raises(PluginError, match="'bad'"):
-        resolve(plugins, environment={"KVCORE_PROFILE": "memory", "KVCORE_AUTH__MODE": "a"})
+        resolve(load_plugins(extra=[("bad", bad), ("good", good)]), environment=environment)
 
 
 @pytest.mark.anyio
@@ -233,12 +235,12 @@ async def test_a_node_calls_each_hook_once_and_logs_broken_plugins(caplog: pytes
     good = plugin(
         kvcore_stores=lambda own=1: calls.append(own), kvcore_routes=lambda settings=None: calls.append(settings)
     )
-    plugins = load_plugins(extra=[("good", good), ("bad", plugin(kvcore_caches=bug, kvcore_routes=bug))])
+    plugins = load_plugins(extra=[("good", good), ("bad", plugin(kvcore_unknown=bug))])
     resolved = resolve(plugins, environment={"KVCORE_PROFILE": "memory"})
     async with open_node(resolved, plugins) as node:
         build_app(node, plugins)
         assert calls == [1, resolved.settings]
-    assert caplog.text.count("the plugin 'bad'") == 2
+    assert caplog.text.count("the plugin 'bad'") == 1
 
 
 def test_installed_plugins_import_no_drivers() -> None:

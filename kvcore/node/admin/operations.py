@@ -143,7 +143,7 @@ class Administration:
         if self._checks is not None:  # they passed the checks once, but the rules may have changed
             wanted, now = set(ids), now_ms()
             found = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
-            refusals = await self._checks.find_refusals(
+            refusals = self._checks.find_refusals(
                 ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now) for letter in found
             )
             for letter, refusal in zip(found, refusals, strict=True):

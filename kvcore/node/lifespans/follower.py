@@ -1,7 +1,12 @@
 """Passes changes to a plugin at least once, across restarts, and in one process at a time.
 
-One key has the cursor and its owner. The owner writes it every few seconds. Another process takes over when the key has
-kept its version for longer, so no clocks are compared. Each write is conditional, so a former owner learns of that.
+Every node and worker runs a follower for each prefix that a plugin follows. These followers share one key in the store,
+the *cursor key*, which holds the position in the change feed and the id of the *owner*. Only the owner calls the
+plugin's handler.
+
+The owner writes the cursor key every `_RENEWAL_S`. If another follower sees the same version for `_TAKEOVER_S`, it
+makes itself the owner. Each process measures that time itself, so no clocks are compared. All writes of the cursor key
+are conditional, so only one follower can take over, and a former owner learns at its next write that it was replaced.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ _SLOW_HANDLER_S: Final = 60.0
 
 
 class _State(msgspec.Struct, frozen=True):
-    """The value of the key. Without an `owner`, any process may take over at once."""
+    """The value of the cursor key. Without an `owner`, any process may take over at once."""
 
     cursor: str
     owner: str
@@ -52,7 +57,7 @@ class Follower:
         self._key = f"{_KEY_PREFIX}{plugin}/{prefix}"
         self._id = secrets.token_hex(8)
         self._cursor = ""
-        self._own_cursor = ""  # the last one that this process has got from the feed, and not from the key
+        self._own_cursor = ""  # the last cursor that came from the feed, as opposed to the cursor key
         self._lock = asyncio.Lock()
         self._slow_at = math.inf
 
@@ -63,7 +68,7 @@ class Follower:
         return f"its handler of changes has not returned for {_SLOW_HANDLER_S:g} s" if is_slow else ""
 
     async def prepare(self) -> None:
-        """Save the end of the log as the cursor, unless there is one. Raise `UnavailableError` without a store."""
+        """Create the cursor key if it is missing, with the end of the log. May raise `UnavailableError`."""
         self._cursor = self._own_cursor = str((await self._feed.read(None, self.prefix)).position)
         with suppress(ConditionFailedError):
             await self._write(None, owner="")
@@ -71,24 +76,25 @@ class Follower:
     async def run(self) -> None:
         """Handle changes whenever this process is the owner, until cancelled or an error is raised."""
         while True:
-            await self._wait_for_turn()
-            turn = asyncio.timeout(None)
+            await self._become_owner()
+            ownership = asyncio.timeout(None)  # `_renew` makes it expire, which cancels the handler
             try:
-                async with turn:
-                    renewal = asyncio.create_task(self._renew(turn))
+                async with ownership:
+                    renewal = asyncio.create_task(self._renew(ownership))
                     try:
                         while await self._handle_page():
                             pass
                     finally:
                         renewal.cancel()
             except TimeoutError:
-                if not turn.expired():  # it is the handler's own
+                if not ownership.expired():  # the handler has raised this error itself
                     raise
             finally:
                 with suppress(KvcoreError):
-                    await self._save(owner="")
+                    await self._save(owner="")  # lets another process take over at once
 
-    async def _wait_for_turn(self) -> None:
+    async def _become_owner(self) -> None:
+        """Wait until the cursor key has no owner or its owner has stopped writing it, and take over."""
         now = asyncio.get_running_loop().time
         seen, seen_at = None, now()
         while True:
@@ -102,28 +108,29 @@ class Follower:
                     return
             await asyncio.sleep(_STANDBY_INTERVAL_S)  # other processes send no signal
 
-    async def _renew(self, turn: asyncio.Timeout) -> None:
-        """Save the cursor regularly. If this process may have lost its turn, end it, which cancels the handler."""
-        with suppress(KvcoreError):  # `_wait_for_turn` raises it, if it lasts
+    async def _renew(self, ownership: asyncio.Timeout) -> None:
+        """Save the cursor regularly. If another process may have taken over, make `ownership` expire."""
+        with suppress(KvcoreError):  # if the error persists, `_become_owner` raises it
             while True:
                 await asyncio.sleep(_RENEWAL_S)  # well within `_TAKEOVER_S`
                 if not await self._save(self._id):
                     break
-        turn.reschedule(0)
+        ownership.reschedule(0)
 
     async def _handle_page(self) -> bool:
         """Wait for changes, and handle them. Return False if another process has taken over."""
         try:
             page = await self._feed.read(Position.parse(self._cursor), self.prefix, wait_s=_RENEWAL_S)
         except CursorExpiredError:
-            # An import can put the cursor of another store into the key. Going on from now would skip that import.
+            # An import can put the cursor of another store into the cursor key. Continuing at the end of the log would
+            # skip the imported keys, so go back to this process's own cursor. Only if that has expired, go to the end.
             if self._cursor == self._own_cursor:
                 self._own_cursor = str((await self._feed.read(None, self.prefix)).position)
             self._cursor = self._own_cursor
             raise CursorExpiredError(
                 "the cursor has expired or is that of another store, so changes were missed unless it was imported"
             ) from None
-        # Saving a cursor is a change too. Followers of all keys would wake each other without end.
+        # Saving a cursor is a change too. If handlers got it, followers of all keys would wake each other without end.
         changes = {change.key: change.entry for change in page.changes if not change.key.startswith(_KEY_PREFIX)}
         for key, entry in changes.items():
             if error := find_unreadable(key, entry):  # skipping it would lose the change
@@ -152,7 +159,7 @@ class Follower:
             return True
 
     async def _read(self) -> tuple[Version | None, _State]:
-        """Return the version and the value of the key. If somebody has deleted it, the last known cursor counts."""
+        """Return the version and value of the cursor key. If the key was deleted, return the last known cursor."""
         (entry,) = await self._service.transact([Get(self._key)])
         if entry is None:
             return None, _State(self._cursor, "")

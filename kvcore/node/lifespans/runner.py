@@ -1,26 +1,29 @@
-"""Runs the lifespans of plugins. Each has its own task, so one that hangs or crashes affects nothing else."""
+"""Runs the lifespans of plugins (`kvcore_lifespan`), and the background tasks that they start.
+
+Each lifespan has its own task. So all plugins start and stop together, and a plugin that waits for a store which is
+down does not keep the process from starting.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from functools import partial
 from typing import Any, Final, Literal, cast
 
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
 from kvcore.config import ResolvedSettings
-from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
+from kvcore.errors import KvcoreError, PluginError, RequestError, SettingsError, UnavailableError, UnsupportedError
 from kvcore.node.changes.feed import Feed
 from kvcore.node.lifespans.follower import ChangeHandler, Follower
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService
 from kvcore.registry import PluginRegistry
 from kvcore.system.backoff import exponential_delays
+from kvcore.system.secret import redact
 
 __all__ = ("Lifespan", "PluginContext", "run_lifespans")
 
@@ -32,9 +35,8 @@ _CANCEL_TIMEOUT_S: Final = 1.0
 _MAX_RESTART_DELAY_S: Final = 10.0
 _RECOVERY_S: Final = 10.0
 """A task has recovered when it has run for this long."""
-
-_abandoned: Final[list[object]] = []
-"""Coroutines that ignore cancellation. Freeing one would run it again, outside of any task."""
+_FAILURES: Final = (Exception, SystemExit, asyncio.CancelledError)
+"""`SystemExit` would end the event loop. A plugin gets `CancelledError` if it awaits a task that was cancelled."""
 
 
 class PluginContext:
@@ -62,17 +64,19 @@ class PluginContext:
     def start_task(self, job: Callable[[], Awaitable[None]]) -> None:
         """Run an async function in the background, until it returns or the process stops.
 
-        If it raises, kvcore logs that, shows it in `/health`, and calls it again after 1 to 10 seconds. It is cancelled
-        before the code after the `yield` of the lifespan runs.
+        If the function raises an exception, kvcore logs the error, shows it in `/health`, and calls the function again
+        after 1 to 10 seconds. The task is cancelled before the lifespan continues after its `yield`.
         """
         self._lifespan.start_task(job)
 
     async def follow(self, prefix: str, handle: ChangeHandler) -> None:
         """Call `await handle(changes)` in the background for the keys that begin with a prefix.
 
-        `changes` maps each changed key to its current `Entry`, whose `value` is None after a deletion. Of all nodes and
-        workers, one at a time calls it. Changes come again if it raises or its process crashes. The first call ever
-        begins with the changes after it, and waits for the store. Later ones continue at the saved cursor.
+        `changes` maps each changed key to its current `Entry`, whose `value` is None after a deletion. Only one of all
+        nodes and workers calls `handle` at a time. If `handle` raises or its process crashes, the changes come again.
+
+        When a plugin follows a prefix for the first time, it gets the changes from then on. After a restart, it
+        continues at the saved cursor. If the store is down, this method waits for it.
 
         Raises:
             UnsupportedError: the store has no change feed.
@@ -98,7 +102,7 @@ class Lifespan(Collector):
     """The lifespan of one plugin, with its tasks, problems and metrics.
 
     Attributes:
-        started: It is done when the plugin has started or failed. A `SettingsError` is its result.
+        started: Done when the plugin has started, with None, or has failed to start, with the exception as its result.
     """
 
     def __init__(
@@ -112,15 +116,13 @@ class Lifespan(Collector):
     ) -> None:
         self.plugin = plugin
         self.context = PluginContext(self, role, service, feed)
-        self.started: asyncio.Future[SettingsError | None] = asyncio.get_running_loop().create_future()
+        self.started: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self.followers: list[Follower] = []
         self._metrics = metrics
         self._main: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._failures: dict[object, str] = {}
+        self._failures: dict[object, str] = {}  # texts for /health, by the task or the part that has failed
         self._stopping = asyncio.Event()
-        self._is_cancelled = False
-        self._is_abandoned = False
 
     @property
     def problem(self) -> str:
@@ -131,7 +133,7 @@ class Lifespan(Collector):
         return text and f"the plugin {self.plugin!r}: {text}"
 
     def collect(self) -> list[Metric]:
-        """Return the metrics of the plugin. If one of them crashes, those of kvcore must still be served."""
+        """Return the metrics of the plugin. If one of them crashes, return none, so that `/metrics` still works."""
         try:
             collected = list(self.context.metrics.collect())
         except Exception as error:  # noqa: BLE001 - a plugin can raise anything
@@ -142,7 +144,7 @@ class Lifespan(Collector):
         return collected
 
     def start(self, managers: Sequence[AbstractAsyncContextManager[object]]) -> None:
-        """Begin to enter the context managers of the plugin. Usually it has one."""
+        """Begin to enter the context managers of the plugin. A plugin usually has just one."""
         self._metrics.registry.register(self)
         self._main = self._create_task(self._run(managers))
 
@@ -155,39 +157,30 @@ class Lifespan(Collector):
         task.add_done_callback(self._tasks.discard)
 
     async def stop(self) -> None:
-        """Let the plugin stop. If it does not, cancel it, and then go on without it."""
+        """Let the plugin stop. If it takes too long, cancel its tasks."""
         self._stopping.set()
         try:
             if self.started.done() and await self._wait(_STOP_TIMEOUT_S):
                 return
-            logger.error(
-                "the plugin %r has not %s, so it is cancelled",
-                self.plugin,
-                "stopped" if self.started.done() else "started",
-            )
-            self._cancel()
-            if not await self._wait(_CANCEL_TIMEOUT_S):
-                logger.error("the plugin %r ignores its cancellation, so kvcore stops without it", self.plugin)
-        finally:
-            self._is_abandoned = True
-            self._cancel()
+            state = "stopped" if self.started.done() else "started"
+            logger.error("the plugin %r has not %s, so it is cancelled", self.plugin, state)
+        finally:  # also if this call is cancelled
+            for task in self._get_running():
+                task.cancel()
+        if not await self._wait(_CANCEL_TIMEOUT_S):
+            logger.error("the plugin %r ignores its cancellation", self.plugin)
 
     def _get_running(self) -> list[asyncio.Task[None]]:
         return [task for task in (self._main, *self._tasks) if task is not None and not task.done()]
 
-    def _cancel(self) -> None:
-        self._is_cancelled = True
-        for task in self._get_running():
-            task.cancel()
-
     async def _wait(self, timeout_s: float) -> bool:
-        """Wait for all tasks. Return False after the timeout."""
+        """Wait for all tasks of the plugin. Return False after the timeout."""
         if running := self._get_running():
             await asyncio.wait(running, timeout=timeout_s)
         return not self._get_running()
 
     async def _run(self, managers: Sequence[AbstractAsyncContextManager[object]]) -> None:
-        settings_error = None
+        """Enter the context managers, wait until the process stops, and leave them."""
         try:
             async with AsyncExitStack() as stack:
                 for manager in managers:
@@ -197,15 +190,13 @@ class Lifespan(Collector):
                     await self._stopping.wait()
                 finally:
                     await self._stop_tasks()
-        except BaseException as error:  # noqa: BLE001 - a plugin can raise anything, even SystemExit
-            if self._is_abandoned:  # the interpreter exits, and closes this coroutine
-                return
-            if not (self._is_cancelled and isinstance(error, asyncio.CancelledError)):
-                self._report("lifespan", "its lifespan", error)
-            settings_error = error if isinstance(error, SettingsError) else None
-        if not self.started.done():
-            self.started.set_result(settings_error)
-            await self._stop_tasks()
+        except _FAILURES as error:
+            if _is_own_cancellation(error):
+                raise
+            self._report("lifespan", "its lifespan", error)
+            if not self.started.done():
+                self.started.set_result(error)
+                await self._stop_tasks()
 
     async def _stop_tasks(self) -> None:
         for task in self._tasks:
@@ -214,15 +205,16 @@ class Lifespan(Collector):
             await asyncio.wait(self._tasks)
 
     async def _supervise(self, job: Callable[[], Awaitable[None]]) -> None:
+        """Call a job until it returns. Each failure before a recovery doubles the delay before the next call."""
         loop, task = asyncio.get_running_loop(), cast("asyncio.Task[None]", asyncio.current_task())
         delay_s = 0.0
         while True:
             recovery = loop.call_later(_RECOVERY_S, self._failures.pop, task, None)
             try:
                 await job()
-            except BaseException as error:  # noqa: BLE001 - as above, or a stray CancelledError
-                if task.cancelling() and isinstance(error, asyncio.CancelledError | GeneratorExit):
-                    return
+            except _FAILURES as error:
+                if _is_own_cancellation(error):
+                    raise
                 delay_s = min(2 * delay_s, _MAX_RESTART_DELAY_S) if task in self._failures else 1.0
                 self._report(task, "a task", error)
             else:
@@ -230,7 +222,7 @@ class Lifespan(Collector):
                 return
             finally:
                 recovery.cancel()
-            if task.cancelling():
+            if task.cancelling():  # the job has failed while it handled its cancellation
                 return
             await asyncio.sleep(delay_s)  # a task that crashes at once must not take all CPU time
 
@@ -243,41 +235,23 @@ class Lifespan(Collector):
             self._metrics.task_crashes.labels(f"plugin {self.plugin}").inc()
 
     def _create_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        async def run() -> None:
-            await self._drive(coroutine)
+        return asyncio.create_task(coroutine, name=f"plugin {self.plugin}")
 
-        task = asyncio.create_task(run(), name=f"plugin {self.plugin}")
-        task.add_done_callback(lambda _: None if self._is_abandoned else coroutine.close())  # it may never have begun
-        return task
 
-    @types.coroutine
-    def _drive(self, coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
-        """Await a coroutine, but end without it once the plugin is abandoned.
-
-        asyncio cannot end a task that swallows its cancellation, and `asyncio.run` waits for every task.
-        """
-        resume: Callable[[], Any] = partial(coroutine.send, None)
-        while True:
-            try:
-                awaited = resume()
-            except StopIteration:
-                return
-            try:
-                resume = partial(coroutine.send, (yield awaited))
-            except BaseException as error:  # noqa: BLE001 - the coroutine gets it
-                resume = partial(coroutine.throw, error)
-            if self._is_abandoned:
-                _abandoned.append(coroutine)
-                return
+def _is_own_cancellation(error: BaseException) -> bool:
+    """Return True if the current task was cancelled, as opposed to another task that it has awaited."""
+    task = asyncio.current_task()
+    return isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling() > 0
 
 
 @asynccontextmanager
 async def run_lifespans(
     resolved: ResolvedSettings, plugins: PluginRegistry, build: Callable[[str], Lifespan]
 ) -> AsyncIterator[Sequence[Lifespan]]:
-    """Start the lifespans together, yield them, and stop them. `build` takes the name of a plugin.
+    """Start the lifespans together, yield them, and stop them. `build` makes the `Lifespan` of a named plugin.
 
     Raises:
+        PluginError: a plugin has failed to start.
         SettingsError: a plugin cannot work with its settings.
     """
     by_plugin: dict[str, Lifespan] = {}
@@ -295,8 +269,11 @@ async def run_lifespans(
         for lifespan in lifespans:
             if not lifespan.started.done():
                 logger.error("the plugin %r has not started yet, so kvcore goes on without it", lifespan.plugin)
-            elif error := lifespan.started.result():
+            elif isinstance(error := lifespan.started.result(), SettingsError):
                 raise SettingsError(f"the plugin {lifespan.plugin!r}: {error}") from error
+            elif error is not None:
+                message = f"the plugin {lifespan.plugin!r} failed in kvcore_lifespan: {type(error).__name__}: {error}"
+                raise PluginError(redact(message)) from error
         yield lifespans
     finally:
         await asyncio.gather(*(lifespan.stop() for lifespan in lifespans))

@@ -105,7 +105,7 @@ class PrefixOperations:
         """Delete a page of keys. See `KeyValueService.delete_prefix`. `write` deletes those that are not kept."""
         self._check_prefix(prefix)
         if self._checks is not None:
-            await self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
+            self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
         key_range = _CLIENT_KEYS.with_prefix(prefix).after(after and after.key)
         may_have_applied = self._backlog.has_queue and after is None
         if may_have_applied:
@@ -121,7 +121,7 @@ class PrefixOperations:
             else:
                 keys = [metadata.key for metadata in page.items]
                 if self._checks is not None:
-                    await self._checks.check_all(ProposedWrite(key, caller=caller) for key in keys)
+                    self._checks.check_all(ProposedWrite(key, caller=caller) for key in keys)
                 await self._backlog.store_keys(keys)
                 page = await self._deletions.delete(deletion_id, prefix, caller, page)
         except UnavailableError as error:
@@ -144,7 +144,7 @@ class PrefixOperations:
             if self._checks is not None:
                 keys = [key for key in entries if refusals[key] is None]
                 writes = (ProposedWrite.from_entry(key, entries[key], caller, now_ms) for key in keys)
-                refusals.update(zip(keys, await self._checks.find_refusals(writes), strict=True))
+                refusals.update(zip(keys, self._checks.find_refusals(writes), strict=True))
             return refusals
 
         return await self._deletions.undo(
@@ -226,7 +226,7 @@ class PrefixOperations:
             await before_page()
             with read_only_call():
                 page = await self._guarded_scan(KeyRange().with_prefix(prefix).after(after), _CHECKED_PAGE_KEYS)
-            await self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
+            self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
             if (after := page.after) is None:
                 return
 

@@ -103,7 +103,7 @@ class WritePath:
             except RequestError as error:
                 pending.result = error
         if self._checks is not None:
-            await _run_checks(self._checks, _without_result(pending_writes), caller)
+            _run_checks(self._checks, _without_result(pending_writes), caller)
         loop = asyncio.get_running_loop()
         deadline_at, started_ms = loop.time() + self._settings.limits.write_deadline_s, self._clock.now_ms()
         delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
@@ -142,7 +142,7 @@ class WritePath:
                 results[key] = RestoreStatus(entry.version, "expired")
         if self._checks is not None:
             now_ms = self._clock.now_ms()
-            refusals = await self._checks.find_refusals(
+            refusals = self._checks.find_refusals(
                 ProposedWrite.from_entry(mutation.key, mutation.entry, caller, now_ms) for mutation in mutations
             )
             results |= {mutation.key: error for mutation, error in zip(mutations, refusals, strict=True) if error}
@@ -248,9 +248,9 @@ class WritePath:
         return pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
 
 
-async def _run_checks(checks: WriteChecks, writes: list[_PendingWrite], caller: str) -> None:
+def _run_checks(checks: WriteChecks, writes: list[_PendingWrite], caller: str) -> None:
     """Set the results of the writes that a plugin refuses."""
-    refusals = await checks.find_refusals(
+    refusals = checks.find_refusals(
         ProposedWrite(write.key, write.value, write.media_type, write.ttl_s, caller)
         for write in (pending.write for pending in writes)
     )

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import socket
-import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +11,6 @@ import pytest
 
 from kvcore.client import Client
 from kvcore.config import resolve_mapping
-from kvcore.model import LARGE_VALUE_BYTES
-from kvcore.node.writes.checks import WriteChecks
 from kvcore.plugin import ProposedWrite, RefusedByPluginError, SettingsError
 from kvcore.registry import load_plugins
 from kvcore_validate_jsonschema.check import build_check
@@ -57,20 +52,6 @@ def test_values_must_match_the_schema_of_their_longest_prefix(kvcore_client: Cli
     kvcore_client.delete("users/ada")
 
 
-def test_a_large_value_is_checked_outside_the_event_loop(tmp_path: Path) -> None:
-    """That can take seconds, in which the node would serve nobody."""
-    check, threads = build_check({"": save(tmp_path, USER)}), []
-
-    def record(write: ProposedWrite) -> None:
-        threads.append(threading.current_thread())
-        check(write)
-
-    writes = [ProposedWrite("a", b'"%s"' % (b"x" * LARGE_VALUE_BYTES)), ProposedWrite("b", b'{"age": 1}')]
-    refusals = asyncio.run(WriteChecks([("schema", record)]).find_refusals(writes))
-    assert ["is not of type" in str(refusals[0]), refusals[1]] == [True, None]
-    assert [thread is threading.current_thread() for thread in threads] == [False, True]
-
-
 def test_it_checks_nothing_until_it_is_configured() -> None:
     """It is installed with kvcore."""
     plugins = load_plugins()
@@ -92,26 +73,10 @@ def test_a_schema_that_cannot_be_used_is_named_and_nothing_is_fetched(tmp_path: 
         build_check({"": str(tmp_path / "missing")})
 
 
-NESTED = b"[" * 60 + b"1" + b"]" * 60
-BRANCHES = [{"type": "array", "items": {"$ref": "#"}}, {"type": "array", "items": {"$ref": "#"}, "maxItems": 5}]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("schema", "value"),
-    [
-        ({"pattern": r"^(a+)+\1$"}, b'"%s!"' % (b"a" * 5000)),
-        ({"uniqueItems": True}, json.dumps([2**70 + number for number in range(20_000)]).encode()),
-        ({"anyOf": BRANCHES}, NESTED),
-        ({}, b"{"),
-    ],
-    ids=["pattern", "uniqueItems", "anyOf", "not JSON"],
-)
-def test_a_hostile_value_is_refused_quickly(schema: object, value: bytes, tmp_path: Path) -> None:
-    """Without a limit, some would take hours. The next value is checked as usual."""
-    check = build_check({"": save(tmp_path, schema)})
-    started_at = time.monotonic()
-    with pytest.raises(RefusedByPluginError):
+@pytest.mark.parametrize("value", [b"{", b"\xff", b"[" * 100_000], ids=["cut off", "not UTF-8", "too deep"])
+def test_a_value_that_is_not_json_is_refused(value: bytes, tmp_path: Path) -> None:
+    """Plugins can write such values. The next value is checked as usual."""
+    check = build_check({"": save(tmp_path, {})})
+    with pytest.raises(RefusedByPluginError, match="not valid JSON"):
         check(ProposedWrite("key", value))
-    assert time.monotonic() - started_at < 5
     check(ProposedWrite("key", b"[]"))

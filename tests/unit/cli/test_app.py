@@ -78,10 +78,11 @@ class GreetingPlugin:
         return [group]
 
 
-def install(monkeypatch: pytest.MonkeyPatch, *instances: GreetingPlugin) -> None:
+def install(monkeypatch: pytest.MonkeyPatch, *instances: object) -> None:
     """Let kvctl find these plugins."""
-    loaded = registry.PluginRegistry([], extra=[(f"plugin-{index}", plugin) for index, plugin in enumerate(instances)])
-    monkeypatch.setattr(registry, "load_plugins", lambda: loaded)
+    plugins = {f"plugin-{index}": plugin for index, plugin in enumerate(instances)}
+    monkeypatch.setattr(EntryPoint, "load", lambda point: plugins[point.name])
+    monkeypatch.setattr(registry, "entry_points", lambda group: [EntryPoint(name, "test", group) for name in plugins])
 
 
 def test_a_plugin_can_add_commands(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,6 +101,23 @@ def test_a_plugin_with_wrong_commands_is_named(monkeypatch: pytest.MonkeyPatch, 
     assert (result.exit_code, "plugin-0" in result.stderr) == (0, True)
     install(monkeypatch, *map(GreetingPlugin, names))
     assert [broken["name"] for broken in json.loads(kvctl("plugins", "--json").stdout)["broken"]] == ["plugin-0"]
+
+
+def test_kvctl_names_a_plugin_whose_hook_stops_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The help and the list of plugins still work, so that an operator can find the cause."""
+
+    class FailingPlugin:
+        @hookimpl
+        def kvcore_stores(self) -> None:
+            raise RuntimeError("no stores today")
+
+    install(monkeypatch, GreetingPlugin(), FailingPlugin())
+    assert "greeting" in kvctl("--help").stdout
+    listing = json.loads(kvctl("plugins", "--json").stdout)
+    assert [plugin["name"] for plugin in listing["plugins"]] == ["plugin-0", "plugin-1"]
+    assert [broken["reason"] for broken in listing["broken"]] == ["kvcore_stores: RuntimeError: no stores today"]
+    result = kvctl("config", "check")
+    assert (result.exit_code, "'plugin-1'" in result.stderr, "no stores today" in result.stderr) == (1, True, True)
 
 
 def test_plugins_are_listed_with_their_capabilities(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -265,23 +264,6 @@ async def test_a_check_that_crashes_refuses_only_its_write(
         patches = await node.service.patch([Patch("k", 1), Patch("counter", 1)])
     assert [isinstance(result, RefusedByPluginError) for result in [*writes, *patches]] == [True, False, True, False]
     assert caplog.text.count("the plugin 'fake' crashed") == 1
-
-
-async def test_a_check_that_hangs_is_named_while_it_hangs(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It blocks the event loop, so the log is all that an operator has."""
-    monkeypatch.setattr("kvcore.node.writes.checks._SLOW_S", 0.02)
-
-    def hang_until_logged(write: ProposedWrite) -> None:
-        deadline_at = time.monotonic() + 5
-        while "in hang_until_logged" not in caplog.text and time.monotonic() < deadline_at:
-            time.sleep(0.005)  # another thread logs
-
-    async with open_guarded(hang_until_logged) as (node, _, _):
-        await node.service.write([Write("k", b"2")])
-    assert caplog.text.count("the plugin 'fake' has not returned from kvcore_check_write") == 1
-    assert "in hang_until_logged" in caplog.text
 
 
 @pytest.mark.parametrize("hooks", [{"kvcore_check_write": lambda: 1 / 0}, {"kvcore_unknown": lambda: None}])

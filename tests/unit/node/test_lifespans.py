@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from prometheus_client import Gauge, generate_latest
 
 from kvcore.config import resolve_mapping
+from kvcore.errors import PluginError
 from kvcore.node.clock import HybridClock
 from kvcore.node.lifespans.follower import Follower
 from kvcore.node.runtime import Node, open_node, open_worker
@@ -74,13 +76,6 @@ async def hang() -> None:
     await asyncio.Event().wait()
 
 
-async def ignore_cancellation() -> None:
-    """Never end."""
-    while True:
-        with suppress(asyncio.CancelledError):
-            await hang()
-
-
 async def crash() -> None:
     """Raise what would end the event loop."""
     sys.exit(1)
@@ -91,8 +86,9 @@ async def cancel() -> None:
     raise asyncio.CancelledError
 
 
-@pytest.mark.parametrize("fault", [hang, ignore_cancellation, crash, cancel])
-@pytest.mark.parametrize("when", ["start", "task", "stop"])
+@pytest.mark.parametrize(
+    ("when", "fault"), [("start", hang), *itertools.product(["task", "stop"], [hang, crash, cancel])]
+)
 async def test_a_faulty_plugin_is_named_and_blocks_nothing(
     when: str, fault: Action, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -130,6 +126,22 @@ async def test_a_hook_without_a_context_manager_is_looked_after_too() -> None:
     async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins) as node:
         detail = (await node.health()).detail
     assert "it is bored" in detail
+    assert "plugin sample" not in [task.get_name() for task in asyncio.all_tasks()]
+
+
+@pytest.mark.parametrize("role", ["node", "worker"])
+@pytest.mark.parametrize("fault", [crash, cancel])
+async def test_a_lifespan_that_fails_to_start_stops_the_start(role: str, fault: Action) -> None:
+    """The error names the plugin, and the tasks that it has started end."""
+
+    async def lifespan(context: PluginContext) -> AsyncIterator[None]:
+        context.start_task(hang)
+        await fault()
+        yield
+
+    with pytest.raises(PluginError, match="'sample' failed in kvcore_lifespan"):
+        async with open_process(lifespan, role=role):
+            pass
     assert "plugin sample" not in [task.get_name() for task in asyncio.all_tasks()]
 
 
@@ -219,12 +231,12 @@ async def test_another_process_takes_over_after_a_crash(monkeypatch: pytest.Monk
             await node.service.transact([Write("a", b"1")])
             await asyncio.sleep(61)  # in virtual time
             assert "'sample': its handler of changes has not returned" in (await node.health()).detail
-            patch.setattr(Follower, "_save", lambda *_, **__: asyncio.sleep(0))  # it cannot give up its turn
+            patch.setattr(Follower, "_save", lambda *_, **__: asyncio.sleep(0))  # it cannot give up its ownership
     async with recorder.open():
         await recorder.wait_for("a", timeout_s=12)
 
 
-async def test_a_handler_is_cancelled_when_its_turn_is_lost() -> None:
+async def test_a_handler_is_cancelled_when_another_process_takes_over() -> None:
     """Otherwise two processes would handle changes at once."""
     recorder = Recorder()
     recorder.faults = [hang]
