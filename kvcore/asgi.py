@@ -17,7 +17,7 @@ from kvcore.http.app import build_app
 from kvcore.http.mounting import serve_mounted
 from kvcore.http.problems import problem_response
 from kvcore.node.auth.authentication import is_open_by_default
-from kvcore.node.runtime import open_node
+from kvcore.node.runtime import open_node, run_plugins
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.system.secret import redact
 
@@ -63,17 +63,19 @@ class Application:
         if self._app is not None:
             raise RuntimeError("kvcore is already running")
         async with open_node(self._resolved, self._plugins) as node:
-            self._app = build_app(node, self._plugins, is_mounted=True)
-            node.phase = "ready"
-            try:
-                yield
-            finally:
-                self._app = None
-                node.phase = "draining"
-                if node.feed is not None:
-                    node.feed.drain()
-                if self._requests:
-                    await asyncio.wait(self._requests, timeout=node.settings.http.shutdown_s)
+            app = build_app(node, self._plugins, is_mounted=True)
+            async with run_plugins(node, self._plugins):
+                self._app = app
+                node.phase = "ready"
+                try:
+                    yield
+                finally:
+                    self._app = None
+                    node.phase = "draining"
+                    if node.feed is not None:
+                        node.feed.drain()
+                    if self._requests:
+                        await asyncio.wait(self._requests, timeout=node.settings.http.shutdown_s)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         """Serve a request, or the lifespan protocol."""

@@ -44,7 +44,7 @@ from kvcore.registry import PluginRegistry
 from kvcore.system.secret import redact, redact_all
 from kvcore.wire.health import ComponentHealth, Health
 
-__all__ = ("Instance", "Node", "Phase", "WorkerInstance", "open_node", "open_worker")
+__all__ = ("Instance", "Node", "Phase", "WorkerInstance", "open_node", "open_worker", "run_plugins")
 
 _CENTURY_MS: Final = 100 * 365 * 86_400_000
 """How far the clock may be wrong if no other node uses the store."""
@@ -199,9 +199,11 @@ class Node(Instance):
 
 
 class WorkerInstance(Instance):
-    """A worker that runs in its own process."""
+    """A worker that runs in its own process. It has a `service` and a `feed` only if a plugin has a lifespan."""
 
     role = "worker"
+    service: KeyValueService | None = None
+    feed: Feed | None = None
 
     def __init__(self, resolved: ResolvedSettings, tag: str, components: Components, worker: Worker) -> None:
         super().__init__(resolved, tag, components)
@@ -216,7 +218,7 @@ class WorkerInstance(Instance):
 async def open_node(
     resolved: ResolvedSettings, plugins: PluginRegistry, *, clock: HybridClock | None = None, tuning: Tuning = TUNING
 ) -> AsyncIterator[Node]:
-    """Open a node, yield it, and close it.
+    """Open a node, yield it, and close it. The lifespans of plugins start later, in `run_plugins`.
 
     Raises:
         PluginError: a plugin failed.
@@ -256,7 +258,6 @@ async def open_node(
         )
         await _start_reporting(stack, node)
         stack.push_async_callback(node.cluster.aclose)
-        await _start_lifespans(stack, node, plugins, service, feed)
         yield node
 
 
@@ -264,7 +265,7 @@ async def open_node(
 async def open_worker(
     resolved: ResolvedSettings, plugins: PluginRegistry, *, clock: HybridClock | None = None, tuning: Tuning = TUNING
 ) -> AsyncIterator[WorkerInstance]:
-    """Open a worker, yield it without running it, and close it.
+    """Open a worker, yield it without running it, and close it. The lifespans of plugins start in `run_plugins`.
 
     Raises:
         PluginError: a plugin failed.
@@ -281,9 +282,29 @@ async def open_worker(
         await _start_reporting(stack, instance)
         if plugins.implements("kvcore_lifespan"):  # nothing else in a worker needs the service
             checks = _build_checks(resolved, plugins)
-            service, feed = await _open_service(stack, resolved, components, clock, checks)
-            await _start_lifespans(stack, instance, plugins, service, feed)
+            instance.service, instance.feed = await _open_service(stack, resolved, components, clock, checks)
         yield instance
+
+
+@asynccontextmanager
+async def run_plugins(instance: Node | WorkerInstance, plugins: PluginRegistry) -> AsyncIterator[None]:
+    """Run the lifespans of plugins inside the context.
+
+    Build the HTTP application first. Building it blocks the event loop, for seconds on a busy machine, so a plugin's
+    call to a healthy store would time out meanwhile.
+
+    Raises:
+        PluginError: a plugin failed to start.
+        SettingsError: a plugin cannot work with its settings.
+    """
+    if instance.service is None:
+        yield
+        return
+    build = partial(
+        Lifespan, role=instance.role, service=instance.service, feed=instance.feed, metrics=instance.metrics
+    )
+    async with run_lifespans(instance.resolved, plugins, build) as instance.lifespans:
+        yield
 
 
 def _build_clock(resolved: ResolvedSettings, plugins: PluginRegistry) -> HybridClock:
@@ -331,13 +352,6 @@ async def _open_service(
     )
     stack.push_async_callback(service.aclose)
     return service, feed
-
-
-async def _start_lifespans(
-    stack: AsyncExitStack, instance: Instance, plugins: PluginRegistry, service: KeyValueService, feed: Feed | None
-) -> None:
-    build = partial(Lifespan, role=instance.role, service=service, feed=feed, metrics=instance.metrics)
-    instance.lifespans = await stack.enter_async_context(run_lifespans(instance.resolved, plugins, build))
 
 
 async def _start_reporting(stack: AsyncExitStack, instance: Instance) -> None:

@@ -17,6 +17,7 @@ import typer
 from litestar import Router
 
 from kvcore import plugin as public
+from kvcore.asgi import Application
 from kvcore.backends import BackendFactory, LazyImport
 from kvcore.backends.authenticator import AuthenticatorFactory
 from kvcore.backends.tracer import TracerFactory
@@ -241,6 +242,16 @@ async def test_a_node_calls_each_hook_once_and_logs_broken_plugins(caplog: pytes
         build_app(node, plugins)
         assert calls == [1, resolved.settings]
     assert caplog.text.count("the plugin 'bad'") == 1
+
+
+@pytest.mark.anyio
+async def test_lifespans_start_after_the_application_is_built() -> None:
+    """Building it blocks the event loop, so the first calls of a plugin's task would time out."""
+    calls: list[str] = []
+    sample = plugin(kvcore_routes=lambda: calls.append("routes"), kvcore_lifespan=lambda: calls.append("lifespan"))
+    plugins = load_plugins(extra=[("sample", sample)])
+    async with Application(resolve(plugins, environment={"KVCORE_PROFILE": "memory"}), plugins).lifespan():
+        assert calls == ["routes", "lifespan"]
 
 
 def test_installed_plugins_import_no_drivers() -> None:

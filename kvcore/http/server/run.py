@@ -29,7 +29,7 @@ from kvcore.http.server.system import bind_socket, ignore_new_connections, notif
 from kvcore.http.server.tls import HttpsProtocol, load_tls
 from kvcore.http.server.uvicorn_adapter import UvicornServer
 from kvcore.node.logs import announce, set_node_name
-from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
+from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker, run_plugins
 from kvcore.registry import PluginRegistry
 from kvcore.system.reloading import ReloadedFiles, reload_all
 from kvcore.system.signals import signal_handler
@@ -125,8 +125,10 @@ async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> No
     with bind_socket("http", settings.host, settings.port) as listener:
         async with open_node(resolved, plugins) as node:
             set_node_name(node.tag)
-            await NodeServer(node, plugins, tls).serve([listener])
-            _ignore_sigterm()
+            server = NodeServer(node, plugins, tls)
+            async with run_plugins(node, plugins):
+                await server.serve([listener])
+                _ignore_sigterm()
     announce(f"kvcore has stopped, process {os.getpid()}")
 
 
@@ -136,13 +138,15 @@ async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> 
     with bind_socket("worker", settings.host, settings.port) as listener:
         async with open_worker(resolved, plugins) as instance:
             set_node_name(instance.tag)
-            task = asyncio.create_task(instance.worker.run(), name="worker")
-            try:
-                await WorkerServer(build_worker_app(instance), instance, task, tls).serve([listener])
-            finally:
-                _ignore_sigterm()
-                task.cancel()
-                await asyncio.wait([task])
+            app = build_worker_app(instance)
+            async with run_plugins(instance, plugins):
+                task = asyncio.create_task(instance.worker.run(), name="worker")
+                try:
+                    await WorkerServer(app, instance, task, tls).serve([listener])
+                finally:
+                    _ignore_sigterm()
+                    task.cancel()
+                    await asyncio.wait([task])
             if not task.cancelled() and (error := task.exception()) is not None:
                 raise KvcoreError(f"the worker crashed: {error!r}") from error
     announce(f"the worker has stopped, process {os.getpid()}")

@@ -17,7 +17,7 @@ from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError
 from kvcore.node.clock import HybridClock
 from kvcore.node.lifespans.follower import Follower
-from kvcore.node.runtime import Node, open_node, open_worker
+from kvcore.node.runtime import Node, open_node, open_worker, run_plugins
 from kvcore.plugin import BackendFactory, Entry, Get, Patch, PluginContext, SettingsError, Write, hookimpl
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin, FakeSettings
@@ -26,10 +26,11 @@ from tests.support.fakes import ChangeLogStore, loop_ms
 Action = Callable[[], Awaitable[Any]]
 
 
-def open_process(
+@asynccontextmanager
+async def open_process(
     lifespan: Callable[..., AsyncIterator[None]], store: ChangeLogStore | None = None, role: str = "node"
-) -> AbstractAsyncContextManager[Any]:
-    """Return a node or worker with the plugin "sample". Several can share a store."""
+) -> AsyncIterator[Any]:
+    """Yield a node or worker with the plugin "sample". Several can share a store."""
     backend = store or ChangeLogStore()
     factory = BackendFactory[Any](
         name="log", backend=ChangeLogStore, settings=FakeSettings, open=lambda _: nullcontext(backend)
@@ -39,9 +40,10 @@ def open_process(
     )
     plugins = load_plugins((), extra=[("fake", FakePlugin()), ("sample", sample)])
     resolved = resolve_mapping(plugins, {"cache": "none", "queue": {"backend": "fake"}, "store": "log"})
-    if role == "worker":
-        return open_worker(resolved, plugins)
-    return open_node(resolved, plugins, clock=HybridClock(max_ahead_ms=60_000, now_ms=loop_ms))
+    clock = HybridClock(max_ahead_ms=60_000, now_ms=loop_ms)
+    opening = open_worker(resolved, plugins) if role == "worker" else open_node(resolved, plugins, clock=clock)
+    async with opening as process, run_plugins(process, plugins):
+        yield process
 
 
 @pytest.mark.parametrize("role", ["node", "worker"])
@@ -123,7 +125,7 @@ async def test_a_hook_without_a_context_manager_is_looked_after_too() -> None:
         context.start_task(hang)
 
     plugins = load_plugins(extra=[("sample", SimpleNamespace(kvcore_lifespan=hookimpl(start)))])
-    async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins) as node:
+    async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins) as node, run_plugins(node, plugins):
         detail = (await node.health()).detail
     assert "it is bored" in detail
     assert "plugin sample" not in [task.get_name() for task in asyncio.all_tasks()]

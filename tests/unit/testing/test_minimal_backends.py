@@ -25,7 +25,7 @@ from kvcore.errors import SettingsError
 from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.model import Entry, Mutation, version_stamp
-from kvcore.node.runtime import open_node
+from kvcore.node.runtime import open_node, run_plugins
 from kvcore.plugin import RefusedByPluginError, Write
 from kvcore.registry import GROUP, PluginRegistry, load_plugins
 from kvcore.testing import CacheConformance, QueueConformance, eventually
@@ -78,7 +78,7 @@ def guide_plugins(project: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pl
 async def test_the_other_plugins_of_the_guide_work(guide_plugins: PluginRegistry) -> None:
     """One refuses a deletion, and one reports a metric."""
     resolved = resolve(guide_plugins, environment={}, flags={"profile": "memory", "plugins.counter.prefix": "a"})
-    async with open_node(resolved, guide_plugins) as node:
+    async with open_node(resolved, guide_plugins) as node, run_plugins(node, guide_plugins):
         assert isinstance((await node.service.write([Write("config/a")]))[0], RefusedByPluginError)
         assert node.metrics.registry.get_sample_value("counter_keys") == 0
         assert ((await node.health()).status, guide_plugins.broken) == ("healthy", [])
