@@ -10,9 +10,12 @@ import msgspec
 
 from kvcore.errors import ForbiddenError
 
-__all__ = ("ANONYMOUS", "UNRESTRICTED", "Authenticator", "AuthenticatorFactory", "Grant", "Scope")
+__all__ = ("ANONYMOUS", "SYSTEM_PREFIX", "UNRESTRICTED", "Authenticator", "AuthenticatorFactory", "Grant", "Scope")
 
 Scope = Literal["read", "write", "admin"]
+
+SYSTEM_PREFIX: Final = "kvcore/"
+"""kvcore keeps its own state under this prefix, such as the cursors of plugins. Writing there also needs `admin`."""
 
 
 class Grant(msgspec.Struct, frozen=True, gc=False):
@@ -30,13 +33,33 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
     prefixes: tuple[str, ...] = ("",)
 
     def check(self, scope: Scope, key: str) -> None:
-        """Check access to a key, or to all keys that begin with `key`.
+        """Check access to a key. With the scope `read`, this also covers all keys that begin with `key`.
+
+        Writing a key under `kvcore/` needs the scope `admin` in addition to `write`.
 
         Raises:
-            ForbiddenError: it is not allowed.
+            ForbiddenError: the grant does not allow the access.
         """
         if scope not in self.scopes or not key.startswith(self.prefixes):
             raise ForbiddenError(_FORBIDDEN_MESSAGE)
+        if scope == "write" and "admin" not in self.scopes and key.startswith(SYSTEM_PREFIX):
+            raise ForbiddenError(f"writing a key under {SYSTEM_PREFIX} also needs the scope admin")
+
+    def check_prefix_write(self, prefix: str) -> None:
+        """Check that the caller may write all keys that begin with a prefix, as a deletion by prefix does.
+
+        A prefix that includes `kvcore/`, such as "" or "k", needs the scope `admin` even if no such key exists now.
+        Leaving these keys out would not protect them, because the prefix fence also stops their queued writes.
+
+        Raises:
+            ForbiddenError: the grant does not allow the access.
+        """
+        self.check("write", prefix)
+        if "admin" not in self.scopes and SYSTEM_PREFIX.startswith(prefix):
+            raise ForbiddenError(
+                f"the prefix {prefix!r} includes the keys under {SYSTEM_PREFIX}:"
+                " use a longer prefix, or a token that also has the scope admin"
+            )
 
     def check_scope(self, scope: Scope) -> None:
         """Check a scope before the key is known.

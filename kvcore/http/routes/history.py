@@ -146,7 +146,7 @@ class HistoryController(Controller):
         data = await body.parse(limits)
         _check_deletion_id(data.id)  # the pattern of the schema allows a final line break
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
-        grant.check("write", (await service.deletions.get(data.id)).prefix)
+        grant.check_prefix_write((await service.deletions.get(data.id)).prefix)
         result = await service.undo(data.id, after=after, dry_run=data.dry_run, caller=grant.name)
         counts = wire.UndoCounts(
             restored=result.restored,

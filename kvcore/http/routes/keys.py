@@ -89,7 +89,7 @@ class KeysController(Controller):
         headers = parse_write_headers(request.scope["headers"])
         if headers.condition is not None:
             raise InvalidRequestError("a request for many keys cannot have a condition")
-        grant.check("write", query.prefix)
+        grant.check_prefix_write(query.prefix)
         page = await service.delete_prefix(
             query.prefix,
             after=None if query.cursor is None else _parse_deletion_cursor(query.prefix, query.cursor),

@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from kvcore.backends.authenticator import SYSTEM_PREFIX
 from kvcore.backends.wrapper import find_unreadable
 from kvcore.errors import ConditionFailedError, CursorExpiredError, KvcoreError
 from kvcore.model import Entry, Version
@@ -32,7 +33,7 @@ __all__ = ("ChangeHandler", "Follower")
 
 ChangeHandler = Callable[[Mapping[str, Entry]], Awaitable[None]]
 
-_KEY_PREFIX: Final = "kvcore/cursors/"
+_KEY_PREFIX: Final = f"{SYSTEM_PREFIX}cursors/"
 _RENEWAL_S: Final = 3.0
 _TAKEOVER_S: Final = 10.0
 _STANDBY_INTERVAL_S: Final = 1.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -25,12 +26,13 @@ from kvcore.plugin import DeadLetter, KeyValueService, Patch, ProposedWrite, Ref
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS
-from tests.unit.http.nodes import open_app
+from tests.unit.http.nodes import open_app, serve_node
 from tests.unit.http.protocol_harness import ProtocolHarness
 from tests.unit.http.test_fast_path import HOST, JSON_TYPE, batch_body, request
 from tests.unit.node.test_admin import DeadLetterQueue
 
-TOKENS = json.dumps([{"name": "ada", "sha256": hash_token("ada").hex(), "scopes": ["read", "write", "admin"]}])
+SCOPES = {"ada": ["read", "write", "admin"], "bob": ["read", "write"]}
+TOKENS = json.dumps([{"name": name, "sha256": hash_token(name).hex(), "scopes": SCOPES[name]} for name in SCOPES])
 OLD = version_at(EPOCH_MS - 5000)
 
 
@@ -168,6 +170,48 @@ async def test_every_way_to_write_is_refused(fast_path: bool) -> None:
             assert b"'fake' refuses this write: k is locked" in transport.written, way
             assert [(write.key, write.value, write.caller) for write in guard.seen[-1:]] == [("k", way.value, "ada")]
             assert await is_unchanged(node, guard), way
+
+
+@pytest.mark.parametrize("fast_path", [False, True])
+async def test_every_way_to_write_under_kvcore_needs_the_scope_admin(fast_path: bool) -> None:
+    """With that scope, each request gets as far as the check of the plugin."""
+
+    def refuse(write: ProposedWrite) -> None:
+        raise RefusedByPluginError("no")
+
+    async with open_guarded(lambda write: None) as (node, app, guard):
+        await node.service.write([Write("kvcore/k", b"1")], ack="stored")
+        version, guard.check = guard.opened["FakeStore"].entries["kvcore/k"].version, refuse
+        harness = ProtocolHarness(app=app, connections=1000, memory=node.memory)
+        if fast_path:
+            harness.connections.fast_path = FastPath(app, node, harness.connections.tasks)
+        for way in (way for ways in WAYS.values() for way in ways):
+            line = re.sub(r"(?<=[/=])k$", "kvcore/k", way.line)
+            body = way.body and way.body.replace(b'"k"', b'"kvcore/k"').replace(b"VERSION", version.encode())
+            for token, problem in (("bob", b"/problems/forbidden"), ("ada", b"/problems/refused-by-plugin")):
+                headers = tuple(filter(None, (HOST, f"Authorization: Bearer {token}", way.header, way.condition)))
+                _, transport = harness.connect(request(line, body, headers))
+                while not transport.written or harness.connections.tasks:
+                    await asyncio.sleep(0.001)  # in virtual time
+                assert problem in transport.written, (way, transport.written)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "status"),
+    [("", 403), ("k", 403), ("kvcore", 403), ("kvcore/", 403), ("kvcore/a", 403), ("kvcore-", 200), ("ka", 200)],
+)
+async def test_a_prefix_that_includes_keys_under_kvcore_needs_the_scope_admin(prefix: str, status: int) -> None:
+    """That holds for deleting the prefix and for undoing the deletion, but not for listing it."""
+    ada, bob = ({"Authorization": f"Bearer {name}"} for name in SCOPES)
+    async with serve_node(FakePlugin(), auth__tokens=TOKENS) as (node, client):
+        await node.service.write([Write(key, b"1") for key in ("kvcore/a", "kvcore-a", "ka")])
+        assert (await client.get("/keys", params={"prefix": prefix}, headers=bob)).status_code == 200
+        deleted = (await client.delete("/keys", params={"prefix": prefix}, headers=ada)).json()
+        undo = {"id": deleted["data"]["deletion_id"]}
+        assert (await client.post("/undo", json=undo, headers=bob)).status_code == status
+        assert (await client.post("/undo", json=undo, headers=ada)).status_code == 200
+        assert (await client.delete("/keys", params={"prefix": prefix}, headers=bob)).status_code == status
+        assert (await client.get("/kv/kvcore/a", headers=bob)).status_code == 200
 
 
 async def test_every_method_of_the_service_is_checked() -> None:
