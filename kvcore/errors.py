@@ -90,6 +90,7 @@ __all__ = (
     "ValueTooLargeError",
     "VersionNotReachedError",
     "WrongTypeError",
+    "after_changes",
     "copy_error",
     "read_only_call",
     "unwrap",
@@ -102,6 +103,28 @@ FailureOutcome = Literal["not-applied", "unknown"]
 
 class KvcoreError(Exception):
     """The base class of all errors that kvcore raises on purpose."""
+
+    _outcome: FailureOutcome | None = None
+
+    @property
+    def outcome(self) -> FailureOutcome | None:
+        """Whether the request may have changed something, if the class of the error does not say so.
+
+        An `UnavailableError` always has an outcome. Another error has the outcome "unknown" if it has stopped an
+        operation halfway, such as a deletion by prefix. Otherwise it has None.
+        """
+        return self._outcome
+
+    def with_outcome(self, outcome: FailureOutcome) -> Self:
+        """Return a copy of this error with another outcome."""
+        return copy_error(self, _outcome=outcome)
+
+    def after(self, *, may_have_applied: bool) -> Self:
+        """Return the error of a whole request, given whether another attempt or part of it may have been applied.
+
+        "not-applied" is final, so it must hold for every attempt and every part. Otherwise the outcome is "unknown".
+        """
+        return self.with_outcome("unknown") if may_have_applied and self.outcome != "unknown" else self
 
     def with_message(self, message: str) -> Self:
         """Return a copy of this error with another message."""
@@ -173,7 +196,7 @@ class NotInHistoryError(RequestError):
 
 
 class HistoryFullError(RequestError):
-    """There is no room to keep the values of a deletion by prefix. This request deleted nothing.
+    """There is no space to keep the values of a deletion by prefix. `outcome` is "unknown" if it had begun.
 
     `reason` is the cause alone. The message adds how to delete without an undo, which differs for each interface.
     """
@@ -184,7 +207,7 @@ class HistoryFullError(RequestError):
 
     def with_advice(self, advice: str) -> Self:
         """Return a copy that says how to delete without an undo, such as "add --no-undo"."""
-        return self.with_message(f"{self.reason}. This request deleted nothing. To delete the keys for good, {advice}")
+        return self.with_message(f"{self.reason}. To delete the keys for good, {advice}")
 
 
 class RejectedByStoreError(RequestError):
@@ -247,7 +270,7 @@ class ValueGoneError(KvcoreError):
 
 
 class UnreadableValueError(KvcoreError):
-    """The key exists, but the node cannot decode its value, as with a wrong encryption key. Nothing was changed."""
+    """The key exists, but the node cannot decode its value, as with a wrong encryption key."""
 
 
 class CursorExpiredError(KvcoreError):
@@ -281,17 +304,6 @@ class UnavailableError(KvcoreError):
     def outcome(self) -> FailureOutcome:
         """Whether the request may have changed something: "not-applied" or "unknown"."""
         return self._outcome
-
-    def with_outcome(self, outcome: FailureOutcome) -> Self:
-        """Return a copy of this error with another outcome."""
-        return copy_error(self, _outcome=outcome)
-
-    def after(self, *, may_have_applied: bool) -> Self:
-        """Return the error of a whole request, given whether another attempt or part of it may have been applied.
-
-        "not-applied" is final, so it must hold for every attempt and every part. Otherwise the outcome is "unknown".
-        """
-        return self.with_outcome("unknown") if may_have_applied and self.outcome != "unknown" else self
 
 
 class OverloadedError(UnavailableError):
@@ -345,6 +357,15 @@ def read_only_call() -> Iterator[None]:
         yield
     except UnavailableError as error:
         raise error.with_outcome("not-applied") from error.__cause__
+
+
+@contextmanager
+def after_changes(may_have_applied: bool) -> Iterator[None]:
+    """Give any error in the block the outcome "unknown", if earlier steps of the operation may have been applied."""
+    try:
+        yield
+    except KvcoreError as error:
+        raise error.after(may_have_applied=may_have_applied) from error.__cause__
 
 
 def copy_error(error: E, **attributes: object) -> E:

@@ -20,9 +20,9 @@ from kvcore.cli._output import AsJson, format_key, format_table, print_message, 
 from kvcore.errors import (
     ForbiddenError,
     HistoryFullError,
+    KvcoreError,
     NotInHistoryError,
     RequestError,
-    UnavailableError,
 )
 from kvcore.system.environment import LOCAL_URL
 
@@ -114,11 +114,11 @@ def delete_prefix(
     try:
         with progress_bar("keys deleted") as update_progress:
             result = client.delete_prefix(prefix, undo=undo, ack=ack, progress=report)
-    except HistoryFullError as error:
-        raise error.with_advice("add --no-undo") from None
-    except (KeyboardInterrupt, UnavailableError) as error:
+    except (KeyboardInterrupt, KvcoreError) as error:
         if undo and not is_announced and getattr(error, "outcome", "unknown") == "unknown":
             print_message(f"if keys were deleted, `kvctl undo{url_option}` lists the deletion")
+        if isinstance(error, HistoryFullError):
+            raise error.with_advice("add --no-undo") from None
         raise
     result = _recount(client, result)
     announce(result)

@@ -294,7 +294,7 @@ class Retrier:
         """Return the result of one of several calls. `may_have_applied`: an earlier one may have changed something."""
         try:
             return (yield from self.run(call))
-        except UnavailableError as error:
+        except KvcoreError as error:
             raise error.after(may_have_applied=may_have_applied) from None
 
     def check_url(self, attempts: RetryState) -> Steps[None]:

@@ -392,8 +392,8 @@ class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
         int,
         Meta(
             ge=65_536,
-            description="Maximum size of all versions and deletions together, in bytes. The oldest make room. One"
-            " deletion may use 90 % of it.",
+            description="Maximum size of all versions and deletions together, in bytes. Above 90 % of it,"
+            " deletions that can be undone are refused. At the limit, new versions are not recorded.",
         ),
     ] = 256 << 20
 

@@ -79,10 +79,9 @@ def problem_response(error: KvcoreError) -> Response:
     """Return the response to an error."""
     name = error.problem if isinstance(error, InvalidRequestError) else get_problem_name(error)
     detail, headers = str(error), b""
-    members: dict[str, Any] = {}
+    members: dict[str, Any] = {} if error.outcome is None else {"outcome": error.outcome}
     if isinstance(error, UnavailableError):
         detail = redact(detail)  # it may quote a driver
-        members["outcome"] = error.outcome
         headers = b"retry-after: %d\r\n" % max(1, math.ceil(error.retry_after_s))
     elif isinstance(error, UnauthenticatedError):
         # Basic comes first, because some clients read only one challenge, and so does `auth_request` of NGINX 1.22.

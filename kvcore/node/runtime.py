@@ -245,8 +245,6 @@ async def open_node(
         retention = Retention(settings, tiers=tiers, metrics=metrics, tuning=tuning, now_ms=clock.now_ms)
         await stack.enter_async_context(run_task("change log", retention.run_trims))
         await stack.enter_async_context(run_task("purge", retention.run_purges))
-        if Capability.LISTING in tiers["store"].backend.capabilities:
-            await stack.enter_async_context(run_task("history", service.cleanup.run))
         node = Node(
             resolved,
             components,
@@ -351,6 +349,8 @@ async def _open_service(
         on_write=_build_waker(feed),
     )
     stack.push_async_callback(service.aclose)
+    if Capability.LISTING in store.backend.capabilities:
+        await stack.enter_async_context(components.tasks.running("history", service.history_size.run))
     return service, feed
 
 

@@ -25,9 +25,11 @@ from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.reader import EntryCallback
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.cleanup import Cleanup
-from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.commits import Committer
 from kvcore.node.history.deletions import Deletions, UndoResult
+from kvcore.node.history.erasure import Eraser
+from kvcore.node.history.size import HistorySize
+from kvcore.node.history.store import HistoryStore
 from kvcore.node.history.versions import Versions
 from kvcore.node.listing.folders import FolderPage, FolderRequest
 from kvcore.node.listing.prefixes import DeletedKeys, DeletionPosition, PrefixOperations
@@ -88,7 +90,8 @@ class KeyValueService:
             the cache, the queue and all checks.
         versions: Reads the versions of keys.
         deletions: Lists the deletions that `undo` can restore.
-        cleanup: Erases versions and deletions.
+        eraser: Erases versions and deletions.
+        history_size: Measures the history. Its `run` must run in the background.
     """
 
     def __init__(
@@ -141,13 +144,17 @@ class KeyValueService:
             direct_writer=direct_writer,
             has_queue=self.can_queue_writes,
         )
-        history = HistoryStore(settings, clock=clock, cache=cache, store=store, metrics=metrics, observer=observer)
+        self.history_size = size = HistorySize(settings, store, metrics)
+        committer = Committer(
+            settings, clock=clock, cache=cache, store=store, size=size, metrics=metrics, observer=observer
+        )
+        history = HistoryStore(settings, store, committer)
         self._history_prefixes = settings.history.prefixes
         if self._history_prefixes and not history.is_supported:
             raise SettingsError(f"history.prefixes: {store.name} cannot list keys, or takes only short ones")
         self.versions = Versions(history, validator, settings.limits)
-        self.deletions = Deletions(history)
-        self.cleanup = Cleanup(history, self.deletions, validator)
+        self.deletions = Deletions(history, size, clock=clock, metrics=metrics)
+        self.eraser = Eraser(history, size, validator)
         self._transactions = TransactionPath(
             settings,
             clock=clock,
@@ -156,9 +163,8 @@ class KeyValueService:
             validator=validator,
             checks=checks,
             backlog=backlog,
-            history=history,
+            committer=committer,
             metrics=metrics,
-            observer=observer,
         )
         self._prefixes = PrefixOperations(
             cache,
@@ -167,7 +173,7 @@ class KeyValueService:
             validator=validator,
             checks=checks,
             backlog=backlog,
-            history=history,
+            committer=committer,
             deletions=self.deletions,
         )
 
@@ -400,9 +406,11 @@ class KeyValueService:
 
         Whatever `limit` is, the first page measures and checks the whole prefix. It stops if the client has left.
 
+        An error of any class has the outcome "unknown" if the deletion may have deleted keys by then.
+
         Raises:
             RequestError: the prefix is not a valid beginning of a key.
-            HistoryFullError: there is no room to keep the values.
+            HistoryFullError: there is no space to keep the values.
             NotInHistoryError: the deletion that `after` continues is gone, or is not that of this caller.
             UnsupportedError: the store cannot list keys.
             UnavailableError: a tier does not respond. `outcome` says whether some keys may have been deleted.

@@ -160,8 +160,9 @@ _TYPES: Final = (
         "history-full",
         409,
         "History full",
-        "A deletion by prefix cannot keep its values: they exceed `history.max_bytes`, or the disk is full. `reason`"
-        " says which. This request deleted nothing. To delete the keys for good, send it with `undo=false`.",
+        "A deletion by prefix cannot keep its values: they do not fit into `history.max_bytes`, or the disk is full."
+        " `reason` says which. If `outcome` is `unknown`, the deletion had begun. To delete the keys for good, send it"
+        " with `undo=false`.",
         HistoryFullError,
     ),
     ProblemType(
@@ -285,7 +286,8 @@ _TYPES: Final = (
         500,
         "Unreadable value",
         "The key exists, but the node cannot decode its value, for example because it lacks the encryption key. Nothing"
-        " was changed. `detail` says what to correct. Other keys work, and so does replacing or deleting this one.",
+        " was changed, unless `outcome` is `unknown`. `detail` says what to correct. Other keys work, and so does"
+        " replacing or deleting this one.",
         UnreadableValueError,
     ),
     ProblemType(
@@ -399,4 +401,4 @@ def build_error(problem: Problem, *, version: str | None = None, retry_after_s: 
         attributes = {"limit_bytes": problem.limit_bytes or 0}
     elif issubclass(error_class, HistoryFullError):
         attributes = {"reason": problem.reason or ""}
-    return error_class(problem.detail, **attributes)
+    return error_class(problem.detail, **attributes).after(may_have_applied=problem.outcome == "unknown")

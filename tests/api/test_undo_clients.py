@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from typer.testing import Result
 
 from deploy.servers.nodes import NodeProcess, running_node
@@ -15,6 +16,7 @@ from kvcore.cli import _arguments
 from kvcore.client import AsyncClient, Client
 from kvcore.client._urllib3 import Urllib3Transport
 from kvcore.errors import ConditionFailedError, HistoryFullError, NotInHistoryError, UnavailableError
+from kvcore.http.problems import problem_response
 from tests.support import fake_node
 
 Kvctl = Callable[..., Result]
@@ -175,6 +177,26 @@ def test_a_deletion_that_does_not_fit_names_the_way_out(kvctl: Kvctl, client: Cl
     assert (result.exit_code, "--no-undo" in result.stderr, "undo=false" in result.stderr) == (1, True, False)
     result = kvctl("delete", "--prefix", f"{key}/", "--yes", "--no-undo", "--json")
     assert (json.loads(result.stdout), result.stderr) == ({"deleted": 40, "deletion_id": None}, "")
+
+
+def test_a_refusal_after_the_deletion_has_begun_has_an_unknown_outcome(
+    kvctl: Kvctl, client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client and kvctl pass on what the node says."""
+    response = problem_response(HistoryFullError("no space").with_outcome("unknown"))
+    send = Urllib3Transport.send
+
+    def refuse_deletions(self: Urllib3Transport, call: Any, *arguments: Any) -> Any:
+        received = send(self, call, *arguments)
+        headers = {"content-type": "application/problem+json"}
+        return replace(received, status=409, headers=headers, body=response.body) if call.is_write else received
+
+    monkeypatch.setattr(Urllib3Transport, "send", refuse_deletions)
+    with pytest.raises(HistoryFullError) as caught:
+        client.delete_prefix(key)
+    assert caught.value.outcome == "unknown"
+    result = kvctl("delete", "--prefix", key, "--yes")
+    assert all(text in result.stderr for text in ("may have been applied", "kvctl undo", "--no-undo"))
 
 
 def test_versions_are_listed_read_reverted_and_erased(kvctl: Kvctl, client: Client, key: str) -> None:

@@ -119,7 +119,7 @@ export function buildError(problem: Problem, retryAfterMs = 0): KvcoreError {
   const { type, status, detail } = problem;
   if (status === 412) return new ConditionFailedError(detail, { ...problem, outcome: "not-applied" });
   if (!isTemporary(status) || type === "/problems/unsupported") {
-    return new RequestError(detail, { type, status, outcome: "not-applied" });
+    return new RequestError(detail, { type, status, outcome: problem.outcome ?? "not-applied" });
   }
   const outcome = status < 500 ? "not-applied" : (problem.outcome ?? "unknown");
   return new UnavailableError(detail, { type, status, outcome, retryAfterMs });

@@ -131,7 +131,7 @@ class MaintenanceController(_AdminController):
             raise InvalidRequestError("there must be either key or prefix")
         options = msgspec.json.encode((query.key, query.prefix))
         with _audit_log(grant, "erase history") as audit:
-            erased, after = await service.cleanup.erase(
+            erased, after = await service.eraser.erase(
                 query.key or query.prefix or "",
                 is_prefix=query.key is None,
                 after=None if query.cursor is None else decode_cursor("", query.cursor, options),

@@ -10,7 +10,7 @@ from litestar import Controller
 
 from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import NotInHistoryError
+from kvcore.errors import NotInHistoryError, after_changes
 from kvcore.http.auth import set_request_key
 from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import check_json_headers, check_json_type, parse_read_headers, parse_write_headers
@@ -146,11 +146,12 @@ class HistoryController(Controller):
         data = await body.parse(limits)
         _check_deletion_id(data.id)  # the pattern of the schema allows a final line break
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
-        grant.check_prefix_write((await service.deletions.get(data.id)).prefix)
+        with after_changes(after is not None and not data.dry_run):
+            grant.check_prefix_write((await service.deletions.get(data.id)).prefix)
         result = await service.undo(data.id, after=after, dry_run=data.dry_run, caller=grant.name)
         counts = wire.UndoCounts(
-            restored=result.restored,
-            already_restored=result.already_restored,
+            restored=result.undone,
+            already_restored=result.already_undone,
             skipped=len(result.skipped),
             refused=sum(reason == "refused" for _, reason, _ in result.skipped),
             skipped_keys=[wire.SkippedKey(*skipped) for skipped in result.skipped] if "read" in grant.scopes else [],
@@ -190,7 +191,7 @@ def _build_deletion(deletion_id: Version, record: DeletionRecord, grant: Grant) 
         time=to_datetime(version_ms(deletion_id)),
         expires_at=to_datetime(record.expires_at_ms),
         keys=record.keys,
-        restored=record.restored,
+        restored=record.undone_keys,
         size_bytes=record.size_bytes,
         complete=record.is_complete,
     )

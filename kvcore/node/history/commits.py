@@ -1,47 +1,55 @@
-"""Reads and writes the history's rows in the store. They never pass the cache, the queue or the checks of plugins."""
+"""The one way to commit a transaction. Groups of requests, deletions by prefix, undos and imports all use it.
+
+The caller only decides what to write. `Committer.commit` does what must happen around that decision:
+
+1. It adds the rows that keep the versions of the keys to the transaction.
+2. The store reads a snapshot, and the caller's `decide` puts its writes into a `CommitBuilder`.
+3. It adds the new versions to those rows, and the store commits everything at once.
+4. It refreshes the cache, and counts the writes.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, TypeVar
 
-from kvcore.backends import Capability, Commit, KeyRange, ScanPage, Snapshot, Store, Transaction, require
+from msgspec.structs import replace
+
+from kvcore.backends import Commit, Snapshot, Store, Transaction
 from kvcore.config.settings import Settings
 from kvcore.errors import (
+    BackendError,
     KvcoreError,
     RejectedByStoreError,
     ResponseTooLargeError,
     UnavailableError,
-    read_only_call,
     unwrap,
 )
 from kvcore.model import ApplyResult, ApplyStatus
 from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.rows import MAX_NAME_BYTES, CommitBuilder, list_name, record_versions, version_rows
+from kvcore.node.history.rows import CommitBuilder, list_name, record_versions, version_rows
+from kvcore.node.history.size import HistorySize
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import WriteObserver
 
-__all__ = ("HistoryStore",)
+__all__ = ("Committer",)
 
 T = TypeVar("T")
 
 _MAX_ROWS: Final = 2000
-"""About so many rows of versions are locked for one page of keys."""
-_ANY_SIZE: Final = 1 << 40
+"""An ordinary commit locks about this many rows of versions at most."""
+_LIST_BYTES: Final = 96 << 10
+"""Enough for the longest key and its list of versions, which do not count towards what a request may read."""
 
 
-class HistoryStore:
-    """The store as the history uses it.
+class Committer:
+    """Commits transactions. `observer` gets their writes.
 
     Attributes:
-        page_keys: How many keys with a history one commit should write.
-        room_bytes: What this process may still write before it measures the history again.
-        needs_sweep: Set when `room_bytes` is used up.
+        max_history_keys: How many keys with a history an ordinary commit should write at most.
     """
 
     def __init__(
@@ -51,136 +59,108 @@ class HistoryStore:
         clock: HybridClock,
         cache: CacheCoordinator,
         store: Tier[Store],
+        size: HistorySize,
         metrics: Metrics,
         observer: WriteObserver,
     ) -> None:
-        self.settings = settings.history
-        self.clock = clock
-        self.backend = store.backend
-        self.metrics = metrics.history
-        self.page_keys = _MAX_ROWS // (self.settings.versions + 2)
-        self.room_bytes = 0
-        self.needs_sweep = asyncio.Event()
+        self._history = settings.history
+        self.max_history_keys = _MAX_ROWS // (self._history.versions + 2)  # each also locks itself and its list
+        self._clock = clock
         self._cache = cache.refresher
+        self._size = size
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
-        self._deadline_s = settings.store.deadline_s
-        # A page takes longer than a write, so its failure says nothing about other calls.
-        store, deadline_s = store.without_breaker(), settings.limits.write_deadline_s
         refusals = (ResponseTooLargeError, RejectedByStoreError)
-        self._transact = store.guarded("transact", store.backend.transact, deadline_s=deadline_s, refusals=refusals)
-        self._scan = store.guarded(
-            "scan", lambda *page: require(self.backend, Capability.LISTING).scan(*page), deadline_s=deadline_s
+        self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
+        self._transact_large = store.without_breaker().guarded(
+            "transact", store.backend.transact, deadline_s=settings.limits.write_deadline_s, refusals=refusals
         )
 
-    @property
-    def is_supported(self) -> bool:
-        """Whether the store can hold a history."""
-        return Capability.LISTING in self.backend.capabilities and self.backend.limits.max_key_bytes >= MAX_NAME_BYTES
-
     def with_history(self, keys: Iterable[str]) -> list[str]:
-        """Return the keys that keep their versions."""
-        prefixes = self.settings.prefixes
+        """Return those of the keys that keep their versions."""
+        prefixes = self._history.prefixes
         return [key for key in keys if key.startswith(prefixes)] if prefixes else []
-
-    def version_rows(self, keys: Collection[str]) -> tuple[list[str], list[str]]:
-        """Return all rows that writes of these keys must lock, and those of them whose values they need."""
-        return [name for key in keys for name in version_rows(key, self.settings.versions)], list(map(list_name, keys))
-
-    def count(self, builder: CommitBuilder) -> None:
-        """Count the rows of a commit."""
-        if builder.written_bytes:
-            self.metrics.written.inc(builder.written_bytes)
-            self.room_bytes -= builder.written_bytes
-            if self.room_bytes < 0:
-                self.needs_sweep.set()
-
-    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
-        """List keys or rows. Raise `UnsupportedError` or `UnavailableError` if the store cannot."""
-        require(self.backend, Capability.LISTING)
-        with read_only_call():
-            return await self._scan(key_range, limit)
-
-    async def read(self, values: Collection[str], others: Iterable[str] = ()) -> CommitBuilder:
-        """Return a snapshot of rows or keys. It has the values of the first ones only. May raise `UnavailableError`."""
-        return await self.commit(lambda builder: builder, values=values, rows=others, is_dry_run=True)
 
     async def commit(
         self,
+        transaction: Transaction,
         decide: Callable[[CommitBuilder], T],
         *,
-        values: Collection[str] = (),
-        rows: Iterable[str] = (),
-        keys: Collection[str] = (),
-        author: str | None = None,
-        max_bytes: float = math.inf,
-        digests: Sequence[bytes] = (),
-        is_dry_run: bool = False,
+        history_keys: Collection[str] = (),
+        leases: Leases | None = None,
+        is_large: bool = False,
     ) -> T:
-        """Run a transaction, and return the result of `decide`. If that raises a `KvcoreError`, nothing is written.
+        """Run a transaction, and return the result of `decide`.
 
         Args:
-            decide: Fills a `CommitBuilder`. It may run in any thread, and more than once.
-            values: The rows and keys whose values it needs.
-            rows: Other rows that it uses.
-            keys: The keys that it may add to `CommitBuilder.writes`. Those with a history get a version by `author`.
-            author: The name of the token. None: record no versions.
-            max_bytes: The max size of `values`.
-            digests: The saved results that it needs.
-            is_dry_run: Lock and write nothing.
+            transaction: The keys to read and lock. If it is read-only, the writes of `decide` are discarded.
+            decide: Fills the builder. The store may run it in any thread, and more than once. If it raises a
+                `KvcoreError`, nothing is written, and this method raises that error.
+            history_keys: The keys whose writes `decide` may add to `CommitBuilder.versions`.
+            leases: The caller's leases in the cache. Without a lease, a write only updates a key that is cached
+                already. So a large deletion or undo does not push other keys out of the cache.
+            is_large: The commit may take `limits.write_deadline_s`, and its failure does not open the circuit breaker.
 
         Raises:
-            ResponseTooLargeError: the values exceed `max_bytes`.
+            ResponseTooLargeError: the values exceed `transaction.max_bytes`.
             RejectedByStoreError: the store refuses a write.
-            UnavailableError: `outcome` says whether it may have been committed.
+            UnavailableError: `outcome` says whether the transaction may have been committed.
         """
-        recorded = set() if is_dry_run or author is None else set(self.with_history(keys))
-        locked, lists = self.version_rows(recorded)
-        transaction = Transaction(
-            keys=sorted({*values, *rows, *keys, *locked}),
-            value_keys=frozenset((*values, *lists)),
-            max_bytes=int(min(max_bytes, _ANY_SIZE)),
-            digests=digests,
-            read_only=is_dry_run,
-            deadline_s=self._deadline_s,
-        )
-        clock, requester = self.clock.fork(), get_requester()
-        outcomes: list[tuple[CommitBuilder, T] | KvcoreError] = []
+        if history_keys:
+            transaction = self._with_version_rows(transaction, history_keys)
+        clock = self._clock.fork()  # the node's clock is not safe to use from another thread
+        last_run: list[tuple[CommitBuilder, T] | KvcoreError] = []
 
         def run(snapshot: Snapshot) -> Commit:
             builder = CommitBuilder(snapshot, clock)
             try:
-                if keys and not is_dry_run:
-                    check_requester(requester)
-                result = decide(builder)
-                writes = [(write, author or "") for write in builder.writes if write.key in recorded]
-                record_versions(builder, writes, self.settings, transaction.value_keys)
-            except KvcoreError as error:
-                outcomes[:] = [error]
+                last_run[:] = [(builder, decide(builder))]
+                if transaction.read_only:
+                    builder.discard_writes()
+                if builder.versions:
+                    record_versions(builder, self._history, transaction.value_keys, self._size.free_bytes)
+            except KvcoreError as error:  # passed through the store, it would count as a failure of the store
+                last_run[:] = [error]
                 return Commit()
-            outcomes[:] = [(builder, result)]
-            return Commit() if is_dry_run else Commit([*builder.writes, *builder.rows.values()], builder.results)
+            return Commit([*builder.writes, *builder.rows.values()], builder.results)
 
         try:
-            await self._transact(transaction, run)
+            await (self._transact_large if is_large else self._transact)(transaction, run)
         except UnavailableError as error:
-            if is_dry_run:
+            if transaction.read_only:
                 raise error.with_outcome("not-applied") from error.__cause__
-            if keys:
-                self._cache.record_failed_write(error)
+            self._cache.record_failed_write(error)
             raise
         finally:
-            self.clock.absorb(clock)
-        builder, result = unwrap(outcomes[0])
-        if not is_dry_run:
-            await self._finish(builder)
+            self._clock.absorb(clock)
+        if not last_run:
+            raise BackendError("the store did not run the transaction")
+        builder, result = unwrap(last_run[0])
+        await self._finish(builder, leases)
         return result
 
-    async def _finish(self, builder: CommitBuilder) -> None:
-        """Refresh the cache. Without leases, this fills no slot, so a large deletion or undo evicts nothing."""
-        self.count(builder)
-        if builder.writes:
-            results = [ApplyResult(ApplyStatus.APPLIED, write.version) for write in builder.writes]
-            await self._cache.refresh(builder.writes, results)
-            self._written.inc(len(results))
-            self._observer.add(builder.writes, results)
+    def _with_version_rows(self, transaction: Transaction, keys: Collection[str]) -> Transaction:
+        """Return a transaction that also locks the rows with the versions of `keys`, and reads their lists."""
+        rows = [name for key in keys for name in version_rows(key, self._history.versions)]
+        return replace(
+            transaction,
+            keys=sorted([*transaction.keys, *rows]),
+            value_keys=transaction.value_keys.union(map(list_name, keys)),
+            max_bytes=transaction.max_bytes + len(keys) * _LIST_BYTES,
+        )
+
+    async def _finish(self, builder: CommitBuilder, leases: Leases | None) -> None:
+        """Refresh the cache after a commit, and count what was written."""
+        if builder.rows or builder.versions:
+            self._size.count(builder)
+        writes = builder.writes
+        if not (writes or builder.outdated):
+            return
+        if leases is not None:
+            writes = [replace(write, lease_id=leases.id_of(write.key)) for write in writes]
+        results = [ApplyResult(ApplyStatus.APPLIED, write.entry.version) for write in writes]
+        if await self._cache.refresh(writes, results, builder.outdated) and leases is not None:
+            leases.open.difference_update([write.key for write in writes], builder.outdated)
+        if writes:
+            self._written.inc(len(writes))
+            self._observer.add(writes, results)

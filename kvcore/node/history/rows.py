@@ -1,33 +1,33 @@
-"""The names and formats of the history's rows, and how a transaction changes them. No I/O.
+"""The names and formats of the history's rows, and how a transaction changes them. This module does no I/O.
 
-After `RESERVED_PREFIX`, the name of a row is one of these::
+After `RESERVED_PREFIX`, the name of a row has one of these forms::
 
-    d<id>               a deletion: `DeletionRecord`
-    k<head><digest>.    the versions of a key: `VersionList`
+    d<id>               the record of a deletion: `DeletionRecord`
+    k<head><digest>.    the list of the versions of a key: `VersionList`
     k<head><digest>.NN  the value of one of these versions
-    p<id><page>k        the keys of a page of a deletion: a list of `DeletedKey`
-    p<id><page>v        their values, one after the other
+    p<id><stamp>k       the keys of a page of a deletion: a list of `DeletedKey`
+    p<id><stamp>v       the values of these keys, one after the other
 
-A value has a row of its own, and a name has only the head of a key. So the largest key and value of a store still
-fit. A key reuses the rows of its values, so overwriting it leaves no tombstones. The base of a row's version is its
-age, and all rows of a deletion have the age of its id. Every row expires, so nothing outlasts a removed setting.
+The history must hold the largest key and the largest value that the store takes. So values have rows of their own, and
+a name has only the first bytes of a key, its *head*, and a digest of the whole key.
 
-Erasing and eviction rely on the order d < k < p. Both walk the rows by name, so they reach a deletion before its pages,
-and no undo finds only a part of it. The cursor of an erasure is one name for all three kinds.
+A key reuses the rows of its values, so overwriting the key leaves no tombstones. Every row expires, so the history
+empties itself even after its settings were removed. `erasure` relies on the order of the names: d < k < p.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from hashlib import blake2b
-from typing import Any, Final, TypeVar
+from itertools import accumulate
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from kvcore.backends import SavedResult, Snapshot
 from kvcore.backends.wrapper import find_unreadable
 from kvcore.config.settings import HistorySettings
-from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, successor, version_ms
+from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, version_ms
 from kvcore.node.clock import HybridClock
 from kvcore.wire.decoding import msgpack_decoder
 
@@ -39,14 +39,18 @@ __all__ = (
     "CommitBuilder",
     "DeletedKey",
     "DeletionRecord",
+    "PageName",
+    "SnapshotReader",
     "VersionList",
     "VersionRecord",
-    "deletion_id_of",
+    "kept_bytes",
     "key_head",
     "key_head_of",
     "list_name",
     "max_added_bytes",
-    "page_stamp_of",
+    "put_deletion",
+    "put_page",
+    "read_page",
     "record_versions",
     "row_bytes",
     "value_row_name",
@@ -68,6 +72,8 @@ _ROW_BYTES: Final = 128
 """About what a store needs for a row, besides its name and value."""
 _RECORD_BYTES: Final = 128
 """About the size of a `VersionRecord`."""
+_DELETED_KEY_BYTES: Final = 80
+"""About the size of a `DeletedKey`, besides its key and media type."""
 _MEDIA_TYPE: Final = "application/octet-stream"
 
 
@@ -75,11 +81,11 @@ class VersionRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A write or delete of a key. Times are in Unix milliseconds.
 
     Attributes:
-        author: None: no node has recorded this write when it was made.
-        media_type: None: a delete.
-        expires_at_ms: When the key expires.
+        author: The name of the token. None: the write was not recorded when it was made, but when it was replaced.
+        media_type: The media type of the value. None: this version is a delete.
+        expires_at_ms: When the value was set to expire.
         kept_until_ms: When this record expires.
-        value_row: The number of the row that has the value, if there is one.
+        value_row: The number of the row that has the value. None for a delete.
     """
 
     version: Version
@@ -93,21 +99,31 @@ class VersionRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class VersionList(msgspec.Struct, frozen=True, array_like=True):
-    """The versions of a key in the order of their commits. The row of a value may have been removed since."""
+    """The versions of a key, oldest first. The row of a value may have expired or been erased since."""
 
     key: str
     records: list[VersionRecord]
 
 
 class DeletionRecord(msgspec.Struct, array_like=True):
-    """A deletion by prefix. Its id is a timestamp, which is also its fence if it `is_fenced`."""
+    """A deletion by prefix that can be undone.
+
+    Attributes:
+        author: The name of the token. Only that token may continue the deletion.
+        expires_at_ms: Until when it can be undone, in Unix milliseconds.
+        is_fenced: The deletion has a prefix fence, whose version is the id of the deletion.
+        keys: The number of keys in its pages.
+        undone_keys: How many of these keys an undo has brought back.
+        size_bytes: The size of its pages.
+        is_complete: The deletion has reached its last page.
+    """
 
     prefix: str
     author: str
     expires_at_ms: int
     is_fenced: bool
     keys: int = 0
-    restored: int = 0
+    undone_keys: int = 0
     size_bytes: int = 0
     is_complete: bool = False
 
@@ -120,11 +136,39 @@ class DeletedKey(msgspec.Struct, array_like=True, gc=False):
     size_bytes: int
     media_type: str
     expires_at_ms: int | None
-    is_restored: bool = False
+    is_undone: bool = False
+
+
+class PageName(NamedTuple):
+    """Names a page of a deletion. `stamp` is a timestamp, which makes the name unique."""
+
+    deletion_id: Version
+    stamp: str
+
+    @classmethod
+    def parse(cls, row: str) -> PageName:
+        """Return the page that a row belongs to, given the name of the row."""
+        stamps = row.removeprefix(PAGES)
+        return cls(Version(stamps[:_STAMP_LENGTH]), stamps[_STAMP_LENGTH : 2 * _STAMP_LENGTH])
+
+    @property
+    def keys_row(self) -> str:
+        """The name of the row with the keys."""
+        return f"{PAGES}{self.deletion_id}{self.stamp}k"
+
+    @property
+    def values_row(self) -> str:
+        """The name of the row with the values."""
+        return f"{PAGES}{self.deletion_id}{self.stamp}v"
+
+    @property
+    def rows(self) -> tuple[str, str]:
+        """The names of both rows."""
+        return self.keys_row, self.values_row
 
 
 def key_head(key: str) -> str:
-    """Return the beginning of a key that the names of its rows have."""
+    """Return the first bytes of a key, which appear in the names of its rows."""
     return key.encode()[:_KEY_HEAD_BYTES].decode(errors="ignore")
 
 
@@ -136,16 +180,6 @@ def list_name(key: str) -> str:
 def key_head_of(name: str) -> str:
     """Return the head of the key in a `list_name`."""
     return name[len(VERSIONS) : -_LIST_SUFFIX_LENGTH]
-
-
-def deletion_id_of(page: str) -> Version:
-    """Return the `<id>` in the name of a page, or of one of its rows."""
-    return Version(page.removeprefix(PAGES)[:_STAMP_LENGTH])
-
-
-def page_stamp_of(page: str) -> str:
-    """Return the `<page>` in the name of a page, or of one of its rows."""
-    return page.removeprefix(PAGES)[_STAMP_LENGTH : 2 * _STAMP_LENGTH]
 
 
 def value_row_name(name: str, value_row: int) -> str:
@@ -164,40 +198,35 @@ def row_bytes(name: str, value_bytes: int) -> int:
     return len(name.encode()) + value_bytes + _ROW_BYTES
 
 
+def kept_bytes(key: str, media_type: str, value_bytes: int) -> int:
+    """Return about how much a key adds to a page of a deletion."""
+    return len(key.encode()) + len(media_type) + value_bytes + _DELETED_KEY_BYTES
+
+
 def max_added_bytes(key: str, value_bytes: int, versions: int) -> int:
-    """Return the most that deleting and restoring a key write to its versions: its list, and its value each time."""
+    """Return the most that a deletion and its undo add to the versions of a key: a full list, and the value twice."""
+    return _versions_bytes(key, [value_bytes, value_bytes]) + versions * _RECORD_BYTES
+
+
+def _versions_bytes(key: str, value_sizes: Sequence[int | None]) -> int:
+    """Return about how much space versions take, given the sizes of their values. None stands for a delete."""
+    if not value_sizes:
+        return 0
     name = list_name(key)
-    list_bytes = row_bytes(name, len(key.encode()) + versions * _RECORD_BYTES)
-    return list_bytes + 2 * row_bytes(value_row_name(name, 0), value_bytes)
+    value_name = value_row_name(name, 0)
+    value_bytes = sum(row_bytes(value_name, size) for size in value_sizes if size is not None)
+    return row_bytes(name, len(key.encode()) + len(value_sizes) * _RECORD_BYTES) + value_bytes
 
 
-class CommitBuilder:
-    """A snapshot, and what to commit.
+class SnapshotReader:
+    """Reads rows and keys from a snapshot. `now_ms` is the time that decides which of them have expired."""
 
-    Attributes:
-        now_ms: The time of the snapshot.
-        writes: The writes of keys. The cache learns of them.
-        rows: The writes that the cache need not see.
-        results: The results to save, by digest.
-        written_bytes: The size of the new rows.
-    """
-
-    def __init__(self, snapshot: Snapshot, clock: HybridClock) -> None:
+    def __init__(self, snapshot: Snapshot, now_ms: int) -> None:
         self.snapshot = snapshot
-        self.now_ms = clock.now_ms()
-        self.writes: list[Mutation] = []
-        self.rows: dict[str, Mutation] = {}
-        self.results: dict[bytes, SavedResult] = {}
-        self.written_bytes = 0
-        self._clock = clock
-
-    def stamp(self, above: Version = ZERO) -> Version:
-        """Return a new timestamp. May raise `ClockSkewError`."""
-        self._clock.observe(above)
-        return self._clock.stamp(self.now_ms)
+        self.now_ms = now_ms
 
     def has(self, name: str) -> bool:
-        """Return True if a row or key exists in the snapshot."""
+        """Return True if a row or key exists."""
         return name in self.snapshot.entries and self.snapshot.entries[name].is_live(self.now_ms)
 
     def value(self, name: str) -> bytes | None:
@@ -209,15 +238,45 @@ class CommitBuilder:
         return self.snapshot.entries[name].value
 
     def read(self, name: str, type_: type[T]) -> T | None:
-        """Return the content of a row as `value` does, but decoded."""
+        """Return the decoded content of a row, or None if it does not exist. May raise `UnreadableValueError`."""
         value = self.value(name)
         return None if value is None else msgpack_decoder(type_).decode(value)
 
-    def put(self, name: str, content: Any, expires_at_ms: int, deletion_id: Version | None = None) -> int:
-        """Write a row with bytes, or with what `read` returns. Return its size."""
+
+class CommitBuilder(SnapshotReader):
+    """Collects what a transaction commits. Reading always shows the snapshot, without the collected changes.
+
+    Attributes:
+        clock: Stamps new versions. It is safe to use in the thread that runs the transaction.
+        writes: The writes of keys, at most one for each key. The cache is refreshed with them.
+        versions: The writes to record as versions of their keys, in order, each with its author.
+        rows: The writes of rows, by name. The cache does not see them.
+        results: The results to save for retries, by digest.
+        outdated: The stored versions of keys that are not written, but whose slots in the cache need a refresh.
+        written_bytes: The size of the written rows.
+        added_bytes: How much the history grows. A row that replaces another one adds only the difference.
+        dropped_bytes: The size of the versions that were not recorded, because the history is full.
+    """
+
+    def __init__(self, snapshot: Snapshot, clock: HybridClock) -> None:
+        super().__init__(snapshot, clock.now_ms())
+        self.clock = clock
+        self.writes: list[Mutation] = []
+        self.versions: Sequence[tuple[Mutation, str]] = ()
+        self.rows: dict[str, Mutation] = {}
+        self.results: Mapping[bytes, SavedResult] = {}
+        self.outdated: Mapping[str, Version] = {}
+        self.written_bytes = self.added_bytes = self.dropped_bytes = 0
+
+    def stamp(self, above: Version = ZERO) -> Version:
+        """Return a new timestamp that is higher than `above`. May raise `ClockSkewError`."""
+        self.clock.observe(above)
+        return self.clock.stamp(self.now_ms)
+
+    def put(self, name: str, content: Any, expires_at_ms: int) -> int:
+        """Write a row, and return its size. `content` is encoded unless it is bytes."""
         value = content if isinstance(content, bytes) else msgspec.msgpack.encode(content)
-        version = self.stamp() if deletion_id is None else successor(deletion_id, self.stamp())
-        self.rows[name] = Mutation(name, Entry(version, value, _MEDIA_TYPE, expires_at_ms))
+        self.rows[name] = Mutation(name, Entry(self.stamp(), value, _MEDIA_TYPE, expires_at_ms))
         self.written_bytes += (size_bytes := row_bytes(name, len(value)))
         return size_bytes
 
@@ -229,59 +288,104 @@ class CommitBuilder:
         self.rows[name] = Mutation(name, Entry(self.stamp()))
         return True
 
+    def discard_writes(self) -> None:
+        """Forget the writes of keys and rows, for a dry run."""
+        self.writes, self.rows, self.versions = [], {}, ()
+
+
+# --- deletions --------------------------------------------------------------------------------------------------------
+
+
+def put_deletion(builder: CommitBuilder, deletion_id: Version, record: DeletionRecord) -> int:
+    """Write the record of a deletion, and return its size."""
+    return builder.put(DELETIONS + deletion_id, record, record.expires_at_ms)
+
+
+def put_page(
+    builder: CommitBuilder, page: PageName, kept: Sequence[tuple[DeletedKey, bytes]], record: DeletionRecord
+) -> int:
+    """Write a page of the deletion `record`, given its keys with their values. Return its size."""
+    key_bytes = builder.put(page.keys_row, [item for item, _ in kept], record.expires_at_ms)
+    return key_bytes + builder.put(page.values_row, b"".join(value for _, value in kept), record.expires_at_ms)
+
+
+def read_page(stored: SnapshotReader, page: PageName) -> list[tuple[DeletedKey, bytes]]:
+    """Return the keys of a page with their values, or nothing if the page is gone. May raise `UnreadableValueError`."""
+    items, values = stored.read(page.keys_row, list[DeletedKey]), stored.value(page.values_row)
+    if items is None or values is None:
+        return []
+    ends = accumulate(item.size_bytes for item in items)
+    return [(item, values[end - item.size_bytes : end]) for item, end in zip(items, ends, strict=True)]
+
+
+# --- versions ---------------------------------------------------------------------------------------------------------
+
+
+class _NewVersion(NamedTuple):
+    entry: Entry
+    author: str | None
+    at_ms: int
+
 
 def record_versions(
-    builder: CommitBuilder,
-    writes: Iterable[tuple[Mutation, str]],
-    settings: HistorySettings,
-    value_keys: Collection[str],
+    builder: CommitBuilder, settings: HistorySettings, value_keys: Collection[str], free_bytes: int
 ) -> None:
-    """Add writes, in their order and each with its author, to the versions of their keys.
+    """Add `builder.versions` to the lists of their keys.
 
-    The snapshot has the `version_rows` of these keys. If it also has their values, the history gets the entries that
-    the writes replace, unless it has them already.
-
-    Both kinds of commit call this: a group of transactions, and `HistoryStore.commit` for imports, deletions and undos.
+    Args:
+        builder: Its snapshot must have the `version_rows` of these keys.
+        settings: How many versions to keep, and for how long.
+        value_keys: The keys whose values the snapshot has. If the value that a write replaces is not in the history
+            yet, it is recorded too, as when the key was written before its prefix got a history.
+        free_bytes: How much the history may grow. A key whose new versions need more keeps its list as it is.
     """
-    by_key: dict[str, list[tuple[Entry, str | None, int]]] = {}
-    for write, author in writes:
-        by_key.setdefault(write.key, []).append((write.entry, author, builder.now_ms))
-    kept_until_ms = builder.now_ms + int(1000 * settings.retention_s)
+    by_key: dict[str, list[_NewVersion]] = {}
+    for write, author in builder.versions:
+        by_key.setdefault(write.key, []).append(_NewVersion(write.entry, author, builder.now_ms))
     for key, added in by_key.items():
         name = list_name(key)
         records = found.records if (found := builder.read(name, VersionList)) else []
         replaced = builder.snapshot.entries.get(key)
         last = records[-1] if records and replaced and records[-1].version == replaced.version else None
         if replaced is None or not replaced.is_live(builder.now_ms):
-            if replaced is not None and records and last is None:
-                added.insert(0, (Entry(replaced.version), None, version_ms(replaced.version)))
+            if replaced is not None and records and last is None:  # a delete that was not recorded
+                added.insert(0, _NewVersion(Entry(replaced.version), None, version_ms(replaced.version)))
         elif key in value_keys and not find_unreadable(key, replaced):
             if last is None:
-                added.insert(0, (replaced, None, version_ms(replaced.version)))
-            elif not builder.has(value_row_name(name, last.value_row or 0)):  # its copy has made room for others
-                added.insert(0, (replaced, last.author, records.pop().at_ms))
-        _write_list(builder, VersionList(key, records), added, settings.versions, kept_until_ms)
+                added.insert(0, _NewVersion(replaced, None, version_ms(replaced.version)))
+            elif not builder.has(value_row_name(name, last.value_row or 0)):  # an erasure has removed only the value
+                added.insert(0, _NewVersion(replaced, last.author, records.pop().at_ms))
+        _append_versions(builder, VersionList(key, records), added, settings, free_bytes)
 
 
-def _write_list(
-    builder: CommitBuilder,
-    old: VersionList,
-    added: Sequence[tuple[Entry, str | None, int]],
-    count: int,
-    kept_until_ms: int,
+def _append_versions(
+    builder: CommitBuilder, old: VersionList, added: Sequence[_NewVersion], settings: HistorySettings, free_bytes: int
 ) -> None:
-    """Append entries with their authors and times to a list, and keep the last `count`."""
-    name, added = list_name(old.key), added[-count:]
-    records = old.records[max(0, len(old.records) + len(added) - count) :]
-    records = [record for record in records if record.kept_until_ms > builder.now_ms]
-    free = sorted(set(range(count)).difference(record.value_row for record in records), reverse=True)
+    """Append versions to a list, and keep the last `settings.versions`. The new values reuse the rows of old ones."""
+    name, count = list_name(old.key), settings.versions
+    added = added[-count:]
+    old_records = [record for record in old.records if record.kept_until_ms > builder.now_ms]
+    records = old_records[max(0, len(old_records) + len(added) - count) :]
+    added_sizes = [None if entry.value is None else len(entry.value) for entry, _, _ in added]
+    new_bytes = _versions_bytes(old.key, _value_sizes(records) + added_sizes)
+    growth_bytes = new_bytes - _versions_bytes(old.key, _value_sizes(old_records))
+    if growth_bytes > max(0, free_bytes - builder.added_bytes):
+        builder.dropped_bytes += _versions_bytes(old.key, added_sizes)
+        return
+    builder.added_bytes += growth_bytes
+    kept_until_ms = builder.now_ms + int(1000 * settings.retention_s)
+    unused_rows = sorted(set(range(count)).difference(record.value_row for record in records), reverse=True)
     for entry, author, at_ms in added:
         if entry.value is None:
             records.append(VersionRecord(entry.version, at_ms, author, kept_until_ms=kept_until_ms))
             continue
-        builder.put(value_row_name(name, value_row := free.pop()), entry.value, kept_until_ms)
+        builder.put(value_row_name(name, value_row := unused_rows.pop()), entry.value, kept_until_ms)
         details = len(entry.value), entry.media_type, entry.expires_at_ms, kept_until_ms, value_row
         records.append(VersionRecord(entry.version, at_ms, author, *details))
-    for value_row in free:
+    for value_row in unused_rows:
         builder.remove(value_row_name(name, value_row))
     builder.put(name, VersionList(old.key, records), kept_until_ms)
+
+
+def _value_sizes(records: Sequence[VersionRecord]) -> list[int | None]:
+    return [None if record.value_row is None else record.size_bytes for record in records]

@@ -9,8 +9,16 @@ from kvcore.backends import KeyRange
 from kvcore.config.settings import MAX_VERSIONS, LimitSettings
 from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError, copy_error
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
-from kvcore.node.history.commits import HistoryStore
-from kvcore.node.history.rows import CommitBuilder, VersionList, VersionRecord, list_name, value_row_name, version_rows
+from kvcore.node.history.rows import (
+    CommitBuilder,
+    SnapshotReader,
+    VersionList,
+    VersionRecord,
+    list_name,
+    value_row_name,
+    version_rows,
+)
+from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import acquire_room
 from kvcore.wire.validation.entries import EntryValidator
 
@@ -31,20 +39,21 @@ class Versions:
 
     def are_kept(self, key: str) -> bool:
         """Return True if this node records the writes of a key."""
-        return bool(self._store.with_history([key]))
+        return bool(self._store.committer.with_history([key]))
 
     async def list(self, key: str) -> Sequence[VersionRecord]:
-        """Return the versions of a key, newest first. Its stored value is always one of them."""
+        """Return the versions of a key, newest first. The current value is always one of them."""
         self._validator.check_key(key)
         page = await self._store.scan(KeyRange(key, key + "\x01"), 1)
-        builder = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
-        records = _find_records(builder, key)
-        current = builder.snapshot.entries.get(key)
+        stored = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
+        records = _find_records(stored, key)
+        current = stored.snapshot.entries.get(key)
         if current is not None and not (records and records[0].version == current.version):
-            stored = builder.read(list_name(key), VersionList)
-            last = stored.records[-1] if stored and stored.records[-1].version == current.version else None
+            # The history lacks the current version, or its value. Describe it from the key's own entry.
+            found = stored.read(list_name(key), VersionList)
+            last = found.records[-1] if found and found.records[-1].version == current.version else None
             record = VersionRecord(current.version, version_ms(current.version), last.author if last else None)
-            if current.is_live(builder.now_ms):
+            if current.is_live(stored.now_ms):
                 size_bytes = page.items[0].size_bytes if page.items else 0  # a snapshot has no sizes
                 details = size_bytes, current.media_type, current.expires_at_ms
                 records.insert(0, VersionRecord(record.version, record.at_ms, record.author, *details))
@@ -59,45 +68,46 @@ class Versions:
             return Entry(record.version)
         if record is not None:
             await acquire_room(record.size_bytes)
-            if record.value_row is None:
-                builder = await self._store.read([key])
-                entry = builder.snapshot.entries.get(key)
-                value = builder.value(key) if entry and entry.version == version else None
-                if value is None:  # the write that has replaced it may have recorded it
+            if record.value_row is None:  # the current value, which only the key itself has
+                stored = await self._store.read([key])
+                entry = stored.snapshot.entries.get(key)
+                value = stored.value(key) if entry and entry.version == version else None
+                if value is None:  # a write has replaced the value meanwhile, and may have put it into the history
                     return await self.read(key, version)
             else:
-                builder = await self._store.read(
-                    [list_name(key), name := value_row_name(list_name(key), record.value_row)]
-                )
-                stored = builder.read(list_name(key), VersionList)
-                value = builder.value(name) if stored and record in stored.records else None
+                name = value_row_name(list_name(key), record.value_row)
+                stored = await self._store.read([list_name(key), name])
+                found = stored.read(list_name(key), VersionList)
+                # If the record has left the list meanwhile, a newer version may have reused its row.
+                value = stored.value(name) if found and record in found.records else None
             if value is not None:
                 return Entry(record.version, value, record.media_type or "", record.expires_at_ms)
         raise NotInHistoryError("the history of the key does not have this version")
 
     async def restore(self, mutations: Sequence[Mutation], author: str) -> Sequence[ApplyResult | KvcoreError]:
-        """Apply imported entries of different keys as `Store.apply` does, and record them."""
+        """Store imported entries as `Store.apply` does, and record their versions. Each key may appear once."""
         results: list[ApplyResult | KvcoreError] = []
-        for start in range(0, len(mutations), self._store.page_keys):
-            page = mutations[start : start + self._store.page_keys]
+        page_keys = self._store.committer.max_history_keys
+        for start in range(0, len(mutations), page_keys):
+            page = mutations[start : start + page_keys]
             keys = [mutation.key for mutation in page]
             commit = partial(self._store.commit, partial(_apply, page), keys=keys, author=author)
             try:
                 try:
                     results += await commit(values=keys, max_bytes=self._max_bytes)
-                except ResponseTooLargeError:  # it needs the old values only if they were never recorded
+                except ResponseTooLargeError:  # do without the old values, which are usually in the history already
                     results += await commit()
             except KvcoreError as error:
                 results += [copy_error(error) for _ in page]
         return results
 
 
-def _find_records(builder: CommitBuilder, key: str) -> list[VersionRecord]:
-    """Return the records of a key from the newest on, up to the first that is gone. So there is no gap."""
+def _find_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:
+    """Return the records of a key, newest first. Stop before the first that has expired or lost its value."""
     name, records = list_name(key), []
-    for record in reversed(stored.records if (stored := builder.read(name, VersionList)) else []):
-        has_value = record.value_row is None or builder.has(value_row_name(name, record.value_row))
-        if not has_value or record.kept_until_ms <= builder.now_ms:
+    for record in reversed(found.records if (found := stored.read(name, VersionList)) else []):
+        has_value = record.value_row is None or stored.has(value_row_name(name, record.value_row))
+        if not has_value or record.kept_until_ms <= stored.now_ms:
             break
         records.append(record)
     return records

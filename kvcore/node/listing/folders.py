@@ -1,4 +1,9 @@
-"""Listing with a delimiter. One existing key shows that a folder exists, so the next scan starts after the folder."""
+"""Listing with a delimiter, which shows the keys below a prefix as keys and folders.
+
+A store can only scan a range of keys. One key is enough to show that its folder exists, so the next scan starts after
+that folder. For example, after finding `a/1`, the listing reports `a/` and continues with the first key after all that
+begin with `a/`. The cost therefore depends on the number of folders, and not on their size.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +26,8 @@ class FolderRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request for the keys and folders directly below `prefix`. Only the keys in `key_range` count.
 
     A folder ends with the first of the `delimiters` after the prefix.
-    A page has at most `limit` keys and folders. If it has more than one, their names have at most `max_bytes` in JSON.
-    With `with_values`, the values of the keys count too.
+    A page has at most `limit` keys and folders. It ends before their names exceed `max_bytes` in JSON, but has at least
+    one name. With `with_values`, the values of the keys count towards `max_bytes` too.
     """
 
     prefix: str
@@ -34,7 +39,7 @@ class FolderRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FolderPage(msgspec.Struct, frozen=True):
-    """A page of keys and folders. `rest` is the range for the next page. None: this is the last one."""
+    """A page of keys and folders. `rest` is the range for the next page, or None on the last page."""
 
     items: Sequence[KeyMetadata]
     folders: Sequence[str]
@@ -42,7 +47,7 @@ class FolderPage(msgspec.Struct, frozen=True):
 
 
 async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], request: FolderRequest) -> FolderPage:
-    """Return a page, using `scan` as `kvcore.backends.Listing.scan`."""
+    """Return a page of keys and folders. `scan` lists the store, as `kvcore.backends.Listing.scan` does."""
     loop = asyncio.get_running_loop()
     deadline_at = loop.time() + _MAX_PAGE_S
     rest = request.key_range.with_prefix(request.prefix)
@@ -69,15 +74,17 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
         rest = rest.after(page.after)
         if page.after is None or rest.is_empty:
             return FolderPage(items, folders, None)
-        if not page.items or loop.time() > deadline_at:  # an empty scan has passed many expired keys
+        if not page.items or loop.time() > deadline_at:  # an empty scan has spent its time on expired keys
             return FolderPage(items, folders, rest)
-        # Expect more of the same kind. One item beyond the limit shows whether there is another page.
+        # After a folder, the next key is probably in a folder too, so one key is enough. After a plain key, scan more
+        # at once. One item beyond the limit shows whether there is another page.
         missing = request.limit - len(items) - len(folders) + 1
         scan_limit = min(scan_limit * _SCAN_GROWTH, missing) if folder is None else 1
         await asyncio.sleep(0)  # an embedded store never yields to other requests
 
 
 def _get_folder(key: str, request: FolderRequest) -> str | None:
-    # The shortest one, so that all keys in a folder agree on it even if the delimiters overlap.
+    """Return the folder directly below the prefix that a key is in, or None."""
+    # Take the shortest candidate, so that all keys in a folder agree on its name even if the delimiters overlap.
     ends = [index + len(text) for text in request.delimiters if (index := key.find(text, len(request.prefix))) >= 0]
     return key[: min(ends)] if ends else None

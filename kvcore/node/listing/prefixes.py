@@ -1,4 +1,23 @@
-"""Listing and deleting the keys that begin with a prefix."""
+"""Listing the keys that begin with a prefix, deleting them, and undoing such a deletion.
+
+A deletion takes many requests. Each lists a page of keys in the store, and deletes them. If the deletion can be undone,
+`kvcore.node.history.deletions` keeps their values in the same commit. Otherwise they get ordinary deletes.
+
+A listing of the store misses writes that are still in the queue, but the deletion must cover every write that was
+acknowledged before it began. It does not wait for the workers. Instead, the first request stamps a version, and then:
+
+1. It raises the cache floor to that version, scans the cache, and stores the accepted writes that it finds there.
+2. It asks the plugins, and checks that the history has space. So far no key has changed, and a refusal is final.
+3. It saves the record of the deletion, with the version as its id.
+4. It adds a prefix fence with that version to the store. The fence stops the older queued writes that the cache has
+   lost. These are deleted without being seen, so an undo cannot bring them back.
+
+`kvcore.model` has an example of the floor and the fence. Steps 1 and 4 are needed if any node may have queued a write,
+even if this node has no queue.
+
+From step 4 on, keys may be gone. So every later error has the outcome "unknown", whatever its class, and so has every
+error of a later page.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +27,11 @@ from sys import getsizeof
 from typing import Final, NamedTuple
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
-from kvcore.errors import KvcoreError, RequestError, UnavailableError, read_only_call, unwrap
+from kvcore.errors import KvcoreError, RequestError, UnavailableError, after_changes, read_only_call
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.commits import Committer
 from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.memory import RESERVATION
@@ -28,10 +47,10 @@ __all__ = ("DeletedKeys", "DeletionPosition", "PrefixOperations")
 _PREFIX_TIMEOUT_S: Final = 2.0
 """The timeout of each call that prepares a deletion by prefix."""
 _MAX_SCAN_MS: Final = 30_000
-"""A scan of the cache must end before the cache forgets its floor."""
+"""A scan of the cache must end within this time, because the cache floor expires."""
 _CHECKED_PAGES: Final = 100
 _CHECKED_PAGE_KEYS: Final = 1000
-"""Plugins check so many keys before a deletion begins. Without a limit, a large prefix could never be deleted."""
+"""Plugins check this many pages of this many keys in advance. Checking all keys could outlast any client's timeout."""
 _ITEM_BYTES: Final = 512
 """The memory of a listed key and of its part of the response, without the key itself."""
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
@@ -40,14 +59,20 @@ _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | Kvcore
 
 
 class DeletionPosition(NamedTuple):
-    """Where a deletion by prefix continues: after this key. It has an id if it can be undone."""
+    """A deletion by prefix continues after `key`. `deletion_id` is None if the deletion cannot be undone."""
 
     key: str
     deletion_id: Version | None
 
 
 class DeletedKeys(NamedTuple):
-    """The keys of a page of a deletion. `deletion_id` is None if they are not kept, and `after` on the last page."""
+    """The result of one request of a deletion by prefix.
+
+    Attributes:
+        keys: The keys that the request has deleted.
+        deletion_id: The id for an undo. None: the values are not kept.
+        after: Where the deletion continues. None: this was the last page.
+    """
 
     keys: Sequence[str]
     deletion_id: Version | None
@@ -55,7 +80,7 @@ class DeletedKeys(NamedTuple):
 
 
 class PrefixOperations:
-    """Lists, deletes and restores keys page by page. With a queue, a deletion first fences off the queued writes."""
+    """Lists keys, deletes them and undoes their deletion, page by page."""
 
     def __init__(
         self,
@@ -66,7 +91,7 @@ class PrefixOperations:
         validator: EntryValidator,
         checks: WriteChecks | None,
         backlog: Backlog,
-        history: HistoryStore,
+        committer: Committer,
         deletions: Deletions,
     ) -> None:
         self._cache = cache.writer
@@ -75,9 +100,16 @@ class PrefixOperations:
         self._validator = validator
         self._checks = checks
         self._backlog = backlog
-        self._history = history
+        self._committer = committer
         self._deletions = deletions
         self._guarded_scan = store.guarded("scan", self._scan_store)
+        self._guarded_fence = store.without_breaker().guarded("fence", self._fence_store, deadline_s=_PREFIX_TIMEOUT_S)
+        # Other nodes on a shared store may have a queue. No node can have one if the store has no fences.
+        capabilities = store.backend.capabilities
+        is_shared = Capability.SHARED in capabilities and Capability.FENCES in capabilities
+        self._may_have_queued_writes = backlog.has_queue or is_shared
+
+    # --- listing ------------------------------------------------------------------------------------------------------
 
     async def scan(self, prefix: str, key_range: KeyRange, *, after: str | None, limit: int) -> ScanPage:
         """Return a page of keys. See `KeyValueService.scan`."""
@@ -90,113 +122,6 @@ class PrefixOperations:
         self._check_prefix(request.prefix)
         with read_only_call():
             return await scan_folder(self._scan, request)
-
-    async def delete(
-        self,
-        prefix: str,
-        *,
-        after: DeletionPosition | None,
-        limit: int,
-        caller: str,
-        undo: bool,
-        idempotency_key: bytes,
-        write: _WriteKeys,
-    ) -> DeletedKeys:
-        """Delete a page of keys. See `KeyValueService.delete_prefix`. `write` deletes those that are not kept."""
-        self._check_prefix(prefix)
-        if self._checks is not None:
-            self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
-        key_range = _CLIENT_KEYS.with_prefix(prefix).after(after and after.key)
-        may_have_applied = self._backlog.has_queue and after is None
-        if may_have_applied:
-            require(self._store.backend, Capability.FENCES)
-        deletion_id = after.deletion_id if after and undo else None
-        keeps_values = undo and self._deletions.are_kept
-        if after is None or (keeps_values and deletion_id is None):
-            deletion_id = await self._begin(prefix, after, caller, idempotency_key, keeps_values=keeps_values)
-        try:
-            page = await self._scan_for_deletion(key_range, limit)
-            if deletion_id is None:
-                await self._delete_for_good(page, write)
-            else:
-                keys = [metadata.key for metadata in page.items]
-                if self._checks is not None:
-                    self._checks.check_all(ProposedWrite(key, caller=caller) for key in keys)
-                await self._backlog.store_keys(keys)
-                page = await self._deletions.delete(deletion_id, prefix, caller, page)
-        except UnavailableError as error:
-            raise error.after(may_have_applied=may_have_applied) from error.__cause__
-        position = None if page.after is None else DeletionPosition(page.after, deletion_id)
-        return DeletedKeys([metadata.key for metadata in page.items], deletion_id, position)
-
-    async def undo(self, deletion_id: str, *, after: str | None, dry_run: bool, caller: str) -> UndoResult:
-        """Restore a page of a deletion. See `KeyValueService.undo`."""
-        now_ms = self._clock.now_ms()
-
-        async def check(entries: Mapping[str, Entry]) -> dict[str, RequestError | None]:
-            refusals: dict[str, RequestError | None] = dict.fromkeys(entries)
-            for key, entry in entries.items():
-                try:
-                    self._validator.check_key(key)
-                    self._validator.check_value(entry.value or b"")
-                except RequestError as error:
-                    refusals[key] = error
-            if self._checks is not None:
-                keys = [key for key in entries if refusals[key] is None]
-                writes = (ProposedWrite.from_entry(key, entries[key], caller, now_ms) for key in keys)
-                refusals.update(zip(keys, self._checks.find_refusals(writes), strict=True))
-            return refusals
-
-        return await self._deletions.undo(
-            deletion_id, after=after, author=caller, is_dry_run=dry_run, catch_up=self._backlog.store_keys, check=check
-        )
-
-    async def _begin(
-        self,
-        prefix: str,
-        after: DeletionPosition | None,
-        caller: str,
-        idempotency_key: bytes,
-        *,
-        keeps_values: bool,
-    ) -> Version | None:
-        """Prepare the first page of a deletion, or the first that keeps its values. Return the id if it does."""
-
-        async def before_page() -> None:
-            check_requester(get_requester())
-
-        if keeps_values:
-            await self._deletions.check_size(_CLIENT_KEYS.with_prefix(prefix).after(after and after.key), before_page)
-        version, is_fenced = self._clock.stamp(), self._backlog.has_queue and after is None
-        if is_fenced:
-            await self._store_accepted(prefix, version)
-        if after is None:
-            await self._check_keys(prefix, caller, before_page)  # before the fence, which drops queued writes
-        if keeps_values:
-            version = await self._deletions.begin(version, prefix, caller, idempotency_key, is_fenced=is_fenced)
-        if is_fenced:
-            await self._add_prefix_fence(prefix, version)
-        return version if keeps_values else None
-
-    async def _scan_for_deletion(self, key_range: KeyRange, limit: int) -> ScanPage:
-        """Return a page with no more keys that have a history than one commit takes."""
-        with read_only_call():
-            page = await self._scan(key_range, limit)
-        keys = [metadata.key for metadata in page.items]
-        surplus = self._history.with_history(keys)[self._history.page_keys :]
-        return page.first(keys.index(surplus[0])) if surplus else page
-
-    async def _delete_for_good(self, page: ScanPage, write: _WriteKeys) -> None:
-        self._clock.observe_all(metadata.version for metadata in page.items)
-        results = await write([Write(metadata.key) for metadata in page.items])
-        try:
-            for result in results:
-                unwrap(result)
-        except UnavailableError as error:
-            may_have_applied = any(
-                not isinstance(result, UnavailableError) or result.outcome == "unknown" for result in results
-            )
-            raise error.after(may_have_applied=may_have_applied) from error.__cause__
 
     def _check_prefix(self, prefix: str) -> None:
         require(self._store.backend, Capability.LISTING)
@@ -217,33 +142,138 @@ class PrefixOperations:
     async def _scan_store(self, key_range: KeyRange, limit: int) -> ScanPage:
         return await require(self._store.backend, Capability.LISTING).scan(key_range.within(end=RESERVED_PREFIX), limit)
 
-    async def _check_keys(self, prefix: str, caller: str, before_page: Callable[[], Awaitable[None]]) -> None:
-        """Raise `RefusedByPluginError` before anything is deleted, if a plugin refuses one of the first keys."""
+    # --- deleting -----------------------------------------------------------------------------------------------------
+
+    async def delete(
+        self,
+        prefix: str,
+        *,
+        after: DeletionPosition | None,
+        limit: int,
+        caller: str,
+        undo: bool,
+        idempotency_key: bytes,
+        write: _WriteKeys,
+    ) -> DeletedKeys:
+        """Delete a page of keys. See `KeyValueService.delete_prefix`. Without an undo, `write` deletes them."""
+        key_range = _CLIENT_KEYS.with_prefix(prefix).after(after and after.key)
+        keeps_values = undo and self._deletions.are_kept
+        with after_changes(after is not None):
+            self._check_prefix(prefix)
+            if self._checks is not None:
+                self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
+            if after is None:
+                deletion_id, has_begun = await self._begin(prefix, caller, idempotency_key, keeps_values=keeps_values)
+            elif keeps_values and after.deletion_id is None:
+                # The earlier pages were deleted for good, so the deletion that can be undone begins here.
+                await self._deletions.check_size(key_range)
+                new_id, has_begun = self._clock.stamp(), True
+                deletion_id = await self._deletions.begin(new_id, prefix, caller, idempotency_key, is_fenced=False)
+            else:
+                deletion_id, has_begun = after.deletion_id if undo else None, True
+        with after_changes(has_begun):
+            page = await self._scan_for_deletion(key_range, limit)
+            if deletion_id is None:
+                await self._delete_for_good(page, write)
+            else:
+                page = await self._delete_and_keep(deletion_id, prefix, caller, page)
+        position = None if page.after is None else DeletionPosition(page.after, deletion_id)
+        return DeletedKeys([metadata.key for metadata in page.items], deletion_id, position)
+
+    async def _begin(
+        self, prefix: str, caller: str, idempotency_key: bytes, *, keeps_values: bool
+    ) -> tuple[Version | None, bool]:
+        """Take the four steps before the first page.
+
+        Return the id of the deletion if it keeps values, and whether keys may be gone already.
+        """
+        version, is_fenced = self._clock.stamp(), self._may_have_queued_writes
+        if is_fenced:
+            await self._store_accepted(prefix, version)
+        await self._check_keys(prefix, caller)
+        deletion_id = None
+        if keeps_values:
+            await self._deletions.check_size(_CLIENT_KEYS.with_prefix(prefix))
+            deletion_id = await self._deletions.begin(version, prefix, caller, idempotency_key, is_fenced=is_fenced)
+        # A retry gets the id of its first attempt, which may have deleted keys, and uses the same fence.
+        is_retry = deletion_id not in (None, version)
+        if is_fenced:
+            with after_changes(is_retry):
+                check_requester(get_requester())  # a late fence would stop what the client has written since it left
+                await self._guarded_fence(prefix, deletion_id or version)
+        return deletion_id, is_fenced or is_retry
+
+    async def _store_accepted(self, prefix: str, cache_floor: Version) -> None:
+        """Store the accepted writes that the cache has under a prefix, so that a listing finds them."""
+        started_ms = self._clock.now_ms()
+        with read_only_call():  # these writes belong to other requests
+            async for cached in self._cache.list_accepted(prefix, cache_floor=cache_floor):
+                await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
+                if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
+                    raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
+
+    async def _check_keys(self, prefix: str, caller: str) -> None:
+        """Raise `RefusedByPluginError` if a plugin refuses to delete one of the first keys."""
         if self._checks is None:
             return
         after = None
         for _ in range(_CHECKED_PAGES):
-            await before_page()
+            check_requester(get_requester())
             with read_only_call():
                 page = await self._guarded_scan(KeyRange().with_prefix(prefix).after(after), _CHECKED_PAGE_KEYS)
             self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
             if (after := page.after) is None:
                 return
+            await asyncio.sleep(0)  # an embedded store never yields to other requests
 
-    async def _store_accepted(self, prefix: str, version: Version) -> None:
-        """Store the accepted writes under a prefix that are older than a version, so that a listing finds them."""
-        started_ms = self._clock.now_ms()
+    async def _fence_store(self, prefix: str, version: Version) -> None:
+        await require(self._store.backend, Capability.FENCES).add_prefix_fence(prefix, version)
+
+    async def _scan_for_deletion(self, key_range: KeyRange, limit: int) -> ScanPage:
+        """List the next keys to delete. End the page early if too many have a history for one commit."""
         with read_only_call():
-            async for cached in self._cache.list_accepted(prefix, cache_floor=version):
-                await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
-                if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
-                    raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
+            page = await self._scan(key_range, limit)
+        keys = [metadata.key for metadata in page.items]
+        surplus = self._committer.with_history(keys)[self._committer.max_history_keys :]
+        return page.first(keys.index(surplus[0])) if surplus else page
 
-    async def _add_prefix_fence(self, prefix: str, version: Version) -> None:
-        """Fence off the accepted writes that the cache lost. The fence of a deletion that can be undone is its id."""
-        fences = require(self._store.backend, Capability.FENCES)
-        # A late fence would stop the writes that the client has queued since it left.
-        check_requester(get_requester())
-        await self._store.without_breaker().guarded("fence", fences.add_prefix_fence, deadline_s=_PREFIX_TIMEOUT_S)(
-            prefix, version
-        )
+    async def _delete_and_keep(self, deletion_id: Version, prefix: str, caller: str, page: ScanPage) -> ScanPage:
+        """Delete the keys of a page, or the first of them, and keep their values. Return the deleted keys."""
+        keys = [metadata.key for metadata in page.items]
+        if self._checks is not None:
+            self._checks.check_all(ProposedWrite(key, caller=caller) for key in keys)
+        await self._backlog.store_keys(keys)  # keep the newest values, even if they were accepted after step 1
+        return await self._deletions.delete_page(deletion_id, prefix, caller, page)
+
+    async def _delete_for_good(self, page: ScanPage, write: _WriteKeys) -> None:
+        self._clock.observe_all(metadata.version for metadata in page.items)  # the deletes must get higher versions
+        results = await write([Write(metadata.key) for metadata in page.items])
+        if errors := [result for result in results if isinstance(result, KvcoreError)]:
+            may_have_applied = len(errors) < len(results) or any(error.outcome == "unknown" for error in errors)
+            raise errors[0].after(may_have_applied=may_have_applied)
+
+    # --- undoing ------------------------------------------------------------------------------------------------------
+
+    async def undo(self, deletion_id: str, *, after: str | None, dry_run: bool, caller: str) -> UndoResult:
+        """Bring back the keys of one page of a deletion. See `KeyValueService.undo`."""
+        with after_changes(after is not None and not dry_run):
+            page = await self._deletions.find_page(deletion_id, after)
+            refusals = self._find_refusals(page.entries, caller)  # plugins can be slow, so no lock is held yet
+            await self._backlog.store_keys(page.keys)  # so that a key with a newer accepted write is skipped
+            return await self._deletions.undo_page(page, refusals, author=caller, is_dry_run=dry_run)
+
+    def _find_refusals(self, entries: Mapping[str, Entry], caller: str) -> dict[str, RequestError]:
+        """Check entries as new writes, because limits and plugins may have changed. Return the errors by key."""
+        refusals: dict[str, RequestError] = {}
+        for key, entry in entries.items():
+            try:
+                self._validator.check_key(key)
+                self._validator.check_value(entry.value or b"")
+            except RequestError as error:
+                refusals[key] = error
+        if self._checks is not None:
+            keys, now_ms = [key for key in entries if key not in refusals], self._clock.now_ms()
+            writes = (ProposedWrite.from_entry(key, entries[key], caller, now_ms) for key in keys)
+            found = self._checks.find_refusals(writes)
+            refusals |= {key: refusal for key, refusal in zip(keys, found, strict=True) if refusal}
+        return refusals

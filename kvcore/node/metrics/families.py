@@ -271,9 +271,9 @@ class HistoryMetrics:
         self.written = families.counter(
             "kvcore_history_written_bytes_total", "Bytes of versions and deletions that this process has kept."
         ).labels()
-        self.evicted = families.counter(
-            "kvcore_history_evicted_bytes_total",
-            "Bytes of versions and deletions that were removed early. If this rises, raise history.max_bytes.",
+        self.dropped = families.counter(
+            "kvcore_history_dropped_bytes_total",
+            "Bytes of versions that were not recorded because the history is full. Raise history.max_bytes.",
         ).labels()
         self.restored = families.counter("kvcore_undo_restored_total", "Keys that undos have restored.").labels()
 

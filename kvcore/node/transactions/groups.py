@@ -6,14 +6,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import takewhile
 from typing import Final
 
 from msgspec import UNSET
-from msgspec.structs import replace
 
-from kvcore.backends import Commit, Snapshot, Store, Transaction
+from kvcore.backends import Store, Transaction
 from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -21,18 +20,17 @@ from kvcore.errors import (
     DiskFullError,
     KvcoreError,
     OverloadedError,
-    RejectedByStoreError,
     RequestError,
     ResponseTooLargeError,
     UnavailableError,
     copy_error,
 )
-from kvcore.model import ZERO, ApplyResult, ApplyStatus, Version
+from kvcore.model import ZERO, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.commits import HistoryStore
-from kvcore.node.history.rows import CommitBuilder, record_versions
+from kvcore.node.history.commits import Committer
+from kvcore.node.history.rows import CommitBuilder
 from kvcore.node.memory import RESERVATION
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
@@ -48,7 +46,6 @@ from kvcore.node.transactions.evaluation import (
 )
 from kvcore.node.transactions.json_values import COUNTER_RANGE
 from kvcore.node.transactions.operations import Check, Operation, Patch, TransactionRequest, TransactionResult
-from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import Write, check_ttl, check_write
@@ -64,8 +61,6 @@ _Group = Sequence[PendingTransaction]
 _GroupResults = Sequence[TransactionResult | Deferral]
 _GroupBatcher = Batcher[PendingTransaction, TransactionResult | Deferral]
 
-_LIST_BYTES: Final = 96 << 10
-"""Enough for the longest key and its list of versions, which do not count towards what a request may read."""
 _BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
 
 
@@ -95,7 +90,7 @@ class _Call:
 
 
 class TransactionPath:
-    """Checks requests, and commits them in groups. `observer` gets their writes."""
+    """Checks requests, and commits them in groups."""
 
     def __init__(
         self,
@@ -107,9 +102,8 @@ class TransactionPath:
         validator: EntryValidator,
         checks: WriteChecks | None,
         backlog: Backlog,
-        history: HistoryStore,
+        committer: Committer,
         metrics: Metrics,
-        observer: WriteObserver,
     ) -> None:
         self._settings = settings
         self._limits = settings.limits
@@ -119,20 +113,17 @@ class TransactionPath:
         self._validator = validator
         self._checks = checks
         self._backlog = backlog
-        self._history = history
+        self._committer = committer
+        self._has_history = bool(settings.history.prefixes)
         self._metrics = metrics.writes
-        self._observer = observer
-        refusals = (ResponseTooLargeError, RejectedByStoreError)
-        self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
-        self._transact_large = store.without_breaker().guarded(
-            "transact", store.backend.transact, deadline_s=settings.limits.write_deadline_s, refusals=refusals
-        )
         # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
 
         def item_size(pending: PendingTransaction) -> int:
             # A large request counts as one full group, or two of them would leave no room for a third to wait.
-            count = len(pending.operations) + len(pending.history_keys) * store.tuning.batch // history.page_keys
+            count = (
+                len(pending.operations) + len(pending.history_keys) * store.tuning.batch // committer.max_history_keys
+            )
             return min(max(pending.size_bytes, operation_bytes * count), store.tuning.batch_bytes)
 
         def build_batcher(in_flight: int | None = None) -> _GroupBatcher:
@@ -180,9 +171,9 @@ class TransactionPath:
             if request.operations:
                 pending = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
                 waiting[position] = pending
-                if self._history.settings.prefixes:
-                    pending.history_keys = self._history.with_history(sorted(pending.write_keys))
-                    pending.is_large |= len(pending.history_keys) > self._history.page_keys
+                if self._has_history:
+                    pending.history_keys = self._committer.with_history(sorted(pending.write_keys))
+                    pending.is_large |= len(pending.history_keys) > self._committer.max_history_keys
             else:
                 call.results[position] = []
         await self._submit(call, waiting)
@@ -317,50 +308,40 @@ class TransactionPath:
             return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
         group = list(takewhile(lambda pending: pending.budget.remaining_bytes >= 0, group))
         keys = sorted({operation.key for pending in group for operation in pending.operations})
+        write_keys = {key for pending in group for key in pending.write_keys}
+        with await self._cache.writer.reserve(sorted(write_keys)) as leases:
+            # A lease on a key that is only read would cancel another reader's fill.
+            cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
+            results = await self._evaluate(group, keys, cached, leases)
+        for pending, result in zip(group, results, strict=False):
+            pending.budget.charge(result)
+        return results
+
+    async def _evaluate(
+        self, group: _Group, keys: Sequence[str], cached: Mapping[str, Version], leases: Leases
+    ) -> _GroupResults:
+        """Run a group on a snapshot of the store, and commit its writes. `cached` has the versions in the cache."""
+        value_keys = [key for pending in group for key in pending.value_keys]
+        history_keys: Collection[str] = ()
+        if self._has_history:
+            history_keys = {key for pending in group for key in pending.history_keys}
+            value_keys += [key for pending in group if pending.reads_replaced for key in pending.history_keys]
         transaction = Transaction(
             keys=keys,
-            value_keys=frozenset(key for pending in group for key in pending.value_keys),
+            value_keys=frozenset(value_keys),
             max_bytes=self._max_bytes,
             digests=sorted({pending.digest for pending in group if pending.digest}),
             read_only=is_read_only(group[0]),
             deadline_s=self._settings.store.deadline_s,
         )
-        if self._history.settings.prefixes:
-            transaction = self._add_history(transaction, group)
-        write_keys = {key for pending in group for key in pending.write_keys}
-        with await self._cache.writer.reserve(sorted(write_keys)) as leases:
-            # A lease on a key that is only read would cancel another reader's fill.
-            cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
-            evaluation = await self._evaluate(group, transaction, cached)
-            for pending, result in zip(group, evaluation.results, strict=False):
-                pending.budget.charge(result)
-            await self._finish(evaluation, keys, cached, leases)
-        return evaluation.results
-
-    def _add_history(self, transaction: Transaction, group: _Group) -> Transaction:
-        """Return a transaction with the rows that keep the versions of its keys."""
-        rows, lists = self._history.version_rows({key for pending in group for key in pending.history_keys})
-        replaced = (key for pending in group if pending.reads_replaced for key in pending.history_keys)
-        return replace(
-            transaction,
-            keys=[*transaction.keys, *sorted(rows)],
-            value_keys=transaction.value_keys.union(lists, replaced),
-            max_bytes=transaction.max_bytes + len(lists) * _LIST_BYTES,
-        )
-
-    async def _evaluate(self, group: _Group, transaction: Transaction, cached: Mapping[str, Version]) -> Evaluation:
-        """Call the store, which runs the group on its snapshot and commits the result."""
-        clock, loop_time, now_ms = self._clock.fork(), asyncio.get_running_loop().time, self._clock.now_ms()
+        loop_time, now_ms = asyncio.get_running_loop().time, self._clock.now_ms()
         validator = EntryValidator(self._validator.limits)
-        evaluation: Evaluation | None = None
-        builder: CommitBuilder | None = None
 
-        def decide(snapshot: Snapshot) -> Commit:
-            nonlocal evaluation, builder
+        def decide(builder: CommitBuilder) -> _GroupResults:
             evaluation = Evaluation(
-                snapshot,
+                builder.snapshot,
                 cached,
-                clock=clock,
+                clock=builder.clock,
                 now_ms=now_ms,
                 has_queue=self._backlog.has_queue,
                 validator=validator,
@@ -368,45 +349,22 @@ class TransactionPath:
                 max_bytes=self._max_bytes,
             )
             evaluation.run(group, loop_time())
-            writes, builder = list(evaluation.writes.values()), None
-            if evaluation.history:
-                builder = CommitBuilder(snapshot, clock)
-                record_versions(builder, evaluation.history, self._history.settings, transaction.value_keys)
-                writes += builder.rows.values()
-            return Commit(writes, evaluation.saved_results)
+            builder.writes += evaluation.writes.values()
+            builder.versions, builder.results = evaluation.history, evaluation.saved_results
+            # Also refresh a key that is not written if the group has its lease, or if its cached entry is stale, as
+            # after a commit whose reply was lost.
+            unwritten = {key: evaluation.version(key) for key in keys if key not in evaluation.writes}
+            builder.clock.observe_all(unwritten.values())
+            builder.outdated = {
+                key: version
+                for key, version in unwritten.items()
+                if cached.get(key, ZERO if key in leases.open else version) < version
+            }
+            return evaluation.results
 
-        try:
-            await (self._transact_large if group[0].is_large else self._transact)(transaction, decide)
-        except UnavailableError as error:
-            if not transaction.read_only:
-                self._cache.refresher.record_failed_write(error)
-            raise
-        finally:
-            self._clock.absorb(clock)
-        if evaluation is None:
-            raise BackendError("the store did not run the transaction")
-        if builder is not None:
-            self._history.count(builder)
-        return evaluation
-
-    async def _finish(
-        self, evaluation: Evaluation, keys: Sequence[str], cached: Mapping[str, Version], leases: Leases
-    ) -> None:
-        """Refresh the written keys, and the others if they may be stale, as after a commit whose reply was lost."""
-        writes = [replace(write, lease_id=leases.id_of(key)) for key, write in evaluation.writes.items()]
-        results = [ApplyResult(ApplyStatus.APPLIED, write.entry.version) for write in writes]
-        unwritten = {key: evaluation.version(key) for key in keys if key not in evaluation.writes}
-        self._clock.observe_all(unwritten.values())
-        outdated = {
-            key: version
-            for key, version in unwritten.items()
-            if cached.get(key, ZERO if key in leases.open else version) < version
-        }
-        if (writes or outdated) and await self._cache.refresher.refresh(writes, results, outdated):
-            leases.open.difference_update(evaluation.writes, outdated)
-        if writes:
-            self._metrics.by_destination["store"].inc(len(writes))
-            self._observer.add(writes, results)
+        return await self._committer.commit(
+            transaction, decide, history_keys=history_keys, leases=leases, is_large=group[0].is_large
+        )
 
 
 def is_read_only(pending: PendingTransaction) -> bool:

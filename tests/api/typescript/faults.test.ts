@@ -133,6 +133,11 @@ test("a call of several requests stops at a failure, and does not claim that not
   await expect(proxy.client.deletePrefix(key)).rejects.toMatchObject({ status: 403, outcome: "unknown" });
 });
 
+test("a refusal after a deletion has begun keeps its outcome", async () => {
+  const proxy = await startProxy([refuse(409, "history-full", "unknown")]);
+  await expect(proxy.client.deletePrefix(newKey())).rejects.toMatchObject({ name: "RequestError", outcome: "unknown" });
+});
+
 test.each([refuse(400, "invalid-request"), refuse(501, "unsupported"), refuse(503, "version-not-reached")])(
   "a refusal is not repeated (%#)",
   async (fault) => {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -15,10 +15,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import KeyRange, ScanPage
-from kvcore.errors import DiskFullError, SettingsError, UnavailableError
+from kvcore.errors import DiskFullError, OverloadedError, RequestError, SettingsError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
 from kvcore.node.auth.tokens import hash_token
-from kvcore.node.history.rows import row_bytes
+from kvcore.node.history.rows import DELETIONS, row_bytes
 from kvcore.node.requester import CURRENT_REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import PRESENT, Patch, Write
@@ -132,6 +132,12 @@ async def api() -> AsyncIterator[Api]:
 def problem(response: httpx.Response) -> tuple[int, str]:
     """Return the status and the type of a problem."""
     return response.status_code, response.json()["type"].removeprefix("/problems/")
+
+
+async def after_a_delay(call: Callable[..., Awaitable[None]], *arguments: Any) -> None:
+    """Make a call as a store with a server would: other requests run meanwhile."""
+    await asyncio.sleep(0.01)  # in virtual time
+    await call(*arguments)
 
 
 class TestVersions:
@@ -364,12 +370,54 @@ class TestUndo:
         ]
         for method, path, token, arguments in forbidden:
             assert (await api.send(method, path, token, **arguments)).status_code == 403, (path, token)
+        with patch.object(api.service.validator, "check_value", side_effect=RequestError("a rule")):
+            (page,) = await api.pages("POST", "/undo", by="writer", id=own)
+        assert (page["skipped"], page["refused"], page["skipped_keys"]) == (1, 1, [])
         await api.put("shop/b")
         (page,) = await api.pages("POST", "/undo", by="writer", id=own)
         assert (page["skipped"], page["refused"], page["skipped_keys"]) == (1, 0, [])
-        with patch("kvcore.node.history.deletions._restore", return_value=("refused", "a rule")):
-            (page,) = await api.pages("POST", "/undo", by="writer", id=own)
-        assert (page["skipped"], page["refused"], page["skipped_keys"]) == (1, 1, [])
+
+
+class TestOutcomes:
+    """An error after a change has the outcome "unknown", whatever its class."""
+
+    async def test_a_deletion_that_is_refused_after_its_fence(self, api: Api) -> None:
+        """The fence has deleted the queued write that the cache had lost."""
+        await api.put("a/old")
+        api.store._entries["a/old"] = replace(api.store._entries["a/old"], media_type="@lost:1 text/plain")
+        queued = Mutation("a/new", Entry(api.node.clock.stamp(), b"1"))
+        response = await api.send("DELETE", "/keys", prefix="a/")
+        assert (problem(response), response.json()["outcome"]) == ((500, "unreadable-value"), "unknown")
+        assert "nothing" not in response.text.lower()
+        assert (await api.store.apply([queued]))[0].stopped_by == "prefix_fence"
+
+    @pytest.mark.parametrize("undo", ["true", "false"])
+    async def test_a_later_page_of_a_deletion(self, api: Api, undo: str) -> None:
+        """The first page has deleted keys."""
+        await api.put("a", "b")
+        cursor = (await api.send("DELETE", "/keys", prefix="", limit=1, undo=undo)).json()["cursor"]
+        with patch.object(api.store, "scan", side_effect=OverloadedError("too many requests")):
+            response = await api.send("DELETE", "/keys", prefix="", cursor=cursor, undo=undo)
+        assert (response.status_code, response.json()["outcome"]) == (503, "unknown")
+
+    @pytest.mark.parametrize(("dry_run", "outcome"), [(False, "unknown"), (True, None)])
+    async def test_a_later_page_of_an_undo(self, api: Api, dry_run: bool, outcome: str | None) -> None:
+        """The first page has brought back keys, unless it was a dry run."""
+        await api.put("a", "b")
+        undo = partial(api.send, "POST", "/undo", id=await api.delete("", limit=1), dry_run=dry_run)
+        cursor = (await undo()).json()["cursor"]
+        await api.pages("DELETE", "/admin/history", prefix="")
+        response = await undo(cursor=cursor)
+        assert (problem(response), response.json().get("outcome")) == ((404, "not-in-history"), outcome)
+
+    async def test_an_erasure_that_meets_an_unreadable_deletion(self, api: Api) -> None:
+        """It has erased the versions by then."""
+        await api.put("h/a")
+        name = DELETIONS + await api.delete("h/")
+        api.store._entries[name] = replace(api.store._entries[name], media_type="@lost:1 text/plain")
+        response = await api.send("DELETE", "/admin/history", key="h/a")
+        assert (problem(response), response.json()["outcome"]) == ((500, "unreadable-value"), "unknown")
+        assert await api.history("h/a") == []
 
 
 class TestLimits:
@@ -400,21 +448,60 @@ class TestLimits:
         await api.delete("", undo="false", ack="stored")
         assert (await api.rows()).keys() >= rows.keys()
 
-    async def test_the_oldest_rows_make_room(self) -> None:
-        """A deletion goes as a whole, and its tombstones can then be purged."""
+    @pytest.mark.parametrize("attack", ["deletions", "concurrent deletions", "versions"])
+    async def test_a_token_cannot_push_out_the_history_of_others(self, attack: str) -> None:
+        """The history stops growing at its limit, and the writes themselves still succeed."""
         async with open_api(history__max_bytes="100000") as api:
-            await api.put("a", "b", value=b"1" * 20_000)
-            deletion_id = await api.delete("", limit=1)
-            for number in range(12):
-                await asyncio.sleep(1)  # in virtual time
-                await api.put(f"h/{number % 2}", value=b"%10000d" % number)
-            await asyncio.sleep(1)  # the same
-            assert 60_000 < await api.size_bytes() <= 100_000
-            assert problem(await api.send("POST", "/undo", id=deletion_id)) == (404, "not-in-history")
-            kept = sorted(int(value or b"") for value, _ in [*await api.history("h/0"), *await api.history("h/1")])
-            assert kept == list(range(12 - len(kept), 12))
-            await api.purge()
-            assert "a" not in api.store._entries
+            await api.put("h/a", "a", value=b"1")
+            await api.put("h/a", value=b"2")
+            deletion_id = await api.delete("a")
+            keys = [f"{'h/b' if attack == 'versions' else 'shop/'}{number}" for number in range(10)]
+            for key in keys:
+                await api.put(key, value=b"1" * 20_000, caller="bob")
+            deletions = [partial(api.send, "DELETE", "/keys", "bob", prefix=key) for key in keys]
+            if attack == "deletions":
+                assert [(await delete()).status_code for delete in deletions] == [200] * 4 + [409] * 6
+            elif attack == "concurrent deletions":
+                committer = api.service.deletions._store.committer
+                with patch.object(committer, "_transact_large", partial(after_a_delay, committer._transact_large)):
+                    responses = await asyncio.gather(*(delete() for delete in deletions))
+                assert sorted(response.status_code for response in responses) == [200] * 4 + [409] * 6
+            else:
+                assert [(await api.history(key))[0][1] for key in keys] == ["bob"] * 4 + [None] * 6
+                assert api.node.metrics.history.dropped.value > 6 * 20_000
+            await asyncio.sleep(120)  # in virtual time
+            assert 80_000 < await api.size_bytes() <= 100_000
+            assert await api.history("h/a") == [(b"2", "ada"), (b"1", "ada")]
+            assert await api.undo(deletion_id) == (1, 0, {})
+
+    async def test_a_full_history_records_versions_that_need_no_more_space(self) -> None:
+        """A key that has all its versions reuses their rows."""
+        async with open_api(history__max_bytes="100000", history__versions="2") as api:
+            for number in range(5):
+                await api.put("h/k", value=b"%45000d" % number)
+            assert [int(value or b"") for value, _ in await api.history("h/k")] == [4, 3]
+
+    async def test_a_deletion_sees_what_other_nodes_have_added_and_removed(self) -> None:
+        """It measures the history before it adds much, and before it is refused."""
+        async with open_api(history__max_bytes="100000") as api:
+            await api.put("a", value=b"1" * 20_000)
+            await api.service.history_size.measure()
+            row = RESERVED_PREFIX + "k."
+            await api.store.apply([Mutation(row, Entry(api.node.clock.stamp(), b"1" * 80_000))])
+            refused = await api.send("DELETE", "/keys", prefix="a")
+            assert (problem(refused), "outcome" in refused.json()) == ((409, "history-full"), False)
+            assert not api.store._prefix_fences
+            await api.store.apply([Mutation(row, Entry(api.node.clock.stamp()))])
+            assert await api.undo(await api.delete("a")) == (1, 0, {})
+
+    async def test_the_tombstones_of_an_erased_deletion_can_be_purged(self, api: Api) -> None:
+        """They need not wait until the deletion would have expired."""
+        await api.put("a", "b")
+        deletion_id = await api.delete("", limit=1)
+        await api.pages("DELETE", "/admin/history", prefix="")
+        assert problem(await api.send("POST", "/undo", id=deletion_id)) == (404, "not-in-history")
+        await api.purge()
+        assert api.store._entries == {}
 
     async def test_a_deletion_that_does_not_fit_deletes_nothing(self) -> None:
         """If it grows later, the page that does not fit stops it, and the others can be undone."""
@@ -426,7 +513,8 @@ class TestLimits:
             await api.put("c")
             first = (await api.send("DELETE", "/keys", prefix="", limit=2)).json()
             await api.put("c", value=b"1" * 40_000)
-            assert problem(await api.send("DELETE", "/keys", prefix="", cursor=first["cursor"]))[1] == "history-full"
+            stopped = await api.send("DELETE", "/keys", prefix="", cursor=first["cursor"])
+            assert (problem(stopped)[1], stopped.json()["outcome"]) == ("history-full", "unknown")
             assert await api.undo(first["data"]["deletion_id"]) == (2, 0, {})
             assert list(await api.values()) == ["a", "b", "c"]
 
@@ -436,7 +524,7 @@ class TestLimits:
         requester, scan, scans = Requester(), api.store.scan, list[KeyRange]()
 
         async def scan_and_leave(key_range: KeyRange, limit: int) -> ScanPage:
-            if key_range.end == "l":  # not a sweep
+            if key_range.end == "l":  # not a measurement of the history
                 scans.append(key_range)
                 requester.is_gone = True
             return await scan(key_range, limit)
@@ -447,8 +535,8 @@ class TestLimits:
         assert (len(scans), raised.value.outcome) == (1, "not-applied")
 
     @pytest.mark.parametrize("value_bytes", [1, 5000])
-    async def test_the_largest_deletion_is_not_evicted_by_its_own_versions(self, value_bytes: int) -> None:
-        """Nor by those of its undo."""
+    async def test_the_largest_deletion_has_space_for_its_versions(self, value_bytes: int) -> None:
+        """And for those of its undo."""
         async with open_api(history__max_bytes="100000") as api:
             keys = [f"h/{number:03}" for number in range(80_000 // (value_bytes + 500))]
             await api.store.apply([Mutation(key, Entry(api.node.clock.stamp(), b"1" * value_bytes)) for key in keys])
@@ -458,19 +546,19 @@ class TestLimits:
                 )
             deletion_id = response.json()["data"]["deletion_id"]
             for counts in ((len(keys), 0), (0, len(keys))):
-                await api.service.cleanup.sweep()
+                await api.service.history_size.measure()
                 assert await api.undo(deletion_id) == (*counts, {})
+            assert api.node.metrics.history.dropped.value == 0
 
-    async def test_a_history_just_below_the_limit_is_not_swept_after_each_write(
-        self, api: Api, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        """A sweep lists all rows."""
-        store = api.service.cleanup._store
-        await api.put("h/big", value=b"1" * 1_000_000)
-        monkeypatch.setattr(store, "settings", replace(store.settings, max_bytes=await api.size_bytes() + 1))
-        await api.service.cleanup.sweep()
-        await api.put("h/k")
-        assert store.room_bytes > 0
+    async def test_a_history_just_below_the_limit_is_not_measured_after_each_write(self) -> None:
+        """A measurement lists all rows."""
+        async with open_api(history__max_bytes="1000000") as api:
+            await api.put("h/big", value=b"1" * 998_000)
+            await asyncio.sleep(1)  # in virtual time
+            with patch.object(api.store, "scan", wraps=api.store.scan) as scan:
+                await api.put("h/k")
+                await asyncio.sleep(1)  # the same
+            assert (scan.call_count, await api.history("h/k")) == (0, [(b"1", "ada")])
 
     async def test_a_full_disk_can_be_emptied(self, api: Api) -> None:
         """Deletes work without their records, and so does erasing."""

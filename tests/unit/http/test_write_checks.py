@@ -241,11 +241,11 @@ async def test_an_undo_skips_the_keys_that_are_refused() -> None:
         deletion_id = (await node.service.delete_prefix("", limit=10)).deletion_id or ""
         guard.check = refuse_k
         result = await node.service.undo(deletion_id, caller="ada")
-        assert (result.restored, [reason for _, reason, _ in result.skipped]) == (0, ["refused"])
+        assert (result.undone, [reason for _, reason, _ in result.skipped]) == (0, ["refused"])
         assert (guard.seen[-1].value, guard.seen[-1].caller) == (b"1", "ada")
         assert {write.key for write in guard.seen} == {"", "k"}
         guard.check = lambda write: None
-        assert (await node.service.undo(deletion_id)).restored == 1
+        assert (await node.service.undo(deletion_id)).undone == 1
 
 
 async def test_an_undo_holds_no_locks_while_plugins_check_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -253,16 +253,16 @@ async def test_an_undo_holds_no_locks_while_plugins_check_it(monkeypatch: pytest
     async with open_guarded(lambda write: None) as (node, _, guard):
         deletion_id = (await node.service.delete_prefix("", limit=10)).deletion_id or ""
         history, checks_in_commits = node.service.deletions._store, list[int]()
-        transact = history._transact
+        transact = history.committer._transact_large
 
         async def count_checks(*arguments: Any) -> None:
             before = len(guard.seen)
             await transact(*arguments)
             checks_in_commits.append(len(guard.seen) - before)
 
-        monkeypatch.setattr(history, "_transact", count_checks)
+        monkeypatch.setattr(history.committer, "_transact_large", count_checks)
         guard.seen.clear()
-        assert (await node.service.undo(deletion_id)).restored == 1
+        assert (await node.service.undo(deletion_id)).undone == 1
         assert (len(guard.seen), set(checks_in_commits)) == (1, {0})
 
 

@@ -431,15 +431,19 @@ async def test_a_write_without_a_response_says_what_to_do(
 
 @pytest.mark.parametrize("undo", [False, True])
 @pytest.mark.parametrize("evicted", [False, True])
-async def test_deleting_by_prefix_covers_queued_writes(evicted: bool, undo: bool) -> None:
-    """The keys are gone at once and stay gone. Other keys and later writes are kept."""
+@pytest.mark.parametrize("has_queue", [False, True])
+async def test_deleting_by_prefix_covers_queued_writes(has_queue: bool, evicted: bool, undo: bool) -> None:
+    """The keys are gone at once and stay gone, even if the deleting node has no queue. Later writes are kept."""
     cluster = FakeCluster()
     await cluster.service.put("a/stored", b"0", ack="stored")
     for key in ("a/stored", "a/queued", "a/created", "a/written", "b"):
         await cluster.service.put(key, b"before")
     if evicted:
         cluster.cache.slots.clear()
-    await cluster.service.batch.delete_prefix("a/", limit=10, undo=undo)
+    cluster.with_queue = has_queue
+    await asyncio.sleep(0.01)  # of virtual time: the clocks of the two nodes order the writes that the cache has lost
+    await cluster.node().batch.delete_prefix("a/", limit=10, undo=undo)
+    await asyncio.sleep(0.01)  # the same
     assert [(await cluster.service.get(key)).entry for key in ("a/stored", "a/queued")] == [None, None]
     await cluster.service.put("a/created", b"after", condition=ABSENT)
     await cluster.service.put("a/written", b"after")

@@ -120,7 +120,8 @@ async function deleteAll(targets, canUndo) {
     } catch (error) {
       if (!(error instanceof Problem)) throw error;
       isFull ||= error.type === "/problems/history-full";
-      failures.push(`${formatKey(name)}: ${REASONS[error.type] ?? formatProblem(error)}`);
+      const reason = error.document.outcome === "unknown" ? null : REASONS[error.type];
+      failures.push(`${formatKey(name)}: ${reason ?? formatProblem(error)}`);
       if (!LOCAL_STATUSES.includes(error.status)) break;
     }
   }

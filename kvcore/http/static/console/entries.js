@@ -119,10 +119,27 @@ export async function* deletePrefix(prefix, canUndo) {
   const query = new URLSearchParams({ prefix, limit: "1000", ack: "stored", undo: String(canUndo) });
   const headers = idempotencyHeader();
   for (;;) {
-    const { data, cursor } = await requestJson(`/keys?${query}`, { method: "DELETE", headers, scope: "write" });
+    const { data, cursor } = await writePage(`/keys?${query}`, { method: "DELETE", headers }, query.has("cursor"));
     yield data;
     if (cursor === null) return;
     query.set("cursor", cursor);
+  }
+}
+
+/**
+ * Send one request of a write that has pages. After the first page, an error cannot mean that nothing was changed.
+ *
+ * @param {string} target
+ * @param {import("./api.js").Options} options
+ * @param {boolean} hasBegun
+ * @returns {Promise<any>}
+ */
+async function writePage(target, options, hasBegun) {
+  try {
+    return await requestJson(target, { ...options, scope: "write" });
+  } catch (error) {
+    if (hasBegun && error instanceof Problem) error.document.outcome = "unknown";
+    throw error;
   }
 }
 
@@ -143,7 +160,7 @@ export async function* undoDeletion(id) {
   let cursor = null;
   do {
     const body = JSON.stringify({ id, cursor });
-    const page = await requestJson("/undo", { method: "POST", headers: JSON_HEADERS, body, scope: "write" });
+    const page = await writePage("/undo", { method: "POST", headers: JSON_HEADERS, body }, cursor !== null);
     yield page.data;
     cursor = page.cursor;
   } while (cursor !== null);

@@ -1,0 +1,200 @@
+"""Erases the history of a key or a prefix on request: its versions, and the values that deletions keep of it.
+
+An erasure walks the rows in the order of their names: the records of deletions, then the versions, then the pages of
+deletions. So one name is enough as its cursor. A deletion that is erased as a whole loses its record before its pages,
+so an undo never finds only a part of it.
+
+Erasing whole deletions and versions only deletes rows, so it works on a full disk. Erasing the empty prefix needs no
+readable row, so it also works after an encryption key was lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Final
+
+from kvcore.backends import Capability, KeyRange, require
+from kvcore.errors import KvcoreError, UnreadableValueError
+from kvcore.model import RESERVED_PREFIX, Entry, Mutation
+from kvcore.node.history.rows import (
+    DELETIONS,
+    PAGES,
+    VERSIONS,
+    CommitBuilder,
+    DeletedKey,
+    DeletionRecord,
+    PageName,
+    VersionList,
+    kept_bytes,
+    key_head,
+    key_head_of,
+    list_name,
+    put_deletion,
+    put_page,
+    read_page,
+)
+from kvcore.node.history.size import HistorySize
+from kvcore.node.history.store import HistoryStore
+from kvcore.wire.validation.entries import EntryValidator
+
+__all__ = ("Eraser",)
+
+_STEP_ROWS: Final = 200
+_REQUEST_S: Final = 1.0
+"""After this time, a request starts no further step and returns a cursor."""
+
+
+class Eraser:
+    """Removes rows of the history."""
+
+    def __init__(self, store: HistoryStore, size: HistorySize, validator: EntryValidator) -> None:
+        self._store = store
+        self._size = size
+        self._validator = validator
+
+    async def erase(self, text: str, *, is_prefix: bool, after: str | None = None) -> tuple[int, str | None]:
+        """Erase the next part of the history of the key or prefix `text`. Repeating a call is safe.
+
+        Return the number of erased values, and the `after` of the next call, which is None at the end.
+
+        Raises:
+            RequestError: the key or prefix is not valid, or the store cannot list keys. Nothing was erased.
+            UnavailableError, UnreadableValueError: with the outcome "unknown", because a part may have been erased.
+        """
+        if text or not is_prefix:
+            self._validator.check_key(text)
+        require(self._store.backend, Capability.LISTING)
+        loop, erased = asyncio.get_running_loop(), 0
+        deadline_at = loop.time() + _REQUEST_S
+        try:
+            async with aclosing(self._steps(text, is_prefix, RESERVED_PREFIX + (after or ""))) as steps:
+                async for count, last_name in steps:
+                    erased += count
+                    if loop.time() > deadline_at:
+                        return erased, last_name.removeprefix(RESERVED_PREFIX)
+        except KvcoreError as error:
+            raise error.with_outcome("unknown") from error.__cause__
+        self._size.measure_soon()
+        return erased, None
+
+    async def _steps(self, text: str, is_prefix: bool, after: str) -> AsyncGenerator[tuple[int, str]]:
+        """Erase the rows after a name. After each commit, yield the number of erased values and the last name."""
+        if is_prefix:
+            async for names in self._list_rows(DELETIONS, after):
+                await self._store.commit(partial(_remove_deletions, names, text), values=names)
+                yield 0, names[-1]
+        async for names in self._list_rows(VERSIONS + key_head(text) if is_prefix else list_name(text), after):
+            lists = set(map(_list_of, names))
+            yield await self._store.commit(partial(_remove_versions, names, text), values=lists, rows=names), names[-1]
+        async for names in self._list_rows(PAGES, after):
+            for name in names:
+                if name == (page := PageName.parse(name)).keys_row:
+                    yield await self._erase_from_page(page, text, is_prefix), name
+
+    async def _list_rows(self, prefix: str, after: str) -> AsyncIterator[Sequence[str]]:
+        key_range = KeyRange().with_prefix(prefix).after(after)
+        while True:
+            page = await self._store.scan(key_range, _STEP_ROWS)
+            if page.items:
+                yield [row.key for row in page.items]
+            if page.after is None:
+                return
+            key_range = key_range.after(page.after)
+            await asyncio.sleep(0)  # an embedded store never yields to requests
+
+    async def _erase_from_page(self, page: PageName, text: str, is_prefix: bool) -> int:
+        """Erase the matching keys of a page of a deletion, and return their number."""
+        name = DELETIONS + page.deletion_id
+        record = (await self._store.read([name])).read(name, DeletionRecord) if text else None
+        if record is None or (is_prefix and record.prefix.startswith(text)):
+            # The record still exists if the deletion began after the first step of this erasure.
+            await self._store.commit(partial(_remove_deletions, [name], text), values=[name])
+            return await self._remove_page(page)
+        if not text.startswith(record.prefix):
+            return 0
+        return await self._remove_keys(page, lambda key: key.startswith(text) if is_prefix else key == text)
+
+    async def _remove_page(self, page: PageName) -> int:
+        items: Sequence[DeletedKey] = ()
+        with suppress(UnreadableValueError):  # its tombstones then stay until the deletion would have expired
+            items = await self._read_keys(page)
+
+        def decide(builder: CommitBuilder) -> None:
+            _release_tombstones(builder, items)
+            for name in page.rows:
+                builder.remove(name)
+
+        await self._store.commit(decide, rows=[*page.rows, *(item.key for item in items)])
+        return len(items)
+
+    async def _remove_keys(self, page: PageName, matches: Callable[[str], bool]) -> int:
+        """Write a page again without the keys that match. The others can still be brought back."""
+        erased = [item for item in await self._read_keys(page) if matches(item.key)]
+        name = DELETIONS + page.deletion_id
+
+        def decide(builder: CommitBuilder) -> None:
+            _release_tombstones(builder, erased)
+            for row in page.rows:
+                builder.remove(row)
+            if (record := builder.read(name, DeletionRecord)) is None:
+                return
+            others = []
+            for item, value in read_page(builder, page):
+                if matches(item.key):
+                    record.keys -= 1
+                    record.undone_keys -= item.is_undone
+                    record.size_bytes = max(0, record.size_bytes - kept_bytes(item.key, item.media_type, len(value)))
+                else:
+                    others.append((item, value))
+            if others:
+                put_page(builder, page, others, record)
+            put_deletion(builder, page.deletion_id, record)
+
+        if erased:
+            await self._store.commit(decide, values=[name, *page.rows], rows=[item.key for item in erased])
+        return len(erased)
+
+    async def _read_keys(self, page: PageName) -> list[DeletedKey]:
+        return (await self._store.read([page.keys_row])).read(page.keys_row, list[DeletedKey]) or []
+
+
+def _release_tombstones(builder: CommitBuilder, items: Iterable[DeletedKey]) -> None:
+    """Remove the expiry from the tombstones of a deletion, so that the purge need not keep them for an undo."""
+    for item in items:
+        if (entry := builder.snapshot.entries.get(item.key)) and entry.version == item.tombstone:
+            builder.rows[item.key] = Mutation(item.key, Entry(entry.version))  # readers see no change
+
+
+def _remove_deletions(names: Sequence[str], prefix: str, builder: CommitBuilder) -> None:
+    """Remove the records of those deletions whose keys all begin with `prefix`."""
+    for name in names:
+        with suppress(UnreadableValueError):
+            if not prefix or ((record := builder.read(name, DeletionRecord)) and record.prefix.startswith(prefix)):
+                builder.remove(name)
+
+
+def _remove_versions(names: Sequence[str], prefix: str, builder: CommitBuilder) -> int:
+    """Remove those rows of versions whose key begins with `prefix`. Return the number of removed values."""
+    matches = {name: _has_prefix(builder, name, prefix) for name in set(map(_list_of, names))}
+    removed = [name for name in names if matches[_list_of(name)] and builder.remove(name)]
+    return sum(name not in matches for name in removed)
+
+
+def _has_prefix(builder: CommitBuilder, name: str, prefix: str) -> bool:
+    """Return True if the key of a list of versions begins with `prefix`.
+
+    Only the list has the whole key. If an earlier step has removed the list, or it cannot be read, the head of the key
+    in the name decides.
+    """
+    with suppress(UnreadableValueError):
+        if versions := builder.read(name, VersionList):
+            return versions.key.startswith(prefix)
+    return key_head_of(name).startswith(key_head(prefix))
+
+
+def _list_of(name: str) -> str:
+    """Return the name of the list that a row of versions belongs to, which may be that row itself."""
+    return name.rstrip("0123456789")

@@ -1,0 +1,173 @@
+"""Keeps the history within `history.max_bytes`.
+
+Nothing is removed to make space, because a token could then destroy the history of keys that it may not write. Instead,
+the history stops growing:
+
+* A deletion by prefix is refused if it would take the history above 90 % of the limit. This leaves the rest to
+  versions, however much is deleted.
+* A write whose version would take the history above the limit succeeds, but its version is not recorded.
+
+Space becomes free when rows expire or are erased.
+
+A counter in the store would be a row that every write locks. So each node estimates the size: it measures the history
+by listing all rows, and adds what it has written since. It does not see what other nodes have added meanwhile, so it
+measures again after adding a tenth of the limit at most. Each node can overshoot the limit by about that much.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
+from kvcore.config.settings import Settings
+from kvcore.errors import HistoryFullError, UnavailableError, read_only_call
+from kvcore.model import RESERVED_PREFIX
+from kvcore.node.history.rows import CommitBuilder, row_bytes
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.tier import Tier
+
+__all__ = ("HistorySize",)
+
+logger = logging.getLogger(__name__)
+
+_DELETION_SHARE: Final = 0.9
+_INTERVAL_S: Final = 60.0
+_MIN_PAUSE_S: Final = 0.2
+_IDLE_FACTOR: Final = 100
+"""While the history does not grow, a node waits at least this many times as long as its last measurement took."""
+_SCAN_ROWS: Final = 1000
+
+
+class HistorySize:
+    """This node's estimate of the size of the history. All sizes are in bytes, as `row_bytes` counts them.
+
+    Attributes:
+        max_deletion_bytes: No deletion may take the history above this size.
+    """
+
+    def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics) -> None:
+        self._max_bytes = settings.history.max_bytes
+        self.max_deletion_bytes = int(_DELETION_SHARE * self._max_bytes)
+        self._metrics = metrics.history
+        self._backend = store.backend
+        self._scan = store.without_breaker().guarded(
+            "scan", self._scan_rows, deadline_s=settings.limits.write_deadline_s
+        )
+        self._measured_bytes = 0
+        # What this node has added since the measurement, and how much it may add before it measures again.
+        self._added_bytes = self._allowance_bytes = 0
+        # The pages of deletions that are being committed. Otherwise concurrent deletions would count on the same space.
+        self._pending_bytes = 0
+        self._is_outdated = asyncio.Event()
+        self._measuring = asyncio.Lock()
+        self._measurements = 0
+
+    @property
+    def free_bytes(self) -> int:
+        """How much the versions of keys may still grow. It is negative if the history is above its limit."""
+        return self._max_bytes - self._measured_bytes - self._added_bytes
+
+    def count(self, builder: CommitBuilder) -> None:
+        """Count the rows of a transaction that has been committed."""
+        self._metrics.written.inc(builder.written_bytes)
+        self._metrics.dropped.inc(builder.dropped_bytes)
+        self._added_bytes += builder.added_bytes
+        if self._added_bytes > self._allowance_bytes:
+            self._is_outdated.set()
+
+    def measure_soon(self) -> None:
+        """Let `run` measure the history now, because rows were removed."""
+        self._is_outdated.set()
+
+    async def check_deletion(self, size_bytes: int) -> None:
+        """Check that the history can take `size_bytes` more for a deletion.
+
+        Raises:
+            HistoryFullError: it cannot.
+            UnavailableError: the history must be measured, and the store does not respond.
+        """
+        if size_bytes > self.max_deletion_bytes:
+            raise HistoryFullError(
+                f"the keys need more than the {self.max_deletion_bytes} bytes that deletions may keep for an undo"
+                " (history.max_bytes)"
+            )
+        # Never refuse because of an old estimate: rows may have expired, or another node may have erased them.
+        exceeds_allowance = self._added_bytes + self._pending_bytes + size_bytes > self._allowance_bytes
+        if exceeds_allowance or size_bytes > self._free_deletion_bytes():
+            await self.measure()
+        if size_bytes > (free_bytes := self._free_deletion_bytes()):
+            raise HistoryFullError(
+                f"the keys need {size_bytes} bytes for an undo, but earlier deletions and versions leave only"
+                f" {max(0, free_bytes)} until they expire or are erased (history.max_bytes)"
+            )
+
+    @asynccontextmanager
+    async def adding_page(self, size_bytes: int) -> AsyncIterator[None]:
+        """Run `check_deletion`, and keep that space from other deletions while the block commits a page."""
+        await self.check_deletion(size_bytes)
+        self._pending_bytes += size_bytes
+        try:
+            yield
+        finally:
+            self._pending_bytes -= size_bytes
+
+    def _free_deletion_bytes(self) -> int:
+        return self.max_deletion_bytes - self._measured_bytes - self._added_bytes - self._pending_bytes
+
+    async def run(self) -> None:
+        """Measure the history whenever the estimate is outdated, and otherwise once a minute, until cancelled."""
+        loop, duration_s, is_failing = asyncio.get_running_loop(), 0.0, False
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(_INTERVAL_S, _IDLE_FACTOR * duration_s)):
+                    await self._is_outdated.wait()
+            started_at = loop.time()
+            try:
+                await self.measure()
+                is_failing = False
+            except UnavailableError as error:
+                if not is_failing:
+                    logger.warning("could not measure the size of the history: %s", error)
+                is_failing = True
+            duration_s = loop.time() - started_at
+            await asyncio.sleep(max(_MIN_PAUSE_S, duration_s))  # leave half of the time to requests
+
+    async def measure(self) -> None:
+        """Replace the estimate with a measurement that begins after this call. May raise `UnavailableError`."""
+        # A measurement that is running now may have begun too early. All callers that wait for it share the next one.
+        needed = self._measurements + (2 if self._measuring.locked() else 1)
+        async with self._measuring:
+            if self._measurements >= needed:
+                return
+            self._is_outdated.clear()
+            added_before_bytes = self._added_bytes
+            total_bytes = await self._add_up_rows()
+            self._added_bytes -= added_before_bytes  # the listing may have missed the rows that were added during it
+            self._set_measured(total_bytes)
+
+    def _set_measured(self, total_bytes: int) -> None:
+        if total_bytes > self.max_deletion_bytes >= self._measured_bytes:
+            logger.warning("the history is nearly full: raise history.max_bytes, or erase a part of it")
+        self._measured_bytes = total_bytes
+        self._measurements += 1
+        self._metrics.size.set(total_bytes)
+        # Measure more often near the limit. The lower bound keeps every small write from starting a measurement.
+        self._allowance_bytes = min(max(self._max_bytes - total_bytes, self._max_bytes // 100), self._max_bytes // 10)
+
+    async def _add_up_rows(self) -> int:
+        key_range, total_bytes = KeyRange(RESERVED_PREFIX), 0
+        while True:
+            with read_only_call():
+                page = await self._scan(key_range)
+            total_bytes += sum(row_bytes(row.key, row.size_bytes) for row in page.items)
+            if page.after is None:
+                return total_bytes
+            key_range = key_range.after(page.after)
+            await asyncio.sleep(0)  # an embedded store never yields to requests
+
+    async def _scan_rows(self, key_range: KeyRange) -> ScanPage:
+        return await require(self._backend, Capability.LISTING).scan(key_range, _SCAN_ROWS)

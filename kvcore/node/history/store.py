@@ -1,0 +1,95 @@
+"""Lists, reads and writes the rows of the history. Rows never pass the cache, the queue or the checks of plugins."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, TypeVar
+
+from kvcore.backends import Capability, KeyRange, ScanPage, Store, Transaction, require
+from kvcore.config.settings import Settings
+from kvcore.errors import read_only_call
+from kvcore.node.history.commits import Committer
+from kvcore.node.history.rows import MAX_NAME_BYTES, CommitBuilder, SnapshotReader
+from kvcore.node.requester import check_requester, get_requester
+from kvcore.node.tiers.tier import Tier
+
+__all__ = ("HistoryStore",)
+
+T = TypeVar("T")
+
+_ANY_SIZE: Final = 1 << 40
+
+
+class HistoryStore:
+    """The store as versions, deletions and erasures use it."""
+
+    def __init__(self, settings: Settings, store: Tier[Store], committer: Committer) -> None:
+        self.settings = settings.history
+        self.backend = store.backend
+        self.committer = committer
+        self._deadline_s = settings.store.deadline_s
+        self._scan = store.without_breaker().guarded(
+            "scan", self._scan_backend, deadline_s=settings.limits.write_deadline_s
+        )
+
+    @property
+    def is_supported(self) -> bool:
+        """Whether the store can hold a history."""
+        return Capability.LISTING in self.backend.capabilities and self.backend.limits.max_key_bytes >= MAX_NAME_BYTES
+
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        """List keys or rows. Raise `UnsupportedError` or `UnavailableError` if the store cannot."""
+        require(self.backend, Capability.LISTING)
+        with read_only_call():
+            return await self._scan(key_range, limit)
+
+    async def _scan_backend(self, key_range: KeyRange, limit: int) -> ScanPage:
+        return await require(self.backend, Capability.LISTING).scan(key_range, limit)
+
+    async def read(self, values: Collection[str], others: Iterable[str] = ()) -> SnapshotReader:
+        """Return a snapshot of rows or keys, without the values of `others`. May raise `UnavailableError`."""
+        return await self.commit(lambda builder: builder, values=values, rows=others, is_dry_run=True)
+
+    async def commit(
+        self,
+        decide: Callable[[CommitBuilder], T],
+        *,
+        values: Collection[str] = (),
+        rows: Iterable[str] = (),
+        keys: Collection[str] = (),
+        author: str = "",
+        max_bytes: int = _ANY_SIZE,
+        digests: Sequence[bytes] = (),
+        is_dry_run: bool = False,
+    ) -> T:
+        """Describe a transaction to `Committer.commit`, which explains `decide`, the result and the errors.
+
+        Args:
+            decide: Fills a `CommitBuilder`.
+            values: The rows and keys whose values `decide` reads.
+            rows: The other rows that `decide` looks at or writes.
+            keys: The keys that `decide` may add to `CommitBuilder.writes`.
+            author: The name of the token. The versions of those keys that have a history get it as their author.
+            max_bytes: The maximum size of `values` together.
+            digests: The digests of the saved results that `decide` reads or saves.
+            is_dry_run: Lock and write nothing.
+        """
+        transaction = Transaction(
+            keys=sorted({*values, *rows, *keys}),
+            value_keys=frozenset(values),
+            max_bytes=max_bytes,
+            digests=digests,
+            read_only=is_dry_run,
+            deadline_s=self._deadline_s,
+        )
+        history_keys = set(() if is_dry_run else self.committer.with_history(keys))
+        requester = get_requester()
+
+        def decide_with_versions(builder: CommitBuilder) -> T:
+            if keys and not is_dry_run:
+                check_requester(requester)  # an abandoned write must not replace the client's later writes
+            result = decide(builder)
+            builder.versions = [(write, author) for write in builder.writes if write.key in history_keys]
+            return result
+
+        return await self.committer.commit(transaction, decide_with_versions, history_keys=history_keys, is_large=True)
