@@ -1,7 +1,7 @@
 """Runs a group of transactions on a snapshot, one after the other, and collects what to commit.
 
-A store may run this in another thread, and more than once. So it changes nothing that the node shares, except that it
-notes which clients have gone. It waits for nothing but the checks of plugins.
+A store may run an evaluation in another thread, while it holds locks, and again after a conflict. So an evaluation does
+no I/O and changes nothing that the node shares, except that it notes which clients have disconnected.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ __all__ = (
 
 _UNLIMITED_BYTES: Final = 1 << 62
 _UNCOUNTED_BYTES: Final = 1024
-"""The room that each request and operation has anyway covers a result of this size."""
+"""Values of up to this size in a result are not counted, because the memory counted for each request covers them."""
 
 _NEVER_WRITTEN: Final = Entry(ZERO)
 
@@ -74,7 +74,7 @@ class Deferral(msgspec.Struct, frozen=True):
 
     @property
     def needs_workers(self) -> bool:
-        """Whether a condition names a version that the cache does not have."""
+        """Whether a condition names a version that the cache lacks too, so that only a worker can still store it."""
         return any(version > self.cached.get(key, ZERO) for key, version in self.expected.items())
 
 
@@ -101,17 +101,21 @@ class PendingTransaction:
     """A valid request that waits for its group.
 
     Attributes:
-        deadline_at: The event loop time after which it must not start.
-        is_batch: Whether error messages include the index of the operation.
-        may_defer: It may still wait for accepted writes. Afterwards it sees all that were acknowledged before it began.
-        is_large: It brings so much data that it is committed apart from other requests, like a large value.
-        in_doubt: An earlier attempt may have been committed.
-        write_keys: The keys that it may write.
-        read_keys: The keys on whose state it depends. Writes to other keys are blind.
-        value_keys: The keys whose values it needs.
-        refusal: An error to return instead of running it. A saved result takes precedence.
-        history_keys: Those of `write_keys` whose versions are kept.
-        reads_replaced: The snapshot has their values, in case the history lacks them.
+        digest: Identifies the saved result of the request. It is empty if the request has no idempotency key.
+        fingerprint: Tells a retry from another request with the same idempotency key.
+        deadline_at: The time of the event loop after which the request must not start.
+        is_batch: The client has sent a list of operations, so error messages name the index of the operation.
+        may_defer: The request has not been deferred yet. One deferral is enough, because the store then has all writes
+            that were acknowledged before the request began.
+        is_large: The request has so much data that it is committed apart from small requests.
+        in_doubt: An earlier attempt of this node may have been committed.
+        write_keys: The keys that the request may write.
+        read_keys: The keys on whose state the request depends. A write of any other key is *blind*.
+        value_keys: The keys whose values the request needs. For the other keys, the snapshot has only versions.
+        refusal: An error to return instead of running the request. A saved result takes precedence.
+        history_keys: The keys in `write_keys` whose versions are kept.
+        reads_replaced: The snapshot includes the values of `history_keys`, so that the history can keep a replaced
+            value that it does not have yet.
     """
 
     history_keys: Sequence[str] = ()
@@ -177,10 +181,10 @@ def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: i
         if current is None:
             raise KeyNotFoundError("Key not found")
         return Entry(version, _readable(patch.key, current).value, current.media_type, expires_at_ms)
-    value = b"0"  # a merge replaces anything that is not an object
+    value = b"0"  # for a missing key: a counter starts at 0, and a merge replaces anything that is not an object
     if current is not None:
         if current.media_type != JSON:
-            _readable(patch.key, current)
+            _readable(patch.key, current)  # an undecoded value has another media type too, but its own error
             raise WrongTypeError(f"the value has the media type {current.media_type}, and this update needs {JSON}")
         value, expires_at_ms = current.value or b"", current.expires_at_ms
     value = increment_counter(value, patch.increment or 0) if patch.merge is None else json.merge(value, patch.merge)
@@ -203,21 +207,22 @@ class Evaluation:
     """The results and writes of a group of transactions, computed from one snapshot.
 
     Args:
-        cached: The versions that the cache had before the snapshot.
-        clock: A fork of the node's clock.
-        now_ms: The time before the store was asked. It decides expiry, so that a slow reply expires no key.
-        has_queue: A version that the store lacks may be that of a queued write.
-        max_bytes: The max size of the values that one request reads and updates. A group ends when it reaches this
-            size.
+        cached: The versions that the cache had before the store read the snapshot.
+        clock: A fork of the node's clock, because the node's own clock is not safe to use in another thread.
+        now_ms: The time before the store was called. Expiry is compared with this time, so that a key does not expire
+            merely because the store was slow.
+        has_queue: This node queues writes, so a version that the store lacks may belong to a queued write.
+        max_bytes: The maximum size of the values that one request reads and updates. A group ends when its requests
+            have reached this size together.
 
     Attributes:
-        results: One result for each request that has run, in order.
+        results: One result for each request that has run, in order. The remaining requests need another group.
         writes: The last write of each key.
         history: Every write of a key whose versions are kept, in order, with its author.
         saved_results: The new results to save, by digest.
     """
 
-    _json: JsonWork  # of the running request, if it needs values
+    _json: JsonWork  # set for each request that needs values
 
     def __init__(
         self,
@@ -237,19 +242,22 @@ class Evaluation:
         self.saved_results: dict[bytes, SavedResult] = {}
         self._snapshot = snapshot
         self._entries = dict(snapshot.entries)
-        # A deletion by prefix does not find an expired key. A renewal that began earlier must not bring it back.
+        # Suppose that a renewal begins at second 9, its key expires at 10, and a deletion by prefix runs at 11. The
+        # deletion does not list the expired key, so it writes no tombstone. If the renewal reaches the store at 12, it
+        # still sees a live key, because `now_ms` is 9. So an expired key below a prefix fence counts as deleted.
         for key, fence in snapshot.prefix_fences.items():
             if (entry := self._entries.get(key)) and entry.version < fence and not entry.is_live(clock.now_ms()):
                 self._entries[key] = Entry(entry.version)
         self._cached = cached
         self._clock = clock
         self._now_ms = now_ms
-        self._stamp_ms = clock.now_ms()  # before `run` polls: see `kvcore.node.requester`
+        # Versions get a time from before `run` checks that the clients are connected: see `kvcore.node.requester`.
+        self._stamp_ms = clock.now_ms()
         self._has_queue = has_queue
         self._validator = validator
         self._checks = checks
         self._max_bytes = max_bytes
-        self._request_bytes = 0
+        self._request_bytes = 0  # of the values that the running request has read and updated
         self._max_parsed_bytes = max_parsed_bytes(validator.limits.max_value_bytes)
         self._returned_bytes: dict[MemoryReservation, int] = {}
         self._all_returned_bytes = 0
@@ -259,7 +267,7 @@ class Evaluation:
         return self._entries.get(key, _NEVER_WRITTEN).version
 
     def run(self, group: Sequence[PendingTransaction], loop_time: float) -> None:
-        """Run requests in order, until the group has done enough work for one commit."""
+        """Run requests in order, until the group reaches its limit of values or of parsed JSON."""
         group_bytes = parsed_bytes = 0
         poll_requesters([pending.requester for pending in group])
         for pending in group:
@@ -283,7 +291,7 @@ class Evaluation:
         return self._snapshot.results.get(digest) if saved is None else saved.data
 
     def _read_for_retry(self, key: str) -> Entry:
-        """Return the entry of a key. Its size can end the group, but must not fail a request that has succeeded."""
+        """Return the entry of a key for a retry. Its size counts for the group, but never fails the retry."""
         entry = self._entries.get(key, _NEVER_WRITTEN)
         self._request_bytes += _size_bytes(entry)
         return entry
@@ -301,7 +309,7 @@ class Evaluation:
         try:
             result = pending.refusal or self._run_request(pending)
         except (ClockSkewError, UnreadableValueError) as error:
-            return error  # not final: another node may succeed
+            return error  # do not save this result, because a retry on another node may succeed
         if pending.digest and not isinstance(result, NoRoomError):  # a retry may find enough memory
             self.saved_results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
         return result
@@ -328,7 +336,9 @@ class Evaluation:
         return None
 
     def _find_deferral(self, pending: PendingTransaction) -> Deferral | None:
-        # A node without the prefix may have queued a write of a key with a history, which the history must get first.
+        """Return a deferral if the snapshot lacks accepted writes that a request must see, and otherwise None."""
+        # Writes of a key with a history are normally never queued. But a node with other `history.prefixes` may have
+        # queued one, and the history must record that write before even a blind write replaces it.
         keys = pending.read_keys.union(pending.history_keys) if pending.history_keys else pending.read_keys
         cached = {key: self._cached[key] for key in keys if self._is_unstored(key, self._cached.get(key))}
         expected: dict[str, Version] = {}
@@ -339,13 +349,13 @@ class Evaluation:
         return Deferral(cached, expected) if cached or expected else None
 
     def _is_unstored(self, key: str, version: Version | None) -> bool:
-        """Return True if a version is newer than the stored one, and cannot have been stored and purged."""
+        """Return True if a version is newer than the stored version, or than the purge horizon if the key has none."""
         entry = self._entries.get(key)
         return version is not None and version > (self._snapshot.purge_horizon if entry is None else entry.version)
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
-        """Run the operations of a request. Keep its writes only if all succeed."""
-        for key in pending.history_keys:  # a list that cannot be read must fail only this request
+        """Run the operations of a request. Keep its writes only if all operations succeed."""
+        for key in pending.history_keys:  # an unreadable list of versions must fail this request, not the group
             _readable(key, self._entries.get(list_name(key), _NEVER_WRITTEN))
         written: dict[str, Entry] = {}
         entries: list[Entry | None] = []
@@ -360,7 +370,7 @@ class Evaluation:
                     stored = self._live_or_none(self._entries.get(key))
                     failures.append(FailedCondition(index, key, None if stored is None else stored.version))
             except RequestError as error:
-                if not failures:  # a failed condition takes precedence: it may guard against this error
+                if not failures:  # report a failed condition instead, because it may exist to prevent this error
                     return operation_error(error, index, is_batch=pending.is_batch)
         if failures:
             return conditions_error(failures, is_batch=pending.is_batch)
@@ -376,7 +386,8 @@ class Evaluation:
     ) -> RequestError | None:
         """Return the error of a request if a plugin refuses the last entry that it gives a key.
 
-        Plain writes could be checked earlier. But a retry must find its saved result first, whatever plugins say now.
+        Puts and deletes could be checked before the store takes locks. They are checked here because a retry must get
+        its saved result, even if a plugin would refuse the request now.
         """
         for key, entry in written.items():
             if refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, pending.caller, self._now_ms)):
@@ -435,22 +446,27 @@ class Evaluation:
         return entry
 
     def _new_version(self, key: str, *, was_read: bool) -> Version:
-        """Return the version of a write.
+        """Return the version of a write. `was_read` is True if the request depends on the state of the key.
 
         Suppose that a request reads version 4 while a delete with version 5 is still queued. With version 6, its write
-        would undo a delete that it has never seen. So after a read, the version is the successor of what was read, and
-        the delete wins. A missing key may have been purged, so its base is above all that was purged or fenced off.
+        would undo a delete that it has never seen. So after a read, the new version is the successor of version 4: it
+        sorts directly after 4 and before 5, and the delete wins. A blind write simply gets a new timestamp.
+
+        If the key does not exist, the new version must also be above the prefix fence and the purge horizon, because no
+        write below them may create a key.
         """
         entry = self._entries.get(key, _NEVER_WRITTEN)
         is_live = entry.is_live(self._now_ms)
-        fence = max(self._snapshot.prefix_fences.get(key, ZERO), ZERO if is_live else self._snapshot.purge_horizon)
-        for version in (entry.version, fence, self._cached.get(key, ZERO)):
+        lower_bound = max(
+            self._snapshot.prefix_fences.get(key, ZERO), ZERO if is_live else self._snapshot.purge_horizon
+        )
+        for version in (entry.version, lower_bound, self._cached.get(key, ZERO)):
             if version != ZERO:
                 self._clock.observe(version)
         stamp = self._clock.stamp(self._stamp_ms)
         if not was_read:
             return stamp
-        replaced = entry.version if is_live else max(entry.version, fence)
+        replaced = entry.version if is_live else max(entry.version, lower_bound)
         return successor(replaced, stamp)
 
     def _count_bytes(self, size_bytes: int) -> None:

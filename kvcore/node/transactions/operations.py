@@ -1,4 +1,4 @@
-"""The operations of a transaction, beside `kvcore.node.writes.requests.Write`."""
+"""The operations of a transaction. A put or a delete is a `kvcore.node.writes.requests.Write`."""
 
 from __future__ import annotations
 
@@ -35,9 +35,13 @@ class Check(msgspec.Struct, frozen=True, gc=False):
 class Patch(msgspec.Struct, frozen=True, gc=False):
     """An update of a key: add `increment` to a counter, apply the JSON merge patch `merge`, or only set the TTL.
 
-    `ttl_s` is in whole seconds, and None removes the expiry. Beside `increment` or `merge`, it applies only if the
-    patch creates the key. `condition`, `idempotency_key` and `requester` are as in `Write`, but the key needs no
-    condition. `is_merge_checked` says that `merge` has passed `check_json`, so the service need not parse it again.
+    Attributes:
+        ttl_s: The new TTL in whole seconds, or None to remove the expiry. Together with `increment` or `merge`, it
+            applies only if the patch creates the key.
+        condition: As in `Write`.
+        idempotency_key: As in `Write`, except that a patch may have one without a condition.
+        is_merge_checked: `merge` has passed `check_json`, so the service need not parse it again.
+        requester: As in `Write`.
     """
 
     key: str
@@ -56,13 +60,16 @@ Operation = Get | Check | Write | Patch
 class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
     """Operations that succeed or fail together.
 
-    An `idempotency_key` belongs to its `caller` and its first request. That request gets its first result again, from
-    any node. Another one gets `IdempotencyKeyReusedError`. `kvcore.wire.idempotency` says for how long.
-    `requester` is as in `Write`.
-
-    Two fields serve a request whose operations come from an earlier read, which may end differently in a retry.
-    `description` then identifies the request in place of its operations. `refusal` is the error of that read: unless
-    there is a saved result, it becomes the result, and no operation runs.
+    Attributes:
+        idempotency_key: If the same `caller` sends the same request with this key again, any node returns the first
+            result. A different request with this key gets `IdempotencyKeyReusedError`. `kvcore.wire.idempotency` says
+            how long results are kept.
+        caller: The name of the token.
+        requester: As in `Write`.
+        description: Identifies the request in place of its operations. A revert needs this: it builds its write from a
+            version that it reads first, and that version may be gone when the client retries.
+        refusal: The error of such an earlier read. If the request has a saved result, that result is returned.
+            Otherwise this error becomes the result, and no operation runs.
     """
 
     operations: Sequence[Operation]
@@ -76,7 +83,8 @@ class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
 TransactionResult = list[Entry | None] | KvcoreError
 """The entry after each operation, or the error of the whole request.
 
-In the result of a retry, the entry of a `Get` or `Patch` has only a version if its value is gone: see `saved_results`.
+If a large value has changed since the first attempt, the entry of a `Get` or `Patch` in the result of a retry has only
+a version: see `saved_results`.
 """
 
 

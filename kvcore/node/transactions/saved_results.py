@@ -1,10 +1,13 @@
-"""What the store keeps for requests with an idempotency key. Digests, fingerprints and results are stored formats.
+"""The results that the store saves for requests with an idempotency key, so that a retry gets the first result.
 
-A result holds no keys, because the retry brings them, and no large values. It holds one checksum of the values that it
-leaves out. A retry takes these values from their keys, if they still match. Versions could not decide that: a renewal
-changes the version but not the value, and a transaction can give a key several values under one version.
+The *digest* of the caller and the idempotency key finds a saved result. The result begins with the *fingerprint* of its
+request, which tells a retry from another request. All three are stored formats, so do not change them.
 
-So a result has at most about 60 bytes for each operation, and `_MAX_VALUE_BYTES` or one message.
+A saved result is small: about 60 bytes for each operation, plus `_MAX_VALUE_BYTES` of values or one error message. It
+holds no keys, because the retry brings them. In place of the values that do not fit, it holds one checksum of them all.
+A retry reads those values from their keys again, and returns them if the checksum still matches. Comparing versions
+would not work: a renewal changes the version but not the value, and a transaction can give a key several values under
+one version.
 """
 
 from __future__ import annotations
@@ -49,12 +52,12 @@ __all__ = ("decode_result", "encode_result", "key_digest", "request_fingerprint"
 
 _DIGEST_BYTES: Final = 16
 _FINGERPRINT_BYTES: Final = 8
-"""A collision only misleads a caller who reuses an idempotency key."""
+"""This is enough, because a collision only affects a caller who uses an idempotency key for two requests."""
 _MAX_VALUE_BYTES: Final = 512
-"""The size of the values and media types in one result together. The values of increments do not count."""
+"""The maximum size of all values and media types in one result. Counters are always saved, and do not count."""
 _MAX_MESSAGE_BYTES: Final = 400
 _MAX_UNCOMPRESSED_BYTES: Final = 1024
-"""A larger result consists mostly of versions, which differ in few bytes."""
+"""A larger result is compressed. It consists mostly of versions, which differ in few bytes."""
 _ERRORS: Final[dict[str, type[KvcoreError]]] = {
     "missing": KeyNotFoundError,
     "type": WrongTypeError,
@@ -65,11 +68,11 @@ _ERRORS: Final[dict[str, type[KvcoreError]]] = {
     "refused": RefusedByPluginError,
     "history": NotInHistoryError,
 }
-"""The errors that depend on what the store has, so that a retry could end differently. So does a failed condition."""
+"""The errors that are saved, because a retry could end differently. Failed conditions have their own format."""
 
 
 class _SavedEntry(msgspec.Struct, array_like=True, gc=False):
-    """An entry. For a read or a patch, a `value` of None was left out, together with its media type."""
+    """An entry. For a read or a patch, a `value` of None means that the value and its media type were left out."""
 
     version: bytes
     value: bytes | None = None
@@ -86,7 +89,7 @@ class _Success(msgspec.Struct, array_like=True, tag=0):
 
 class _FailedConditions(msgspec.Struct, array_like=True, tag=1):
     versions: dict[int, bytes]
-    """By the index of the operation. Empty: the key did not exist."""
+    """The version that the key of each failed operation had, by the operation's index. Empty: the key did not exist."""
 
 
 class _Failure(msgspec.Struct, array_like=True, tag=2):
@@ -96,17 +99,17 @@ class _Failure(msgspec.Struct, array_like=True, tag=2):
 
 
 _Saved = _Success | _FailedConditions | _Failure | bytes
-"""Bytes are one of the others, compressed."""
+"""`bytes` is the compressed form of one of the other three types."""
 _DECODER: Final = msgpack_decoder(_Saved)
 
 
 def key_digest(request: TransactionRequest) -> bytes:
-    """Return the digest under which the result of a request is saved, or nothing without an idempotency key."""
+    """Return the digest under which the result of a request is saved, or empty bytes without an idempotency key."""
     return _hash((request.caller, request.idempotency_key))[:_DIGEST_BYTES] if request.idempotency_key else b""
 
 
 def request_fingerprint(request: TransactionRequest, *, is_batch: bool) -> bytes:
-    """Return what tells a retry from another request with the same idempotency key. It is the same on every node."""
+    """Return a hash of a request's content. It is the same on every node."""
     return _hash(request.description or (is_batch, list(map(_describe, request.operations))))[:_FINGERPRINT_BYTES]
 
 
@@ -188,10 +191,10 @@ def _save_error(error: KvcoreError) -> _FailedConditions | _Failure:
 def decode_result(
     encoded: bytes, request: TransactionRequest, fingerprint: bytes, read: Callable[[str], Entry], *, is_batch: bool
 ) -> TransactionResult:
-    """Return the result that `encode_result` has encoded, or an error if it is that of another request.
+    """Return the result that `encode_result` has encoded, or an error if it belongs to another request.
 
-    `read` returns the current entry of a key. If a value that was left out has changed, all of them are gone: their
-    entries have only a version.
+    `read` returns the current entry of a key. The values that were left out share one checksum. So if one of them has
+    changed, none is returned, and their entries have only a version.
     """
     if not encoded.startswith(fingerprint):
         return IdempotencyKeyReusedError(
@@ -202,7 +205,7 @@ def decode_result(
     while isinstance(saved, bytes):
         saved = _DECODER.decode(zlib.decompress(saved))
     if isinstance(saved, _Success):
-        return _restore_entries(saved, request.operations, read)
+        return _load_entries(saved, request.operations, read)
     if isinstance(saved, _FailedConditions):
         failures = [
             FailedCondition(index, request.operations[index].key, version.hex() or None)
@@ -215,9 +218,7 @@ def decode_result(
     return error_type(saved.message)
 
 
-def _restore_entries(
-    saved: _Success, operations: Sequence[Operation], read: Callable[[str], Entry]
-) -> list[Entry | None]:
+def _load_entries(saved: _Success, operations: Sequence[Operation], read: Callable[[str], Entry]) -> list[Entry | None]:
     entries: list[Entry | None] = []
     candidates: dict[int, Entry] = {}
     for index, (item, operation) in enumerate(zip(saved.entries, operations, strict=True)):
@@ -234,7 +235,7 @@ def _restore_entries(
                 Entry(version, item.value, JSON if item.media_type is None else item.media_type, item.expires_at_ms)
             )
     found = list(candidates.values())
-    # The size comes first, so that a retry hashes no more than its first attempt did.
+    # Compare the size first, so that a retry never hashes more bytes than its first attempt did.
     if found and _size_bytes(found) == saved.omitted_bytes and _checksum(found) == saved.omitted_checksum:
         return [candidates.get(index, entry) for index, entry in enumerate(entries)]
     return entries
