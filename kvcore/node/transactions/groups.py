@@ -1,6 +1,7 @@
-"""Transactions, patches and conditional writes. Concurrent requests form a group, which is one commit of the store.
+"""Collects concurrent transactions, patches and conditional writes into groups, and commits each group at once.
 
-`evaluation` decides what a group writes. This module does the I/O before and after.
+This module does the I/O, and `evaluation` decides what a group writes. The docstring of the package follows one
+conditional write through both.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from kvcore.wire.validation.strict_json import check_json
 __all__ = ("ResultCallback", "TransactionPath")
 
 ResultCallback = Callable[[int, TransactionResult], None]
-"""Called with the position and the result of a request, while others of the same call wait for accepted writes."""
+"""Gets the position and result of a finished request, while other requests of the same call must run again."""
 
 _Group = Sequence[PendingTransaction]
 _GroupResults = Sequence[TransactionResult | Deferral]
@@ -82,7 +83,7 @@ class _Call:
             self._deliver(position, result)
 
     def deliver_early(self) -> None:
-        """Pass on each result as soon as it is known, because some requests need more time."""
+        """From now on, pass on each result at once, so that it does not wait for the requests that must run again."""
         if self._deliver is None and self._on_early_result is not None:
             self._deliver = self._on_early_result
             for position, result in self.results.items():
@@ -90,7 +91,7 @@ class _Call:
 
 
 class TransactionPath:
-    """Checks requests, and commits them in groups."""
+    """Validates requests, and commits them in groups."""
 
     def __init__(
         self,
@@ -116,11 +117,13 @@ class TransactionPath:
         self._committer = committer
         self._has_history = bool(settings.history.prefixes)
         self._metrics = metrics.writes
-        # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
+        # A batcher counts requests and bytes, but not operations. Each operation counts as at least this many bytes, so
+        # that the limit on the bytes of a group also limits its operations.
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
 
         def item_size(pending: PendingTransaction) -> int:
-            # A large request counts as one full group, or two of them would leave no room for a third to wait.
+            # A key with a history counts as several operations, because it writes more rows. No request counts as more
+            # than one full group. Otherwise two large requests would reach the limit on waiting bytes.
             count = (
                 len(pending.operations) + len(pending.history_keys) * store.tuning.batch // committer.max_history_keys
             )
@@ -134,7 +137,7 @@ class TransactionPath:
                 in_flight=in_flight,
             )
 
-        # Readers have their own groups, so they never wait for a lock.
+        # Requests that only read have their own groups, so that they never wait for a lock.
         self._readers, self._writers = build_batcher(), build_batcher()
         # Large requests wait apart and are committed one group at a time, so that other writes do not wait behind them.
         self._large_writers = build_batcher(in_flight=1)
@@ -153,9 +156,14 @@ class TransactionPath:
         max_bytes: int | None = None,
         on_early_result: ResultCallback | None = None,
     ) -> list[TransactionResult]:
-        """Return the result of each request. See `KeyValueService.transact`, and `patch` there for `max_bytes`.
+        """Return the result or the error of each request, in order. See `KeyValueService.transact`.
 
-        Without `is_batch`, each request is a single patch or conditional write.
+        Args:
+            requests: The requests. Each succeeds or fails by itself.
+            is_batch: The requests are transactions of clients. If False, each is a single patch or conditional write.
+            max_bytes: Once the results have more bytes of values than this, the remaining requests get
+                `OverloadedError`. None: there is no such limit.
+            on_early_result: If some requests must run again, this gets each result as soon as it is known.
         """
         budget = ResponseBudget(max_bytes, RESERVATION.get())
         deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
@@ -182,7 +190,7 @@ class TransactionPath:
         return results
 
     async def _submit(self, call: _Call, waiting: Mapping[int, PendingTransaction]) -> None:
-        """Run requests in their groups until each has a result."""
+        """Run requests until each has a result in `call`. `waiting` has the requests by their position in the call."""
         parts: dict[_GroupBatcher, dict[int, PendingTransaction]] = {}
         for position, pending in waiting.items():
             parts.setdefault(self._batcher_of(pending), {})[position] = pending
@@ -203,7 +211,8 @@ class TransactionPath:
                 call.finish(position, pending, outcome)
         if deferred or repeated:
             call.deliver_early()
-            # A version that only the queue has, or nobody, must not delay the requests that the cache can serve.
+            # The node can store a cached write at once, but must wait for a worker if the cache has lost the write, and
+            # waits in vain if a client has named a version that never existed. So resume the two kinds separately.
             slow = {position: pair for position, pair in deferred.items() if pair[1].needs_workers}
             fast = {position: pair for position, pair in deferred.items() if position not in slow}
             await asyncio.gather(
@@ -279,38 +288,41 @@ class TransactionPath:
             raise RequestError("increment must be a signed 64-bit integer")
 
     async def _run_group(self, group: _Group) -> _GroupResults:
-        """Return the results of the first requests, or of all."""
+        """Return the results of a group. If the group ends early, the batcher puts the other requests into the next."""
         return await bisect(self._commit, group, self._recover)
 
     async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
-        """Return the results of a group that has failed. None: the store changed nothing, and may accept a part."""
+        """Return the results of a group whose commit has failed, or None to make `bisect` try each half of it."""
         if is_refusal(error) and _reduce_history(group, error):
             return await self._run_group(group)
         if len(group) > 1 and is_refusal(error):
             return None
         if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
-            # An earlier copy of the request may have succeeded, so look for its result without the values.
+            # The values are too large now, but this may be a retry of a request that succeeded when they were smaller.
+            # So run the request without reading values: it gets its saved result if there is one, or else this error.
             group[0].refusal, group[0].value_keys = response_too_large_error(self._max_bytes), set()
             return await self._run_group(group)
         if not isinstance(error, UnavailableError) or error.outcome == "not-applied":
             return [copy_error(error) for _ in group]
-        # The commit may have succeeded. A request with an idempotency key can run again, and finds its result if so.
+        # The commit may have succeeded. `BackendError` can mean that one value triggers a bug in the store, so the
+        # halves should run separately. That is safe only if every request has an idempotency key.
         if isinstance(error, BackendError) and len(group) > 1 and all(pending.digest for pending in group):
             for pending in group:
                 pending.in_doubt = True
-            return None  # one value may trigger a bug in the store
+            return None
         return [copy_error(error) for _ in group]
 
     async def _commit(self, group: _Group) -> _GroupResults:
-        """Look at the keys in the cache, run the group in the store, and refresh the cache."""
+        """Find the cached versions of a group's keys, and run the group. This may return only the first results."""
         if over_budget := list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group)):
-            # Not a RequestError: that is final, but an earlier copy of the request may have been applied.
+            # A `RequestError` would say that the request has failed for good. But this may be a retry of a request that
+            # was applied, so the client must send it again to learn its result.
             return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
         group = list(takewhile(lambda pending: pending.budget.remaining_bytes >= 0, group))
         keys = sorted({operation.key for pending in group for operation in pending.operations})
         write_keys = {key for pending in group for key in pending.write_keys}
         with await self._cache.writer.reserve(sorted(write_keys)) as leases:
-            # A lease on a key that is only read would cancel another reader's fill.
+            # Do not reserve keys that are only read: that would take the lease of a reader that is filling the cache.
             cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
             results = await self._evaluate(group, keys, cached, leases)
         for pending, result in zip(group, results, strict=False):
@@ -378,14 +390,15 @@ def is_refusal(error: KvcoreError) -> bool:
 
 
 def _reduce_history(group: _Group, error: KvcoreError) -> bool:
-    """Leave out the history that has made a group fail. Return True if the group should run again."""
+    """Make a failed group keep less history, if that can let it succeed. Return True if the group should run again."""
     if not any(pending.history_keys for pending in group):
         return False
     if isinstance(error, ResponseTooLargeError) and len(group) == 1 and group[0].reads_replaced:
-        group[0].reads_replaced = False
+        group[0].reads_replaced = False  # the values that it replaces are too large to read together
         return True
     operations = (operation for pending in group for operation in pending.operations)
-    if isinstance(error, DiskFullError) and not any(map(_is_put, operations)):  # deletes must make room
+    if isinstance(error, DiskFullError) and not any(map(_is_put, operations)):
+        # Deletes must work on a full disk, because they are the way to free it.
         for pending in group:
             pending.history_keys = ()
         return True
@@ -402,12 +415,13 @@ def _newest(mappings: Iterable[Mapping[str, Version]]) -> dict[str, Version]:
 
 
 def _with_advice(pending: PendingTransaction, error: UnavailableError) -> UnavailableError:
-    """Return the error of a request, with advice if it may have been committed."""
+    """Return the error of a request. If the request may have been committed, say whether a retry is safe."""
     if not pending.write_keys or error.outcome == "not-applied":
         return error.with_outcome("not-applied")
     if pending.digest:
         return error.with_message(f"{error}; sending it again with the same Idempotency-Key is safe")
-    if not pending.is_batch and isinstance(pending.operations[0], Write):  # a condition could fail because of it
+    if not pending.is_batch and isinstance(pending.operations[0], Write):
+        # If the first attempt was committed, the condition of a retry would fail on the version of that attempt.
         advice = "read the key before sending it again" if pending.read_keys else "sending it again is safe"
         return error.with_message(f"{error}; {advice}")
     return error.with_message(f"{error}; without an Idempotency-Key, sending it again may apply it twice")
