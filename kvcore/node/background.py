@@ -30,12 +30,12 @@ class BackgroundTasks:
 
     @property
     def problem(self) -> str:
-        """Which tasks have crashed and not recovered yet, or an empty string."""
+        """A message that names the tasks that have crashed and not recovered yet, or an empty string."""
         return "; ".join(f"the {name} task crashed and was restarted: see the log" for name in self._crashes)
 
     @property
     def is_crash_looping(self) -> bool:
-        """Whether restarting a task does not help."""
+        """Whether a task keeps crashing although it is restarted."""
         return any(count >= _CRASH_LOOP_THRESHOLD for count in self._crashes.values())
 
     @asynccontextmanager
@@ -53,7 +53,7 @@ class BackgroundTasks:
         while True:
             recovery = asyncio.get_running_loop().call_later(_RECOVERY_S, self._crashes.pop, name, None)
             try:
-                # As a task of its own, so that a stray cancellation inside it counts as a crash too.
+                # `gather` makes a new task, so a stray CancelledError counts as a crash and does not end this loop.
                 (error,) = await asyncio.gather(run(), return_exceptions=True)
             finally:
                 recovery.cancel()

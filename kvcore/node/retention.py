@@ -1,7 +1,8 @@
-"""Decides how long the store keeps tombstones, fences and the change log, and removes the older ones.
+"""Decides how long the store keeps tombstones, prefix fences and the change log, and removes what is older.
 
-No guarantee depends on this decision. The store refuses a write that is older than what it has forgotten: see
-`kvcore.backends.Store.purge`. A purge that comes too early only makes dead letters, and expires cursors.
+No guarantee depends on this decision. The store refuses a write that is below its purge horizon: see
+`kvcore.backends.Store.purge`. So a purge that comes too early only turns queued writes into dead letters, and expires
+cursors.
 """
 
 from __future__ import annotations
@@ -35,9 +36,12 @@ _PURGE_TIMEOUT_S: Final = 30.0
 
 
 class _Sample(NamedTuple):
-    """When the queue was asked, by the clock of the event loop, and the time of the oldest write that it had.
+    """One look at the queue.
 
-    `oldest_ms` is never in the future, but `unacked_ms` is if the clock of the writer is ahead.
+    Attributes:
+        at: When the queue replied, by the clock of the event loop.
+        oldest_ms: The time of the oldest write that a worker holds, but no later than the time of the sample.
+        unacked_ms: That time as the queue reported it, or None. It is in the future if the writer's clock is ahead.
     """
 
     at: float
@@ -48,14 +52,16 @@ class _Sample(NamedTuple):
 class _QueueProgress:
     """Finds a time before which every queued write has reached the store.
 
-    A queue delivers roughly in order, so its oldest write is with a worker, unless no worker runs. But one sample is
-    not enough. A worker that is gone may still hold messages, and a write gets its version before it is published. Both
-    end within `redelivery_s`. So it takes two samples, at least that far apart. While writes are waiting, the workers
-    must have moved on between them: a message that was returned to the queue can be older than theirs.
+    A queue delivers roughly in order, so its oldest write is with a worker, unless no worker runs. But one sample can
+    miss older writes: a worker that has died may still hold some, and a node may have stamped a write but not published
+    it yet. Such writes reach the queue within `redelivery_s`. So two samples are needed, at least that far apart.
+
+    If writes are waiting, the workers must also have advanced between the two samples. Otherwise a write that was
+    returned to the queue could still be waiting, and be older than the writes that the workers hold.
 
     Attributes:
         stored_before_ms: That time, in Unix milliseconds. 0: not known.
-        held_s: How long ago that time was at the last sample, or how long it has been unknown.
+        held_s: How far `stored_before_ms` was behind at the last sample, or for how long it has been unknown.
     """
 
     def __init__(self, queue: Tier[Queue], redelivery_s: float) -> None:
@@ -68,7 +74,7 @@ class _QueueProgress:
         self.held_s = 0.0
 
     async def update(self, now_ms: int) -> None:
-        """Sample the queue. `now_ms` was read before this call."""
+        """Sample the queue. `now_ms` must have been read before this call."""
         started_at = self._now_s()
         if self._first is not None and self._first.oldest_ms > now_ms:  # the clock was set back
             self._first, self.stored_before_ms, self._started_at = None, 0, started_at
@@ -146,13 +152,13 @@ class Retention:
         await _repeat(self.purge, self._tuning.purge_interval_s, "purge the store")
 
     async def run_trims(self) -> None:
-        """Decide what is old and trim the log, until cancelled. As a task of its own, this never delays expiry."""
+        """Decide what is old and trim the log, until cancelled. This has its own task, so it never delays expiry."""
         interval_s = min(self._tuning.trim_interval_s, self._settings.retention_s / 2)
         await _repeat(self._trim, interval_s, "trim the change log")
 
     async def _trim(self) -> TrimResult | None:
-        """Trim the log, and let the purge follow it."""
-        # One clock that is ahead, of a node or of the database, must not make everything look old.
+        """Trim the log, and set the version below which the purge may remove tombstones."""
+        # Use the earlier of the two clocks, so that a single clock that is ahead cannot make everything look old.
         store_now_ms = await self._store_now_ms()
         now_ms = min(store_now_ms, self._now_ms())
         retention_s, tuning = self._settings.retention_s, self._tuning
@@ -176,7 +182,10 @@ class Retention:
         return trimmed
 
     async def _read_stored_before_ms(self, now_ms: int) -> int:
-        """Return a time before which no write can still be queued. A node cannot tell that for the queue of others."""
+        """Return a time before which no write can still be queued, or 0 if that is not known.
+
+        It is not known if this node has no queue, but another process that uses the store reports one.
+        """
         if self._queue is not None:
             await self._queue.update(now_ms)
             return self._queue.stored_before_ms
@@ -200,5 +209,5 @@ async def _repeat(
             if not is_failing:
                 logger.warning("could not %s: %s", description, error)
             is_failing = True
-        # Leave half of the time to requests.
+        # If there is more to do, pause for as long as the step took. That leaves half of the store's time to requests.
         await asyncio.sleep(max(0.01, loop.time() - started_at) if result and result.more else interval_s)

@@ -47,7 +47,7 @@ from kvcore.wire.health import ComponentHealth, Health
 __all__ = ("Instance", "Node", "Phase", "WorkerInstance", "open_node", "open_worker", "run_plugins")
 
 _CENTURY_MS: Final = 100 * 365 * 86_400_000
-"""How far the clock may be wrong if no other node uses the store."""
+"""Replaces `clock.max_ahead_s` if no other node uses the store, because there are no other clocks to agree with."""
 _INVALIDATOR_START_TIMEOUT_S: Final = 2.0
 _FIRST_MIGRATION_TIMEOUT_S: Final = 5.0
 _IDENTITY_TIMEOUT_S: Final = 5.0
@@ -103,7 +103,7 @@ class Instance:
     async def store_error(self) -> str:
         """Return what is wrong with a store that only this process uses, or an empty string.
 
-        If a shared store fails, all nodes fail alike, and a load balancer has no better choice.
+        A shared store is left out. If it fails, all nodes fail alike, so a load balancer has no better node to choose.
         """
         if Capability.SHARED in self.tiers["store"].backend.capabilities:
             return ""
@@ -111,7 +111,7 @@ class Instance:
         return store.detail if store.status == "down" else ""
 
     def is_operational(self, up: Collection[Kind]) -> bool:
-        """Return True if the process can do its job with these tiers."""
+        """Return True if the process can do its job while only these tiers are up."""
         raise NotImplementedError
 
     @property
@@ -424,7 +424,7 @@ async def _open_components(
 
 
 async def _try_to_connect(store: Tier[Store]) -> None:
-    """Give the store time to learn its identity, so that the first requests can use all tiers."""
+    """Wait for the store's first reply. The cache and the queue cannot be used until the store's identity is known."""
     with suppress(UnavailableError):
         await store.without_breaker().guarded("now_ms", store.backend.now_ms, deadline_s=_IDENTITY_TIMEOUT_S)()
 

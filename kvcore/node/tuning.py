@@ -1,4 +1,4 @@
-"""The constants of a node that no setting changes. Tests pass others to `open_node`, or to the part that they test."""
+"""The constants of a node that no setting changes. Tests can pass other values to `open_node`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class TierTuning(msgspec.Struct, frozen=True, kw_only=True):
         in_flight: Calls that can run at once. The store has the setting `store.in_flight` instead.
         batch: The maximum number of items in a call.
         batch_bytes: The maximum number of bytes in a call. A single item may be larger.
-        waiting: The maximum number of items that wait for a call. Further ones get 503.
-        waiting_bytes: The same for their bytes.
+        waiting: The maximum number of items that wait for a call. Further items get 503.
+        waiting_bytes: The maximum number of bytes that wait for a call.
     """
 
     failures: int = 3
@@ -35,14 +35,16 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
     """The constants of a node or worker.
 
     Attributes:
-        cache: Its breaker opens at the first failure, because a call has then been tried twice: see
-            `kvcore.node.cache.calls`.
+        cache: The limits of the cache. Its breaker opens at the first failure that it sees, because that call has
+            already waited out a stall: see `kvcore.node.cache.calls`.
+        queue: The limits of the queue.
+        store: The limits of the store.
         worker_batch: The maximum number of writes that a worker takes from the queue at once.
         ttl_jitter: The random share that is added to TTLs in the cache, so that entries do not all expire at once.
         purge_interval_s: The time between two purges of the store.
         trim_interval_s: The time between two decisions on what is old enough to purge.
-        min_retention_s: `store.retention_changes` keeps at least this much.
-        max_hold_s: A queue that is down or behind keeps at most this much.
+        min_retention_s: `store.retention_changes` never shortens the retention to less than this.
+        max_hold_s: A queue that is down or behind extends the retention to at most this.
         redelivery_s: The time in which a queue takes back the messages of a consumer that is gone.
     """
 

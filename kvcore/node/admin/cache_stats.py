@@ -26,7 +26,7 @@ def get_read_counts(metrics: Metrics) -> tuple[int, int]:
 
 
 class CacheStatistics:
-    """Sends the counts of this node to a shared cache in the background, so that counting costs a read nothing."""
+    """Reads the statistics, and sends this node's counts to a shared cache in the background, to keep reads fast."""
 
     def __init__(self, cache: Tier[Cache], metrics: Metrics) -> None:
         self._cache = cache.backend
@@ -53,7 +53,7 @@ class CacheStatistics:
             await self.send()
 
     async def send(self) -> None:
-        """Send the new counts. They are dropped after a failure, since they could otherwise count twice."""
+        """Send the new counts. A failed call is not repeated, because the cache might then count them twice."""
         async with self._send_lock:
             previous, self._sent_counts = self._sent_counts, get_read_counts(self._metrics)
             if previous != self._sent_counts and Capability.SHARED in self._cache.capabilities:

@@ -1,7 +1,7 @@
 """`kvctl doctor`: what is wrong with the servers of each tier, and what to do.
 
-A backend examines its own servers (`BackendFactory.diagnose`). This module checks what all have in common: whether a
-backend works, whether the clocks agree, and whether a plugin is broken.
+A backend examines its own servers (`BackendFactory.diagnose`). This module makes the checks that all backends share:
+whether the backend works, whether the clocks agree, and whether a plugin is broken.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SKEW_WARNING_MS: Final = 1000
 
 
 class TierFindings(msgspec.Struct, frozen=True, kw_only=True):
-    """The findings about one tier. None: about this machine and its plugins."""
+    """The findings about one tier. If `tier` is None, they are about this machine and its plugins."""
 
     tier: Kind | None
     backend: str
@@ -74,7 +74,10 @@ async def _examine_tier(resolved: ResolvedSettings, plugins: PluginRegistry, kin
 def clock_findings(
     ahead_ms: Mapping[str, int], max_ahead_ms: int, *, warning_ms: int = SKEW_WARNING_MS
 ) -> list[Finding]:
-    """Compare the clocks of servers, by name, with the clock of this machine. `max_ahead_ms` is `clock.max_ahead_s`."""
+    """Return a finding about the clocks, given how far each named server's clock is ahead of this machine's.
+
+    A difference of `warning_ms` is a warning. A difference of `max_ahead_ms` (`clock.max_ahead_s`) is an error.
+    """
     skewed = {name: ms for name, ms in ahead_ms.items() if abs(ms) >= warning_ms}
     if not ahead_ms:
         return []

@@ -93,7 +93,7 @@ class Administration:
         """Measure how many seconds a write takes through the queue and a worker to the store, and back.
 
         Raises:
-            UnsupportedError: there is no queue, or it does not support probes.
+            UnsupportedError: there is no queue, or it lacks the capability ADMINISTRATION.
             UnavailableError: the queue does not respond, or no worker replies within five seconds.
         """
         self._require_administration()
@@ -119,7 +119,7 @@ class Administration:
         """Return up to `limit` dead letters, at most `MAX_DEAD_LETTERS`, oldest first.
 
         Raises:
-            UnsupportedError: there is no queue, or it does not support dead letters.
+            UnsupportedError: there is no queue, or it lacks the capability ADMINISTRATION.
             UnavailableError: the queue does not respond.
         """
         self._require_administration()
@@ -135,12 +135,12 @@ class Administration:
         """Put dead letters back on the queue. Return how many were found.
 
         Raises:
-            RefusedByPluginError: a plugin refuses one of them. None was replayed.
-            UnsupportedError: there is no queue, or it does not support dead letters.
+            RefusedByPluginError: a plugin refuses one of the dead letters. Nothing was replayed.
+            UnsupportedError: there is no queue, or it lacks the capability ADMINISTRATION.
             UnavailableError: the queue does not respond. Retrying is safe.
         """
         queue, backend = self._require_administration()
-        if self._checks is not None:  # they passed the checks once, but the rules may have changed
+        if self._checks is not None:  # these writes passed the checks once, but the rules may have changed
             wanted, now = set(ids), now_ms()
             found = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
             refusals = self._checks.find_refusals(

@@ -1,10 +1,13 @@
 """Keeps the cache in step with the store's change log, and knows whether the cache can be trusted.
 
-Writers update the cache themselves. The invalidator repairs what they could not, because they crashed or were cut off.
-In each round it reads the high watermarks of the log, and makes sure that the *checkpoint* in the cache has reached
-them. This confirms that the cache has nothing older than the store had when the round began.
+Writers refresh the cache themselves. The invalidator repairs the slots that a writer has missed, because the writer
+crashed or could not reach the cache. The cache keeps a *checkpoint*: the position in the log up to which all keys were
+refreshed. In each round, the invalidator reads the ends of the log (its high watermarks), refreshes the keys up to
+there, and moves the checkpoint. This *confirms* that the cache has nothing older than the store had when the round
+began. The process then trusts the cache for `cache.max_staleness_s` from that moment.
 
-Every node and worker does this, and skips what another has done. So there is no leader, and clocks need not agree.
+Every node and worker does this, and skips the part of the log that another process has done. So there is no leader, and
+clocks need not agree.
 """
 
 from __future__ import annotations
@@ -32,13 +35,15 @@ logger = logging.getLogger(__name__)
 _INTERVAL_S: Final = 0.25
 _CLEAR_TIMEOUT_S: Final = 60.0
 _MAX_CATCH_UP_S: Final = 10.0
-"""If it takes longer to read the log, clearing the cache is cheaper."""
+"""If catching up with the log takes longer than this, the invalidator clears the cache instead."""
 
 
 def refresh_version(stored: Version, purge_horizon: Version) -> Version:
     """Return the version below which the cache must drop a key, after the store has written it.
 
-    An import can write a version below a tombstone that the store has purged, and that the cache still has.
+    This is normally the stored version. But suppose that a key is deleted with version 8, the store purges the
+    tombstone, and an import then restores version 5. The cache may still have the tombstone, and a refresh with version
+    5 would keep it. So a version below the purge horizon drops every entry up to that horizon.
     """
     return successor(purge_horizon, ZERO) if version_stamp(stored) < purge_horizon else stored
 
@@ -55,7 +60,7 @@ class Invalidator:
 
     Attributes:
         is_shared: Other processes use the cache too.
-        started: Set when the first round has ended, or none is needed.
+        started: Set when the first round has ended, or at once if the invalidator begins asleep.
         store_is_down: The store did not respond in the last round.
     """
 
@@ -72,12 +77,14 @@ class Invalidator:
             ChangeLogReader(store, BACKGROUND_DEADLINE_S) if Capability.CHANGES in store.backend.capabilities else None
         )
         self._probe_store = store.guarded("versions", store.backend.versions)
-        backend, timeout_s = cache.backend, BACKGROUND_DEADLINE_S
+        backend = cache.backend
         self._refresh = background_refresh(cache)
-        self._checkpoint = cache.guarded("checkpoint", backend.checkpoint, deadline_s=timeout_s)
-        self._save_checkpoint = cache.guarded("save_checkpoint", backend.save_checkpoint, deadline_s=timeout_s)
+        self._checkpoint = cache.guarded("checkpoint", backend.checkpoint, deadline_s=BACKGROUND_DEADLINE_S)
+        self._save_checkpoint = cache.guarded(
+            "save_checkpoint", backend.save_checkpoint, deadline_s=BACKGROUND_DEADLINE_S
+        )
         self._clear = cache.guarded("clear", backend.clear, deadline_s=_CLEAR_TIMEOUT_S)
-        self._verified: tuple[str, HighWatermarks] | None = None
+        self._verified: tuple[str, HighWatermarks] | None = None  # a checkpoint, and the ends that it has reached
         self._error = ""
         self._distrust_count = 0
         self._confirmed_at = self._now_s()
@@ -104,12 +111,15 @@ class Invalidator:
         self._active.set()
 
     def expect_late_write(self) -> None:
-        """Prepare for a write that the store may apply without a response, so that nothing refreshes the cache."""
+        """Wake up, because the store may still apply a write that has failed, and no writer would refresh its key.
+
+        The invalidator of a shared cache is always awake.
+        """
         if not self.is_shared:
             self.distrust_cache()
 
     async def read_purge_horizon(self) -> Version:
-        """Return the horizon of the store, or `ZERO` if it has no change log. May raise `UnavailableError`."""
+        """Return the store's purge horizon, or `ZERO` if it has no change log. May raise `UnavailableError`."""
         return ZERO if self._log is None else (await self._log.watermarks()).purge_horizon
 
     def lag_s(self) -> float:
@@ -154,16 +164,17 @@ class Invalidator:
     async def _run_round(self) -> None:
         started_at, distrust_count = self._now_s(), self._distrust_count
         if self._log is None:
-            await self._check_store()  # while the store is down, the cache is all that readers have
+            await self._check_store()  # do not clear the cache while the store is down: readers have nothing else
             await self._clear_cache("it may have missed a write")
         else:
             watermarks = await self._log.watermarks()
             self.store_is_down = False
             if self.started.is_set():
-                await asyncio.sleep(self._interval_s)  # writers refresh the cache first, which keeps their keys cached
+                # Let the writers go first. Their refreshes replace old entries, whereas a repair can only drop them.
+                await asyncio.sleep(self._interval_s)
             await self._catch_up(self._log, watermarks)
         self._confirmed_at = started_at
-        if distrust_count == self._distrust_count:
+        if distrust_count == self._distrust_count:  # this round may have missed a write that failed while it ran
             self._trusted_until = started_at + self._max_staleness_s
             if self._log is None:
                 self._trusted_until = math.inf
@@ -178,14 +189,16 @@ class Invalidator:
         self.store_is_down = False
 
     async def _catch_up(self, log: ChangeLogReader, watermarks: HighWatermarks) -> None:
-        """Return when the checkpoint has reached the high watermarks."""
+        """Repair or clear the cache until its checkpoint has reached the high watermarks."""
         deadline_at = self._now_s() + _MAX_CATCH_UP_S
         checkpoint = await self._read_checkpoint()
         while (checkpoint, watermarks) != self._verified:
             position = await self._repair(log, checkpoint, watermarks)
             if position is None or (self._now_s() > deadline_at and not position.covers(watermarks)):
                 self._trusted_until = -math.inf
-                watermarks = await log.watermarks()  # before clearing: a later write may come after a fill
+                # Read the new checkpoint before clearing. Otherwise a reader could fill version 4 after the clearing, a
+                # writer could store version 5 and crash, and the checkpoint would skip the record of version 5.
+                watermarks = await log.watermarks()
                 position = await log.position(watermarks)
                 await self._clear_cache("its checkpoint is too old" if checkpoint else "it has no checkpoint")
                 deadline_at = self._now_s() + _MAX_CATCH_UP_S
@@ -201,13 +214,13 @@ class Invalidator:
         try:
             return await self._checkpoint()
         except UnavailableError:
-            self.distrust_cache()  # other writers may not reach the cache either
+            self.distrust_cache()  # writers may have failed to reach the cache too
             raise
 
     async def _repair(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> Position | None:
         """Refresh the next keys in the log.
 
-        Return the position after them, or None if the log does not have the checkpoint.
+        Return the position after them, or None if the log does not continue from the checkpoint.
         """
         try:
             versions, position = await log.versions(Position.parse(checkpoint), watermarks)

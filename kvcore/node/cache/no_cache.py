@@ -12,7 +12,7 @@ __all__ = ("NoCache",)
 
 
 class NoCache(Cache):
-    """A cache that keeps nothing. Reads and writes skip it. With it, the rarer paths need no special case."""
+    """A cache that keeps nothing. Reads and writes skip it, and less common operations need no special case."""
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Find nothing."""

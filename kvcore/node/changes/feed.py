@@ -1,10 +1,11 @@
 """The change feed of a node: one poller serves all watchers.
 
-In each round, the poller reads the high watermarks of the log. Watchers at the same position share one read: first the
-keys from the log, then the current entries of those keys that one of them wants. Only watchers with a match wake up.
+In each round, the poller reads the high watermarks of the log. Watchers at the same position share one read: the poller
+reads the changed keys from the log, and then the current entries of the keys that any of these watchers wants. Only the
+watchers with a matching key wake up.
 
-Nothing is kept for later. Every entry that a watcher gets was read after it asked, so versions cannot go back, even if
-the watcher comes from another node.
+The feed caches nothing. Every entry that a watcher gets was read after the watcher asked. So a watcher never sees
+versions go back, even if its previous request went to another node.
 """
 
 from __future__ import annotations
@@ -33,16 +34,19 @@ from kvcore.wire.changes import MAX_CHANGES
 __all__ = ("ChangeEvent", "Feed", "Page")
 
 _POLL_INTERVAL_S: Final = 0.025
-"""How often the poller looks for the writes of other processes. Without watchers, it does not."""
+"""How often the poller looks for the writes of other processes. It does not poll without watchers."""
 _ROUND_DELAY_S: Final = 0.01
 _MAX_READS_PER_ROUND: Final = 3
-"""Reads in one round. Further watchers that are behind take turns, so they cannot take all connections to the store."""
+"""The pages that one round reads. Without this limit, lagging watchers could take all connections to the store."""
 _MAX_PAGE_BYTES: Final = 2 << 20
-"""Less than for a listing, because many watchers may get a page at the same moment."""
+"""A page of changes is smaller than a page of keys, because many watchers may get a page at the same moment."""
 
 
 class ChangeEvent(msgspec.Struct, frozen=True):
-    """A changed key, its current entry, and the position after it. Its watchers share their encodings in `encoded`."""
+    """A changed key, its current entry, and the position after it.
+
+    `encoded` keeps the event in each format that was sent, so that it is encoded only once for all its watchers.
+    """
 
     key: str
     entry: Entry
@@ -59,7 +63,7 @@ class Page(msgspec.Struct, frozen=True):
 
 
 class _Watcher(msgspec.Struct, eq=False):
-    """A call of `Feed.read` that waits. Its position moves on while only other keys change."""
+    """A waiting call of `Feed.read`. Its position also advances past changes that do not match its prefix."""
 
     position: Position | None
     prefix: str
@@ -83,14 +87,14 @@ class Feed:
         self._transact = store.guarded("transact", store.backend.transact, deadline_s=DEADLINE_S)
         self.page_bytes = min(settings.limits.page_bytes, _MAX_PAGE_BYTES)
         self._metrics = metrics.changes
-        self._watchers: dict[_Watcher, None] = {}  # in the order of their turns
+        self._watchers: dict[_Watcher, None] = {}  # the watcher that was served longest ago is first
         self._wakeup = asyncio.Event()
         self._watermarks = HighWatermarks(epoch=0, numbers=())
         self._head = Position((), 0)
         self._live_position: Position | None = None  # the position of the watchers that keep up
         self.is_draining = False
         self.listing_semaphore = asyncio.Semaphore(_MAX_READS_PER_ROUND)
-        """Watchers that start from the beginning take turns too."""
+        """Limits how many watchers that start from the beginning can list keys at once."""
 
     async def read(self, after: Position | None, prefix: str, *, limit: int = MAX_CHANGES, wait_s: float = 0) -> Page:
         """Return up to `limit` changes of keys with a prefix, and wait up to `wait_s` for one.
@@ -111,7 +115,7 @@ class Feed:
         finally:
             del self._watchers[watcher]
         if isinstance(result, Exception):
-            raise result.with_traceback(None)  # many watchers share it
+            raise result.with_traceback(None)  # many watchers raise the same error
         return result
 
     def wake(self) -> None:
@@ -125,9 +129,10 @@ class Feed:
         self.wake()
 
     async def entries(self, keys: Sequence[str]) -> list[Entry | None]:
-        """Return the current entries of the keys, or of the first ones if they are too large for a page.
+        """Return the current entries of the keys, or of the first keys if all are too large for a page.
 
-        An entry that had expired before the store was asked is a tombstone. A later time could hide a renewal.
+        An expired entry is returned as a tombstone. Expiry is judged by the time before the store is asked, because the
+        key may be renewed while a slow reply is on its way.
 
         Raises:
             UnavailableError: the store does not respond.
@@ -150,7 +155,8 @@ class Feed:
                 async with asyncio.timeout(_POLL_INTERVAL_S if self._watchers or self._live_position else None):
                     await self._wakeup.wait()
             self._wakeup.clear()
-            # Take the watchers before the high watermarks: a later one may bring a position beyond them.
+            # List the watchers before reading the high watermarks. A watcher that arrives later may come from another
+            # node with a position beyond these watermarks, and its cursor would look invalid.
             watchers = list(self._watchers)
             try:
                 with read_only_call():
@@ -158,8 +164,9 @@ class Feed:
             except Exception as error:  # noqa: BLE001 - each watcher raises it
                 for watcher in watchers:
                     watcher.resolve(error)
-            del watchers  # they hold their pages
-            await asyncio.sleep(_ROUND_DELAY_S)  # watchers send their pages and come back, and writes add up
+            del watchers  # free their pages before the wait
+            # Let the watchers send their pages and ask again, so that they can share the next read.
+            await asyncio.sleep(_ROUND_DELAY_S)
 
     async def _poll_once(self, watchers: Sequence[_Watcher]) -> None:
         if not watchers:
@@ -178,7 +185,8 @@ class Feed:
         self._deliver(idle, [], self._head)
         if (self._live_position, MAX_CHANGES) not in lagging:
             self._live_position = self._head
-        # Those nearest to the end go first. One read is for the first in line, so that all get their turn.
+        # Prefer the watchers that are nearest to the end of the log. But use one read for the watcher that has waited
+        # longest, so that no watcher starves.
         nearest = sorted(lagging, key=lambda group: (sum(group[0].numbers), group[1]), reverse=True)
         groups = list(dict.fromkeys([*islice(lagging, 1), *nearest]))
         if len(groups) > _MAX_READS_PER_ROUND:
@@ -210,20 +218,21 @@ class Feed:
         changes = [
             ChangeEvent(log_entry.key, entry, log_entry.position)
             for log_entry in matches
-            # A key that was created again meanwhile has no entry here, and a later record.
+            # A purged key that was created again between the two reads has no entry here. A later record reports it.
             if log_entry is newest[log_entry.key] and (entry := entries[log_entry.key])
         ]
         self._deliver(watchers, changes, position)
         for watcher in watchers:
             if watcher in self._watchers:
-                self._watchers[watcher] = self._watchers.pop(watcher)  # to the end of the line
+                self._watchers[watcher] = self._watchers.pop(watcher)  # move it to the end
         if position != self._head:
             self._wakeup.set()
 
     async def _read_purged(self, keys: Sequence[str]) -> dict[str, Version]:
-        """Return the horizon for each key that still has no row.
+        """Return the purge horizon for each key that still has no row.
 
-        A watcher may have seen its tombstone before the purge. The version in an older record would go back from that.
+        The horizon serves as the version of the key's deletion. The version in the log can be too low: a watcher may
+        have seen the tombstone with version 8 before the purge, and then reach the record of version 5.
         """
         if not keys:
             return {}
@@ -232,7 +241,7 @@ class Feed:
         return {key: snapshot.purge_horizon for key in keys if key not in snapshot.entries}
 
     def _deliver(self, watchers: Sequence[_Watcher], changes: Sequence[ChangeEvent], position: Position) -> None:
-        """Move watchers to a position. Wake those that have a match among the changes, or cannot wait any longer."""
+        """Move watchers to a position. Wake the watchers that match a change, or whose time is over."""
         by_prefix = _group_by_prefix(changes, {watcher.prefix for watcher in watchers}) if changes else {}
         now_s = asyncio.get_running_loop().time()
         for watcher in watchers:
@@ -250,7 +259,7 @@ def _filter_by_prefix(
     log: Iterable[LogEntry], prefixes: set[str], limit: int
 ) -> tuple[list[LogEntry], LogEntry | None]:
     """Return up to `limit` keys that have one of the prefixes, and the last key that was read."""
-    shortest: list[str] = []  # none begins with another, so only the last one before a key can match it
+    shortest: list[str] = []  # none begins with another, so a key can only match the last prefix that sorts before it
     for prefix in sorted(prefixes):
         if not (shortest and prefix.startswith(shortest[-1])):
             shortest.append(prefix)

@@ -26,9 +26,9 @@ _MAX_RECORDS: Final = 512
 _MAX_KEY_BYTES: Final = 32 << 10
 """One read takes about this many records, or bytes of keys."""
 _MAX_TRIM_ROUNDS: Final = 100
-"""After this many, a trim returns. So the purge follows a long trim, and does not wait for its end."""
+"""A trim returns after so many rounds, so that the purge can follow a long trim step by step."""
 _FUTURE_US: Final = 600_000_000
-"""A record that is further in the future got its time from a wrong clock."""
+"""A record whose time is more than this ahead of the store's clock was written while a clock was wrong."""
 _POSITION_PATTERN: Final = re.compile(r"([0-9a-f]{8})((?:\.[0-9a-f]{1,12}){0,64})(?:-([0-9a-f]{1,2})-([0-9a-f]{1,8}))?")
 _EXPIRED_MESSAGE: Final = (
     "the cursor is too old (store.retention_s, store.retention_changes), or the store was restored or replaced: "
@@ -40,10 +40,10 @@ class Position(NamedTuple):
     """How far a watcher has read.
 
     Attributes:
-        numbers: The last record of each partition, without the zeros at the end.
-        checksum: A checksum of the epoch and the times of these records. After a restore, other records have the same
-            numbers.
-        partial: If only the first keys of one of these records were read: its partition, and how many keys.
+        numbers: For each partition, the number of the last record that was read. Trailing zeros are left out.
+        checksum: A checksum of the epoch and the times of these records. It detects a store that was recovered from
+            a backup, in which the same numbers belong to other records.
+        partial: Set if only some keys of one of these records were read: its partition, and how many keys were read.
     """
 
     numbers: tuple[int, ...]
@@ -77,7 +77,13 @@ class LogEntry(NamedTuple):
 
 
 class TrimResult(NamedTuple):
-    """How many records are left, the time up to which the log is trimmed (0: not at all), and if there is `more`."""
+    """The result of `ChangeLogReader.trim`.
+
+    Attributes:
+        records: How many records are left.
+        start_us: The time up to which the log is trimmed, in Unix microseconds. 0: the log was never trimmed.
+        more: There are more records to trim.
+    """
 
     records: int
     start_us: int
@@ -149,14 +155,18 @@ class ChangeLogReader:
             versions |= {
                 key: version
                 for key, version in record.items()
-                if version > versions.get(key, "") and key < RESERVED_PREFIX  # no cache has rows of the history
+                if version > versions.get(key, "") and key < RESERVED_PREFIX  # the history is never cached
             }
         return versions, Position(_strip_zeros(numbers), _checksum(watermarks, list(times.values())))
 
     async def _next_records(
         self, after: Position, watermarks: HighWatermarks
     ) -> tuple[list[int], dict[int, int], list[tuple[RecordId, int, ChangeRecord]]]:
-        """Return a position's number and time in each partition, and the next records with their times."""
+        """Check a position, and read the records that follow it.
+
+        Return the position's record number in each partition, the times of those records by partition, and the
+        following records with their ids and times.
+        """
         numbers = [*after.numbers, *[0] * (len(watermarks.numbers) - len(after.numbers))]
         if len(numbers) > len(watermarks.numbers) or any(
             number > end for number, end in zip(numbers, watermarks.numbers, strict=True)
@@ -188,10 +198,11 @@ class ChangeLogReader:
         )
 
     async def trim(self, *, before_us: int, max_changes: int, keep_from_us: int, now_us: int) -> TrimResult:
-        """Remove the records that are older than `before_us`, and further ones while there are over `max_changes` keys.
+        """Remove the records older than `before_us`, and then more while the log has over `max_changes` changes.
 
-        All from `keep_from_us` on stay. So does the last old record of each partition, because the cursors that have
-        read it are still good. All times are in Unix microseconds by the clock of the store, which is at `now_us`.
+        Records from `keep_from_us` on are never removed. The last old record of each partition stays too, because a
+        cursor that points at it has missed nothing and must remain valid. All times are in Unix microseconds by the
+        store's clock, and `now_us` is the present time.
         """
         watermarks = await self.watermarks()
         firsts, last_ids = await self._find_firsts(watermarks), _record_ids(watermarks.numbers)
@@ -202,7 +213,7 @@ class ChangeLogReader:
             headers = {id_: header for id_, header in zip(ids, await self._headers(ids), strict=True) if header}
             if len(headers) < len(ids):  # another node is trimming
                 break
-            # A record from a clock that was ahead for a moment would stop the trim until its time has come.
+            # Treat records from the future as old. They would otherwise stop the trim until their time has come.
             headers |= {
                 id_: replace(header, at_us=0) for id_, header in headers.items() if header.at_us > now_us + _FUTURE_US
             }
@@ -224,9 +235,9 @@ class ChangeLogReader:
         return TrimResult(records, start_us, more=rounds > _MAX_TRIM_ROUNDS)
 
     async def _find_firsts(self, watermarks: HighWatermarks) -> list[int]:
-        """Find the number of the first record of each partition by bisection, or 0.
+        """Return the number of the first record of each partition, or 0 for an empty partition.
 
-        A scan would have to pass all rows that the database has not vacuumed.
+        This uses bisection, because a scan would have to pass all deleted rows that the database has not vacuumed yet.
         """
         lows, highs = [1] * len(watermarks.numbers), list(watermarks.numbers)
         while middles := [
@@ -260,9 +271,10 @@ def _merge_by_time(
     watermarks: HighWatermarks,
     max_bytes: int,
 ) -> Iterator[RecordId]:
-    """Merge partitions by time.
+    """Yield the records of all partitions in the order of their times, up to about `max_bytes`.
 
-    Stop where one has further records, since these may be older than those of the others.
+    If a partition has more records than are given, stop after its last given record. Its next record may be older than
+    the remaining records of the other partitions.
     """
     cutoff_ids = {ids[-1] for ids in partitions} - set(_record_ids(watermarks.numbers))
     size_bytes = 0

@@ -1,6 +1,6 @@
 """What a process reports about itself.
 
-It measures time with its own monotonic clock. So restarts and wrong clocks do not change the sums.
+A process measures durations with its own monotonic clock, so restarts and wrong clocks do not distort the rates.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _KIND_OF: Final = {operation: kind for kind, operations in REQUEST_KINDS.items()
 class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a process. Other versions of kvcore read it too, so give each new field a default.
 
-    Of two reports of one process, the one with the higher `uptime_s` is newer.
+    If a process has two reports, the report with the higher `uptime_s` is newer.
     """
 
     id: str
@@ -96,16 +96,16 @@ def _name_buckets(buckets: Mapping[float, float]) -> dict[str, int]:
 
 
 def _is_error(operation: str, status: str) -> bool:
-    """Return True if the node has failed a request for keys or changes.
+    """Return True if a response means that the node has failed a request for keys or changes.
 
-    As in the alerts, 4xx and 501 do not count: the client has asked for something that it cannot have.
+    As in the alerts, 4xx and 501 do not count, because they mean that the request itself was at fault.
     """
     is_for_keys = operation in _KIND_OF or operation in ("listChanges", "none")
     return is_for_keys and status >= "500" and status != "501"
 
 
 def add_up(tables: Iterable[Mapping[K, N]]) -> dict[K, N]:
-    """Return the sum for each name."""
+    """Return one table with the sum of the values for each key."""
     total: dict[K, N] = {}
     for table in tables:
         for name, value in table.items():

@@ -1,4 +1,4 @@
-"""Saves the reports of this process in the store and in the cache, so that one of them may be down."""
+"""Saves the reports of this process in the store and in the cache, so that either may be down."""
 
 from __future__ import annotations
 
@@ -30,15 +30,17 @@ __all__ = ("FORGET_AFTER_S", "GONE_AFTER_S", "Reporter", "background_call")
 logger = logging.getLogger(__name__)
 
 GONE_AFTER_S: Final = 10.0
+"""A process whose last report is older than this counts as gone."""
 FORGET_AFTER_S: Final = 300.0
+"""A process whose last report is older than this is no longer shown."""
 _INTERVAL_S: Final = 2.0
 _WINDOW_SAMPLES: Final = 6
-"""A report has the counts since the oldest of so many samples: about ten seconds."""
+"""The samples of the metrics that are kept. A report counts from the oldest, so it covers about ten seconds."""
 _HEALTH_INTERVAL_S: Final = 15.0
 """A health check writes to the store and the queue, so it is rare while nothing points to a problem."""
 _PURGE_INTERVAL_S: Final = 60.0
 _CALL_TIMEOUT_S: Final = 4.0
-"""Well below `GONE_AFTER_S`: if one server of a tier hangs, the next report must reach another one in time."""
+"""Well below `GONE_AFTER_S`: if one server of a tier hangs, the next report must reach another server in time."""
 _LAST_REPORT_TIMEOUT_S: Final = 0.5
 _ALL_INTERFACES: Final = ("0.0.0.0", "::", "")  # noqa: S104 - only compared
 
@@ -46,20 +48,20 @@ _ALL_INTERFACES: Final = ("0.0.0.0", "::", "")  # noqa: S104 - only compared
 def background_call(
     tier: Tier[Any], operation: str, call: Callable[[], Awaitable[Any]], timeout_s: float = _CALL_TIMEOUT_S
 ) -> Callable[[], Awaitable[Any]]:
-    """Return `call`, which leaves the circuit breaker of requests alone.
+    """Return `call` with a deadline, and without the circuit breaker.
 
-    It raises `UnavailableError` if the backend fails, or takes longer than both `timeout_s` and the tier's deadline.
+    The returned function raises `UnavailableError` if the backend fails or is too slow.
     """
     return tier.without_breaker().guarded(operation, call, deadline_s=timeout_s)
 
 
 class Reporter:
-    """The reports of this process.
+    """Builds and saves the reports of this process.
 
     Args:
         process_id: The tag of the process.
         role: "node" or "worker".
-        tiers: Reports go to those with the capability REPORTS, which are in the attribute `report_tiers`.
+        tiers: All tiers. Reports go to the tiers with the capability REPORTS, which `report_tiers` lists.
         metrics: The source of the rates.
         check_health: Pings all tiers.
         get_phase: Returns "starting", "ready" or "draining".
@@ -158,7 +160,7 @@ class Reporter:
         await background_call(tier, "save_report", lambda: backend.save_report(self.process_id, data))()
 
     def _suspects_problem(self) -> bool:
-        """Return True if this process or a tier may be failing or recovering, without I/O."""
+        """Return True if this process or a tier may be failing or recovering. This calls no backend."""
         last = self.health.last
         components = last.components.values() if last else ()
         return (

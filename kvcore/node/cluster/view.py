@@ -1,6 +1,6 @@
 """The whole cluster as one node sees it: the reports of all processes, and the servers of each tier.
 
-It calls backends only while somebody asks, and all requests share these calls.
+The view calls backends only while clients ask for it, and all their requests share these calls.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ __all__ = ("ClusterView",)
 
 _INTERVAL_S: Final = 1.0
 _SERVER_INTERVALS_S: Final[dict[Kind, float]] = {"cache": _INTERVAL_S, "queue": 5.0, "store": 5.0}
-"""Brokers and database servers are asked over new connections, which cost them more."""
+"""How often the servers are asked. Brokers and databases are asked less often, because that needs new connections."""
 _SERVERS_TIMEOUT_S: Final = 30.0
-"""Only a last resort: a backend gives up on each server after its own connect timeout."""
+"""This is only a last resort, because a backend gives up on each server after its own connect timeout."""
 _RESULT_INTERVAL_S: Final = 0.25
 """How often the reports are added up. That takes time in proportion to their number."""
 _NOT_RUNNING: Final = ("stopped", "gone", "unknown")
 
 
 class _Process(NamedTuple):
-    """The newest report of a process, and what follows from its age."""
+    """The newest report of a process, its age, and the status that follows from both."""
 
     report: Report
     age_s: float
@@ -52,7 +52,7 @@ class _Process(NamedTuple):
 
 
 class ClusterView:
-    """The cluster of the node that has this reporter and these tiers."""
+    """Builds the cluster view for one node, from the node's own reporter and tiers."""
 
     def __init__(self, reporter: Reporter, tiers: Mapping[Kind, Tier[Any]]) -> None:
         self._reporter = reporter
@@ -69,7 +69,7 @@ class ClusterView:
         self._queue_stats: SharedCall[QueueStats] | None = None
         if (queue := tiers.get("queue")) is not None:
             self._queue_stats = SharedCall(background_call(queue, "stats", queue.backend.stats))
-        self._versions: dict[tuple[Kind, str], str] = {}  # for servers that are down
+        self._versions: dict[tuple[Kind, str], str] = {}  # the last known ones, to show while a server is down
         self._metrics = SharedCall(self._read_metrics)
         self._cluster = SharedCall(self._read_cluster)
 
@@ -92,7 +92,7 @@ class ClusterView:
 
     async def _read_cluster(self) -> Cluster:
         health, (processes, gap), queue, servers = await asyncio.gather(
-            self._reporter.health.latest(_INTERVAL_S),  # first, so that the report of this node has its result
+            self._reporter.health.latest(_INTERVAL_S),  # first, so that this node's own report can use the result
             self._read_processes(),
             self._read_queue_stats(),
             asyncio.gather(*map(self._read_servers, self._tiers)),
@@ -101,7 +101,7 @@ class ClusterView:
             kind: self._describe_tier(kind, health, states) for kind, states in zip(self._tiers, servers, strict=True)
         }
         problems = list(_find_problems(processes, tiers))
-        if gap and self._reports:  # without the capability, nothing is broken
+        if gap and self._reports:  # backends that cannot keep reports are not a fault
             problems.append(gap)
         if queue is not None and queue.consumers.get("writes") == 0:
             problems.append("no worker takes the writes from the queue: start one with `kvctl worker`")
@@ -128,6 +128,7 @@ class ClusterView:
             for kind, result in zip(self._reports, results, strict=True)
             if not isinstance(result, UnavailableError)
         ]
+        # A missing report proves that a process is gone only if the tier has been taking reports all along.
         silent_status = "gone" if any(map(self._reporter.is_reliable, readable)) else "unknown"
         newest: dict[str, _Process] = {}
         for report, age_s in sorted(self._decode_reports(), key=lambda pair: (pair[0].uptime_s, -pair[1])):
@@ -192,7 +193,7 @@ class ClusterView:
 
 
 def _without_replaced(processes: Sequence[_Process]) -> list[_Process]:
-    """Return the processes in order, without those that have ended and whose address a later one has taken."""
+    """Sort the processes. Leave out each process that has ended if a later process has taken its address."""
 
     def get_place(process: _Process) -> tuple[str, str, str]:
         return process.report.role, process.report.address, process.report.host

@@ -1,7 +1,8 @@
 """Combines concurrent calls into bulk calls.
 
-A set number of bulk calls can run at once. Meanwhile, new items wait in a list. When a call returns, the next one takes
-all of them, up to a limit. There is no timer: an idle node adds a few microseconds, a busy one makes large batches.
+A fixed number of bulk calls can run at once. Meanwhile, new items wait in a list. When a call returns, the next call
+takes all waiting items, up to a limit. There is no timer. So an idle node adds only a few microseconds to a call, and a
+busy node makes large batches.
 """
 
 from __future__ import annotations
@@ -23,11 +24,12 @@ from kvcore.node.requester import Requester, abandoned_error
 __all__ = ("Batcher", "linger")
 
 _MAX_LINGER_ITERATIONS: Final = 16
-"""How many iterations of the event loop a batch waits for more items."""
+"""For how many iterations of the event loop, at most, a batch waits for more items."""
 _WAKE_BATCH_SIZE: Final = 100
-"""How many callers to wake before other tasks run. Each of them needs some microseconds."""
+"""How many callers to wake at once. Waking thousands would delay all other tasks by milliseconds."""
 _TOO_LATE: Final = "no response within the deadline of the request (limits.read_deadline_s, limits.write_deadline_s)"
 _PENDING: Final[Any] = object()
+"""Stands for a result that has not arrived yet."""
 
 Item = TypeVar("Item")  # hashable if equal items are coalesced
 Result = TypeVar("Result")
@@ -44,7 +46,7 @@ async def linger(batch: Sized, max_size: int) -> None:
 
 
 class _Caller:
-    """One call of a batcher, and its results so far. `deadline_at` is a time of the event loop."""
+    """A task that waits for a batcher, and its results so far. `deadline_at` is a time of the event loop."""
 
     __slots__ = ("_timer", "_wakeup", "context", "error", "is_waiting", "pending_count", "requesters", "results")
 
@@ -53,7 +55,7 @@ class _Caller:
         self.results = [_PENDING] * count
         self.pending_count = count
         self.is_waiting = True
-        self.error: BaseException | None = None  # not a KvcoreError: it is raised
+        self.error: BaseException | None = None  # an unexpected exception, which the caller raises
         self.context = REQUEST_CONTEXT.get()
         self._wakeup: asyncio.Future[None] | None = None
         self._timer = None if deadline_at is None else asyncio.get_running_loop().call_at(deadline_at, self._time_out)
@@ -79,13 +81,16 @@ class _Caller:
         self.abort(UnavailableError(_TOO_LATE))
 
     def abort(self, error: KvcoreError) -> None:
-        """Make an error the result of each item that has none yet, and ignore later results."""
+        """Give an error to every item that has no result yet, and ignore later results."""
         self.results = [_copy_error(error) if result is _PENDING else result for result in self.results]
         self.pending_count, self.is_waiting = 0, False
         self.wake()
 
     def pop(self, start: int, on_result: Callable[[Any], None] | None) -> list[Any]:
-        """Return the results from a position up to the first one that is missing, and free them."""
+        """Return the results from a position up to the first missing result, and free them here.
+
+        For `on_result`, see `Batcher.iter_results`.
+        """
         if self.error is not None:
             raise self.error
         stop = self.results.index(_PENDING, start) if self.pending_count else len(self.results)
@@ -104,7 +109,7 @@ class _Caller:
 
 
 class _QueuedItem(msgspec.Struct, gc=False):
-    """An item, its bytes, its caller, and its position among the items of that caller."""
+    """An item, its size, its caller, and its position among the items of that caller."""
 
     item: Any
     size_bytes: int
@@ -115,12 +120,14 @@ class _QueuedItem(msgspec.Struct, gc=False):
 class Batcher(Generic[Item, Result]):
     """Passes the items of many concurrent callers to `call` together.
 
-    * `call` returns results or errors in the order of its items. It may return those of the first items only: the rest
-      is queued again.
-    * With `coalesce`, equal waiting items are sent once. An item never joins a running call, whose result may be too
-      old.
+    * `call` returns results or errors in the order of its items. It may stop after the first items, and the other
+      items then wait for the next call.
+    * With `coalesce`, equal waiting items are sent once. An item never joins a call that is already running,
+      because that call may have read its result before the item was asked for.
     * A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
-    * Items keep their order. `item_size` returns the bytes of an item; a call takes at most `batch_bytes`, or one item.
+    * Items keep their order. A call takes at most `batch` items and `batch_bytes` bytes, as `item_size` counts them. A
+      larger item goes alone.
+    * At most `in_flight` calls run at once, and at most `waiting` items with `waiting_bytes` bytes wait for them.
     * With `traced`, `REQUEST_CONTEXT` has the traces of all requests during a bulk call.
     """
 
@@ -171,12 +178,12 @@ class Batcher(Generic[Item, Result]):
         Args:
             items: The items.
             deadline_at: A time of the event loop. Items that have no result by then get `UnavailableError`.
-            on_result: Called with each result. If it raises a `KvcoreError`, that becomes the result of this item, and
-                of all items that have none yet.
-            requesters: The client of each item. If it leaves while the item waits, the item gets `UnavailableError`.
+            on_result: Called with each result. If it raises a `KvcoreError`, that error becomes the result of this item
+                and of all items that have no result yet.
+            requesters: The client of each item. An item whose client leaves before it is sent gets `UnavailableError`.
             inline: If the batcher is idle, make the call at once, in this task. That saves a task and two iterations of
-                the event loop. The call gets no items of others, and is cancelled with its caller. So use this only for
-                items that were collected already, and for a call that changes nothing.
+                the event loop. But the call does not wait for the items of other callers, and is cancelled with its
+                caller. So use this only if the caller has collected its items itself, and the call changes nothing.
         """
         if not items:
             return
@@ -233,7 +240,7 @@ class Batcher(Generic[Item, Result]):
         return caller
 
     def _schedule(self) -> None:
-        """Start the next bulk call if there is room for one."""
+        """Start the next bulk call if items wait and fewer than `in_flight` calls run."""
         if (
             self._waiting
             and not self._is_collecting
@@ -249,7 +256,7 @@ class Batcher(Generic[Item, Result]):
         self._schedule()
 
     def _pop_batch(self) -> list[_QueuedItem]:
-        """Remove the items of the next bulk call from the list. Return those whose callers still wait."""
+        """Take the items of the next bulk call from the list, and return the items whose callers still wait."""
         count, size_bytes = len(self._waiting), self._waiting_bytes
         if count > self._max_batch or size_bytes > self._max_batch_bytes:
             count = self._count_fitting()
@@ -266,6 +273,7 @@ class Batcher(Generic[Item, Result]):
         return batch
 
     def _count_fitting(self) -> int:
+        """Return how many of the waiting items fit into one call."""
         distinct: set[Any] = set()
         total = 0
         for count, queued in enumerate(self._waiting):
@@ -279,7 +287,8 @@ class Batcher(Generic[Item, Result]):
 
     async def _run(self) -> None:
         """Make a bulk call with the items that wait."""
-        # A single item is not likely to get company. A caller with several items has collected them already.
+        # Wait for more items only if several callers are arriving. A single item means that the node is idle. If the
+        # last caller has brought several items, it has already collected them itself.
         if len(self._waiting) > 1 and self._waiting_bytes <= self._max_batch_bytes and not self._waiting[-1].position:
             await linger(self._waiting, self._max_batch)
         batch = self._pop_batch()
@@ -325,7 +334,7 @@ class Batcher(Generic[Item, Result]):
     def _requeue_unfinished(
         self, batch: list[_QueuedItem], items: list[Item], results: Sequence[Result | KvcoreError]
     ) -> tuple[list[_QueuedItem], Sequence[Result | KvcoreError]]:
-        """Return what has a result, and the result of each. The rest waits again, in front."""
+        """Return the items that have a result, and their results. Put the others back at the front of the list."""
         if self._coalesce:
             by_item = dict(zip(items, results, strict=False))
             remaining = [queued for queued in batch if queued.item not in by_item]
@@ -359,8 +368,8 @@ def _fail(batch: list[_QueuedItem], error: BaseException) -> None:
 
 
 def _copy_error(error: BaseException) -> BaseException:
-    """Return a copy if possible: each `raise` adds to the traceback of an error."""
+    """Return a copy of an error if possible. Callers must not share one, since each `raise` adds to its traceback."""
     try:
         return copy.copy(error)
-    except Exception:  # noqa: BLE001 - the constructor of any exception class
+    except Exception:  # noqa: BLE001 - copying runs the error's constructor, which can raise anything
         return error

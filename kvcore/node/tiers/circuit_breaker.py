@@ -15,6 +15,7 @@ __all__ = ("BreakerState", "CircuitBreaker")
 logger = logging.getLogger(__name__)
 
 _MAX_LATE_TIMEOUTS: Final = 20
+"""So many late timeouts in a row are put down to a pause of this process: see `record_late_timeout`."""
 
 
 class BreakerState(StrEnum):
@@ -50,7 +51,7 @@ class CircuitBreaker:
         self.state = BreakerState.CLOSED
 
     def acquire(self) -> None:
-        """Allow a call. It must end with `record_success`, `record_failure` or `record_cancellation`.
+        """Ask to make a call. If it is allowed, the caller must report its end with one of the `record_` methods.
 
         Raises:
             CircuitOpenError: the breaker is open.
@@ -69,7 +70,7 @@ class CircuitBreaker:
             self._set_state(BreakerState.CLOSED)
 
     def record_failure(self) -> None:
-        """Record a call without a response, or one that the tier could not serve."""
+        """Record a call that got no response, or that the tier could not serve."""
         self._failure_count += 1
         if self.state is BreakerState.HALF_OPEN or self._failure_count >= self._max_failures:
             self._retry_at = self._clock() + self._recovery_s
@@ -79,19 +80,20 @@ class CircuitBreaker:
     def record_late_timeout(self) -> None:
         """Record a deadline that passed while this process was busy. The reply may have been there in time.
 
-        One pause ends all running calls like that. If many more end so without a response in between, the tier is down.
+        One pause of the process makes all its running calls time out, so a few late timeouts do not count as failures.
+        But if they go on without any response in between, the tier is down.
         """
         self._late_count += 1
         if self._late_count > _MAX_LATE_TIMEOUTS or self.state is BreakerState.HALF_OPEN:
             self.record_failure()
 
     def record_cancellation(self) -> None:
-        """Record a call that says nothing about the tier, because it was cancelled."""
+        """Record a call that says nothing about the tier, such as a cancelled call. The next call may be the trial."""
         if self.state is BreakerState.HALF_OPEN:
             self._set_state(BreakerState.OPEN)
 
     def record_ping(self) -> None:
-        """Record a response to a ping. It counts as a trial if no other call comes."""
+        """Record a response to a ping. It serves as the trial, so that the breaker of an idle node closes too."""
         if self.state is BreakerState.OPEN and self._clock() >= self._retry_at:
             self.record_success()
 

@@ -2,7 +2,7 @@
 
 A backend may refuse one item, or have a bug that one rare value triggers. `bisect` then makes the call for each half,
 and so on, until it has found the item. Before a write is blamed for a bug, the call is made with a *probe*, which is a
-harmless item. If that fails too, the whole backend is broken, and the caller tries again later.
+harmless item. If the probe fails too, the whole backend is broken, and the caller tries again later.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PROBE: Final = Mutation("kvcore.probe", Entry(ZERO))
 KEY_UNAVAILABLE: Final = ApplyResult(ApplyStatus.UNKNOWN, ZERO)
 """The result of a mutation that got no reply although the store works for other keys. It must be sent again."""
 _MAX_FAILED_CALLS: Final = 24
-"""Failed calls after which the backend counts as broken. Enough to find two items among a thousand."""
+"""After so many failed calls, the backend counts as broken. They suffice to find two bad items among a thousand."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -49,10 +49,10 @@ async def bisect(
     items: Sequence[Item],
     recover: Callable[[Sequence[Item], KvcoreError], Awaitable[Sequence[Result] | None]],
 ) -> Sequence[Result]:
-    """Return the results of a bulk call. Like the call, this may return those of the first items only.
+    """Return the results of a bulk call. Like the call, this may return results for the first items only.
 
-    After an error, `recover` gets the items of the failed call. It returns their results, or raises, or returns None to
-    have the call repeated for each half. For a single item, it must not return None.
+    After an error, `recover` gets the items of the failed call. It can return their results or raise an error. If there
+    are several items, it can also return None, and the call is then repeated for each half of them.
     """
     try:
         return await call(items)

@@ -17,14 +17,16 @@ T = TypeVar("T")
 _WAIT_S: Final = 0.5
 """How long `latest` waits for a call if the previous result is recent."""
 _MAX_WAIT_S: Final = 3.0
+"""How long `latest` waits for a call otherwise."""
 _RECENT_S: Final = 5.0
-"""For how long after its interval a result is recent."""
+"""A result counts as recent until it is this much older than the interval that the caller asks for."""
 
 
 class SharedCall(Generic[T]):
     """Runs a call on demand, one at a time. The methods differ in how old a result may be.
 
-    A caller that stops waiting does not cancel the call: a backend may then drop connections that requests use.
+    A caller that stops waiting does not cancel the call, because a cancellation can make a backend drop connections
+    that requests use.
 
     Attributes:
         last: The result of the last successful call of `recent` or `latest`, however old, or None.
@@ -49,15 +51,18 @@ class SharedCall(Generic[T]):
         task = self._task or self._start(keep=False)
         result = await asyncio.shield(task)
         if self._task is task:
-            self._task = None  # the result may be large
+            self._task = None  # free the result, which may be large
         return _unwrap(result)
 
     async def recent(self, interval_s: float) -> T:
-        """Return the result of a call that runs or began within `interval_s`, or else of a new one. Raise its error."""
+        """Return the result of the last call, or raise its error.
+
+        Make a new call first, unless the last call is still running or began less than `interval_s` ago.
+        """
         return _unwrap(await asyncio.shield(self._join(interval_s)))
 
     async def latest(self, interval_s: float) -> T | UnavailableError:
-        """Like `recent`, but return the previous result if the call is slow, and return errors, not raise them."""
+        """Like `recent`, but return the previous result if the call is slow. An error is returned, not raised."""
         task = self._join(interval_s)
         if not task.done():
             wait_s = _WAIT_S if self._is_recent(interval_s) else _MAX_WAIT_S
@@ -79,7 +84,7 @@ class SharedCall(Generic[T]):
 
     def _start(self, *, keep: bool) -> asyncio.Task[T | UnavailableError]:
         self._started_at, self._has_begun = self._now_s(), False
-        # The call serves many requests, so it must not have the trace of the first.
+        # The call serves many requests, so it must not inherit the trace of the first request.
         self._task = asyncio.create_task(self._run(keep=keep), context=contextvars.Context())
         return self._task
 

@@ -43,7 +43,10 @@ __all__ = ("CallOutcome", "Tier", "ping", "with_none_results")
 logger = logging.getLogger(__name__)
 
 _MAX_LATE_S: Final = 0.1
-"""A deadline that is noticed later shows that this process was busy, as with a large value. The tier may be fine."""
+"""If a timeout is noticed this much after its deadline, this process was busy, for example copying a large value.
+
+The tier may then have replied in time, so such a timeout does not count as an ordinary failure.
+"""
 
 B = TypeVar("B")
 P = ParamSpec("P")
@@ -52,7 +55,7 @@ Result = TypeVar("Result")
 
 
 CallOutcome = Literal["ok", "overloaded", "unavailable", "timeout", "fault", "cancelled"]
-"""How a call to a backend ended. "fault": it raised an exception that its contract does not allow."""
+"""How a call to a backend ended. "fault": the backend raised an exception that its contract does not allow."""
 
 CallObserver = Callable[[CallOutcome, float], None]
 """Called with the outcome of a call and its duration in seconds."""
@@ -69,10 +72,9 @@ class Tier(Generic[B]):
         kind: "cache", "queue" or "store".
         backend: The open backend.
         settings: The name of the backend, and the deadline of its calls.
-        tuning: The other limits of its calls.
+        tuning: The limits of the circuit breaker and of bulk calls.
         clock: Returns seconds, for the circuit breaker.
-        call_observer: Returns the function that is called with the outcome of each call, given the name of the
-            operation.
+        call_observer: Takes the name of an operation, and returns the function that counts the calls of that operation.
         on_state_change: Called with each new state of the circuit breaker.
         on_refused: Called for each call that the circuit breaker refused.
         tracer: Makes a span for each call.
@@ -150,7 +152,7 @@ class Tier(Generic[B]):
                 ) from None
             except responses as error:
                 outcome = _classify_response(error)
-                self.breaker.record_success()  # it responded, and an open breaker would refuse reads too
+                self.breaker.record_success()  # a full or read-only tier can still serve reads
                 raise
             except UnavailableError:
                 outcome = "unavailable"
@@ -158,8 +160,8 @@ class Tier(Generic[B]):
                 raise
             except (KeyboardInterrupt, GeneratorExit):
                 raise
-            # A bug in a backend must not stop the node. SystemExit and panics of Rust extensions are not an
-            # `Exception`.
+            # A bug in a backend must not stop the node. Catch more than `Exception`, because SystemExit, a panic of a
+            # Rust extension and a stray CancelledError do not inherit from it.
             except BaseException as error:
                 task = asyncio.current_task()
                 if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
@@ -179,12 +181,12 @@ class Tier(Generic[B]):
         return wrapper if self.tracer is None else self._with_span(self.tracer, operation, wrapper)
 
     def describe_deadline(self, timeout_s: float) -> str:
-        """Return a timeout for a message, with its setting if it is the tier's deadline."""
+        """Return a timeout as text for an error. If it is the tier's deadline, name the setting that raises it."""
         advice = f": if its server is far away, raise {self.kind}.deadline_s"
         return f"{timeout_s:g} s{advice if timeout_s == self.settings.deadline_s else ''}"
 
     def without_breaker(self) -> Tier[B]:
-        """Return the tier with a circuit breaker that never opens, for calls that are not ordinary requests."""
+        """Return a copy of the tier whose calls neither obey nor affect the circuit breaker."""
         tier = copy.copy(self)
         tier.breaker = CircuitBreaker(self.name, failures=sys.maxsize, recovery_s=0)
         return tier
@@ -210,7 +212,7 @@ class Tier(Generic[B]):
 
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
             context = REQUEST_CONTEXT.get()
-            if not is_sampled(context.traceparent):  # or background work of the node, which belongs to no trace
+            if not is_sampled(context.traceparent):  # background work has no trace at all
                 return await call(*args, **kwargs)
             with start_span(tracer, name, "client", context, attributes):
                 return await call(*args, **kwargs)
@@ -228,7 +230,7 @@ class Tier(Generic[B]):
     ) -> Batcher[Item, Result]:
         """Return a batcher over `call`, with this tier's limits.
 
-        `item_size` returns the approximate size of an item in bytes. `in_flight` replaces that of the tier.
+        `item_size` returns the approximate size of an item in bytes. `in_flight` overrides how many calls run at once.
         """
         if in_flight is None:
             in_flight = self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight
@@ -250,13 +252,14 @@ class Tier(Generic[B]):
 class _Timeouts:
     """Cancels calls that take longer than `timeout_s`, as `asyncio.timeout` does.
 
-    All calls share one timer, which stays set when they end. A timer for each would cost more than many calls do.
-    Deadlines are kept by task, so a call must not contain another call with the same `_Timeouts`.
+    Setting and cancelling a timer for each call would cost more than a fast call itself. So all calls share one timer,
+    which is set for the earliest deadline and is never cancelled. Each task has one deadline, so a call must not
+    contain another call with the same `_Timeouts`.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._deadlines: dict[asyncio.Task[Any], float] = {}  # the earliest first
+        self._deadlines: dict[asyncio.Task[Any], float] = {}  # in the order of their times
         self._has_timer = False
 
     def limit(self, call: Callable[P, Awaitable[Result]]) -> Callable[P, Awaitable[Result]]:
@@ -272,7 +275,8 @@ class _Timeouts:
             try:
                 return await call(*args, **kwargs)
             except asyncio.CancelledError as error:
-                if task in deadlines or task.cancelling() > cancellations + 1:  # somebody else has cancelled it
+                # `_cancel_late` removes the deadline and cancels once. Any other cancellation is not a timeout.
+                if task in deadlines or task.cancelling() > cancellations + 1:
                     raise
                 raise TimeoutError from error
             finally:
@@ -283,7 +287,7 @@ class _Timeouts:
 
     def _set_timer(self, due_at: float) -> None:
         self._has_timer = True
-        # The context of a request would keep that request in memory.
+        # Use an empty context, because the timer would otherwise keep the current request in memory.
         asyncio.get_running_loop().call_at(due_at, self._cancel_late, due_at, context=Context())
 
     def _cancel_late(self, due_at: float) -> None:
@@ -309,7 +313,7 @@ def _classify_response(error: KvcoreError) -> CallOutcome:
 
 
 async def ping(tier: Tier[Any]) -> ComponentHealth:
-    """Return the health of a tier."""
+    """Ping a tier, even if its circuit breaker is open, and return its health."""
     started_at = time.perf_counter()
     server = detail = ""
     is_full = False
@@ -321,7 +325,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
         detail = f"no response within {tier.describe_deadline(tier.settings.deadline_s)}"
     except UnavailableError as error:
         detail = str(error)
-        is_full = isinstance(error, DiskFullError)  # it still serves reads and deletes
+        is_full = isinstance(error, DiskFullError)  # a full store still serves reads and deletes
     except Exception as error:  # a bug in the backend
         logger.exception("%s raised an unexpected error", tier.name)
         detail = type(error).__name__
@@ -341,7 +345,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
 def with_none_results(
     call: Callable[[Sequence[Item]], Awaitable[Any]],
 ) -> Callable[[Sequence[Item]], Awaitable[Sequence[None]]]:
-    """Return `call`, which now returns None for each item, as a batcher needs it."""
+    """Adapt a bulk call without a result to a batcher, which needs one result for each item."""
 
     async def wrapper(items: Sequence[Item]) -> Sequence[None]:
         await call(items)

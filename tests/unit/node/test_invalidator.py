@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvcore.backends import Channel
-from kvcore.errors import OverloadedError, UnavailableError
+from kvcore.errors import OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.metrics.families import Metrics
 from tests.support.fake_cluster import FakeCluster, SingleKeyService, write_status
@@ -179,5 +179,6 @@ async def test_a_write_that_is_rejected_before_its_install_is_not_cached(monkeyp
 
     monkeypatch.setattr(cluster.queue, "publish", confirm_late)
     async with cluster.run_worker():
-        await cluster.node().put("key", b"poison")
+        with pytest.raises(RejectedByStoreError):  # the cache refuses the write, so the node asks the store
+            await cluster.node().put("key", b"poison")
     assert (await read(cluster.service))[0] == b"old"
