@@ -1,7 +1,8 @@
 """The operations of the cache as Redis commands.
 
-A slot is a Redis key. A lease is stored as "L" and its id. An entry is stored as a msgpack array that begins with the
-version, so the scripts read only the first bytes. Redis expires slots, and evicts slots when its memory is full.
+A slot is a Redis key. A lease is stored as "L" followed by its id. An entry is stored as a msgpack array that begins
+with the version, so a script can compare versions without reading the value. Redis itself removes slots when their TTL
+ends, and evicts them when its memory is full.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from kvcore_cache_redis.settings import RedisSettings
 
 __all__ = ("RedisCache", "open_redis")
 
-# Limits of one command, since Redis executes commands one after the other.
+# The limits of one command. Redis runs one command at a time, so a large command would delay all other clients.
 _MAX_SLOTS: Final = 256
 _MAX_BYTES: Final = 1 << 20
 
@@ -59,7 +60,7 @@ _INVALIDATE: Final = Script("head", "invalidate")
 _RAISE_FLOOR: Final = Script("raise_floor")
 _SCAN: Final = Script("head", "scan")
 
-_CACHE_FLOOR_KEY: Final = ""  # not a valid key
+_CACHE_FLOOR_KEY: Final = ""  # the cache floor has the slot of the empty key, which no client can use
 _LEASE: Final = ord("L")
 _GLOB_CHARACTER: Final = re.compile(r"[\\*?\[\]]")
 
@@ -72,8 +73,8 @@ T = TypeVar("T")
 class RedisCache(Cache, AcceptedWrites, Reports, Status):
     """A cache in Redis.
 
-    With a server in cluster mode it acts like a cache that evicts everything at once. Errors would make the workers
-    queue their refreshes forever.
+    Redis Cluster is not supported. With a server in cluster mode, the operations on slots do not fail, but act like a
+    cache that evicts everything at once. If they failed, workers would retry their refreshes forever.
     """
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
@@ -87,9 +88,9 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         if not keys or self._monitor.is_cluster:
             return [None] * len(keys)
-        if len(keys) == 1:  # a script would copy the value twice more
+        if len(keys) == 1:  # a plain GET, because a script would copy the value two more times
             return [_decode_entry(await self._monitor.master().get(keys[0]))]
-        first_chunk = next(_chunks(keys, len))  # the core asks for the others
+        first_chunk = next(_chunks(keys, len))  # the core asks again for the remaining keys
         slots = await self._monitor.master().run(_READ, first_chunk, [MAX_READ_BYTES])
         return [_decode_entry(slot) for slot in slots]
 
@@ -138,7 +139,9 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
         return stale
 
     async def raise_cache_floor(self, version: Version) -> None:
-        if not self._monitor.is_cluster:  # after any other error, other processes may still use the cache
+        # Cluster mode is the only failure that may be ignored, because no process can have cached anything. After any
+        # other failure, other processes may still be using the cache, so the caller must get the error.
+        if not self._monitor.is_cluster:
             await self._monitor.master().run(_RAISE_FLOOR, [_CACHE_FLOOR_KEY], [version])
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
@@ -172,7 +175,8 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
     async def stats(self) -> CacheStats:
         """Return the statistics.
 
-        The memory and the evictions for memory are those of the whole server, or 0 without INFO.
+        The used memory, and the evictions for lack of memory, are figures of the whole server. They are 0 if the server
+        forbids INFO.
         """
         master = self._monitor.master()
         info: dict[str, Any] = {}
@@ -250,7 +254,7 @@ def _parse_reservation(reply: int | bytes) -> Reservation:
 
 @asynccontextmanager
 async def open_redis(settings: RedisSettings, tracker: IdentityTracker | None = None) -> AsyncIterator[RedisCache]:
-    """Yield the cache after the first search for the master, whether it was successful or not.
+    """Yield the cache once the first search for the master has ended, even if it has found none.
 
     Raises:
         SettingsError: The settings name no server, or a certificate cannot be used.

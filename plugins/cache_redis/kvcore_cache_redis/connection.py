@@ -23,7 +23,8 @@ class Connector:
     """Makes clients for the Redis servers, or for the Sentinels, as the settings say.
 
     Attributes:
-        timeout_s: The time limit for connecting, and for each command of a check. Callers apply it.
+        timeout_s: The time limit for connecting, and for each command of a check. The clients do not enforce it for
+            commands, so callers must.
 
     Raises:
         SettingsError: The settings name no server, or a certificate cannot be used.
@@ -36,7 +37,7 @@ class Connector:
             raise SettingsError("set cache.redis.sentinels, or cache.redis.url for a single server")
         self._options: dict[str, Any] = {
             "credential_provider": _Credentials(settings, to_sentinels=to_sentinels),
-            "protocol": 2,  # needs no HELLO
+            "protocol": 2,  # version 2 needs no HELLO command, which a server may forbid
             "driver_info": None,
             "decode_responses": True,
             "socket_timeout": None,
@@ -58,7 +59,7 @@ class Connector:
 
 
 class _Credentials(CredentialProvider):
-    """The user and the password that the settings have now. redis-py asks for them when it connects."""
+    """Gives redis-py the current user and password for each new connection, so a changed password file takes effect."""
 
     def __init__(self, settings: RedisSettings, *, to_sentinels: bool) -> None:
         self._settings = settings
@@ -72,12 +73,12 @@ class _Credentials(CredentialProvider):
         if (url := settings.parsed_url) is None:
             return settings.username, settings.password
         password = url.password or settings.password
-        if password is None and url.username:  # redis-cli reads redis://text@host like this
+        if password is None and url.username:  # as in redis-cli, "text" in redis://text@host is the password
             return settings.username, Secret(url.username)
         return url.username or settings.username, password
 
     async def get_credentials_async(self) -> Any:
-        """Return the arguments of AUTH. Without any, redis-py does not send it."""
+        """Return the arguments of AUTH. If there are none, redis-py does not send that command."""
         username, password = self._read()
         if password is None:
             return ()
@@ -97,7 +98,7 @@ class _TlsConnection(SSLConnection):
 
 
 def _tls_files(settings: RedisSettings) -> tuple[str | None, str | None, str | None]:
-    """Return the files of the authorities, the certificate and its key."""
+    """Return the files of the trusted certificates, of the client certificate, and of its key."""
     ca_file, cert_file, key_file = settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file
     if url := settings.parsed_url:
         return url.ca_file or ca_file, url.cert_file or cert_file, url.key_file or key_file

@@ -141,7 +141,7 @@ async def _check_sentinel(examination: _Examination, client: Redis, info: _Info,
 
 
 def _compare_sentinels(sentinels: Sequence[_Examination], settings: RedisSettings) -> _Examination:
-    """Examine what the Sentinels say together."""
+    """Compare the replies of all Sentinels, and check that a failover is possible."""
     examination = _Examination(f"master {settings.master_name!r}")
     named_masters = [
         f"{sentinel.master} by {sentinel.subject}" for sentinel in sentinels if sentinel.master is not None

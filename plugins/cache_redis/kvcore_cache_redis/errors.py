@@ -56,7 +56,7 @@ _FORBIDDEN: Final = (
 _DATABASE: Final = ("it refuses to select the database", "use database 0 in cache.redis.url and cache.redis.database")
 _NO_WRITES: Final = ("it refuses writes", "check its replicas (min-replicas-to-write) and its disk")
 
-# What an exception means, and what to do. One without an entry has the meaning of its base class.
+# What each exception means, and what to do. An exception that is not listed has the meaning of its base class.
 _EXPLANATIONS: Final[dict[type[BaseException], tuple[str, str]]] = {
     exceptions.AuthenticationError: _LOGIN,
     exceptions.AuthenticationWrongNumberOfArgsError: _LOGIN,
@@ -83,7 +83,7 @@ _EXPLANATIONS: Final[dict[type[BaseException], tuple[str, str]]] = {
 
 
 def is_cluster(error: BaseException | None) -> bool:
-    """Return True if only a server in cluster mode causes this error."""
+    """Return True if this error shows that the server runs in cluster mode."""
     return isinstance(
         error, exceptions.ClusterCrossSlotError | exceptions.ClusterDownError | exceptions.AskError
     ) or _reply_matches(error, "in cluster mode|CROSSSLOT")
@@ -106,7 +106,7 @@ def _reply_matches(error: BaseException | None, pattern: str) -> bool:
 
 
 def describe(error: Exception) -> str:
-    """Return the type and text of an error, without the arguments that Redis repeats: they may have a password."""
+    """Return the type and text of an error, without any command arguments in it, which may include a password."""
     return f"{type(error).__name__}: {str(error).partition(', with args')[0]}"
 
 

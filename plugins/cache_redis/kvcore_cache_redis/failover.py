@@ -1,16 +1,19 @@
 """Finds the master, checks it, and replaces it after a failover.
 
-One task does this, and calls use the master that it has found, or fail at once. It guarantees, for servers with
-Sentinels:
+One background task does this. Calls use the master that the task has found, or fail at once if there is none. With
+Sentinels, two rules make sure that no two nodes use different masters at the same time:
 
 * A node uses a master only for `CHECK_VALID_S` after a successful check: the server said that it is the master and
-  accepts writes, and no Sentinel that replied knew of a newer failover. Checks run twice a second, and when a call
-  fails. So a node soon leaves a former master that was paused or cut off and still considers itself the master.
-* A new generation is used only `CHECK_VALID_S` after a node has first seen it. By then, no node uses the previous
-  generation, so no node can miss the refreshes of another.
+  accepts writes, and no Sentinel that replied knew of a newer failover. Checks run twice a second, and whenever a call
+  fails. So a node soon leaves a former master that was paused or cut off, and still considers itself the master.
+* A new generation (see `master`) is used only `CHECK_VALID_S` after a node has first seen it.
 
-Limitation: a node that is cut off together with a former master, from all Sentinels that know of the failover, uses
-that server until it refuses writes. `min-replicas-to-write` limits that time.
+For example, node A finds a new master at second 10. Node B last checked the former master just before the failover, so
+it may read from there until second 12. If A wrote to the new master at once, B would miss that write and serve an old
+value. So A reads from the store until second 12, and only then uses the new master.
+
+Limitation: a network partition can separate a node and the former master from all Sentinels that know of the failover.
+That node then uses the former master until it refuses writes. `min-replicas-to-write` limits that time.
 """
 
 from __future__ import annotations
@@ -37,13 +40,13 @@ _CLOSED: Final = "the cache is closed"
 
 
 class MasterMonitor:
-    """Holds the current master while `run` runs.
+    """Keeps track of the current master, as long as the task `run` is running.
 
     Attributes:
-        initialized: Set when the first master may be used, or the first search has failed.
+        initialized: Set when the first master may be used, or when the first search has failed.
         retries: How often the search for a master was repeated.
         is_cluster: The server runs in cluster mode, so no process can have cached anything.
-        is_unusable: The server runs in cluster mode, or forbids a command. Waiting does not help.
+        is_unusable: The server runs in cluster mode or forbids a command, so waiting will not help.
     """
 
     def __init__(self, settings: RedisSettings, tracker: IdentityTracker | None = None) -> None:
@@ -101,7 +104,7 @@ class MasterMonitor:
                     await self._use_master(address, requested_at)
             except UnavailableError as error:
                 self._set_unavailable_reason(str(error))
-            except Exception as error:  # else nothing would look for the master again
+            except Exception as error:  # the task must go on, or nothing would look for the master any more
                 logger.exception("unexpected error while watching the Redis master")
                 self._reason = f"unexpected {type(error).__name__}"
             self.initialized.set()
@@ -112,11 +115,15 @@ class MasterMonitor:
     async def aclose(self) -> None:
         """Close all connections, after `run` was cancelled."""
         if self._latest_master is not None:
-            await self._latest_master.aclose(_CLOSED)  # `run` may have been cancelled while it did this
+            await self._latest_master.aclose(_CLOSED)  # `run` may have been cancelled while closing it
         await asyncio.gather(*map(close, self._sentinels.values()))
 
     async def _use_master(self, address: Address, requested_at: float) -> None:
-        """Use the server at this address, which was named at `requested_at`, while it is the master."""
+        """Use the server at this address for as long as it is the master.
+
+        `requested_at` is when the Sentinels were asked for the address. The first check counts from that time, because
+        a failover may have happened since.
+        """
         self._latest_master = master = Master(address, self._server_connector, self._settings, self._tracker)
         try:
             await master.check()
@@ -127,7 +134,7 @@ class MasterMonitor:
             logger.info("the cache is %s", master)
             asyncio.get_running_loop().call_at(
                 master.usable_at + 0.01, self.initialized.set
-            )  # timers may be 1 ms early
+            )  # 10 ms later, because timers may fire 1 ms early
             while True:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_INTERVAL_S):
@@ -142,26 +149,27 @@ class MasterMonitor:
             await master.aclose(self._reason)
 
     async def _check(self, master: Master) -> None:
-        """Check the master, and ask the Sentinels for it at the same time.
+        """Check the master, and at the same time ask the Sentinels whether it still is the master.
 
-        After a timeout, the last check stays valid for its time. This process or the server may only have been busy.
+        A timeout is not a failure while the previous check is still valid, because this process or the server may only
+        have been busy.
 
         Raises:
-            UnavailableError: It is not the master any more.
+            UnavailableError: The server has failed, or is not the master any more.
         """
         failure, addresses = await asyncio.gather(master.check(), self._find_master_addresses(), return_exceptions=True)
         now_s = asyncio.get_running_loop().time()
         if failure is not None and not (is_timeout(failure.__cause__) and master.is_checked(now_s)):
             raise failure
         if isinstance(addresses, UnavailableError):
-            return  # the master stays if no Sentinel replies
+            return  # if no Sentinel replies, keep using the master
         if isinstance(addresses, BaseException):
             raise addresses
         if master.address not in addresses:
             raise UnavailableError(f"the Sentinels have replaced {master}", outcome="not-applied")
 
     async def _find_master_addresses(self) -> Sequence[Address]:
-        """Return the address of the master: several while the Sentinels disagree.
+        """Return the address of the master, or several addresses if the Sentinels disagree.
 
         Raises:
             UnavailableError: No Sentinel replies.
@@ -172,14 +180,14 @@ class MasterMonitor:
         valid_replies = [reply for reply in replies if isinstance(reply, _SentinelReply)]
         if not valid_replies:
             raise UnavailableError("; ".join(map(str, replies)), outcome="not-applied")
-        # Each failover increases the epoch. Sentinels with an older one may name a former master.
+        # Each failover increases the epoch. Ignore Sentinels with an older epoch, which may name a former master.
         newest = max(reply.epoch for reply in valid_replies)
         return list(dict.fromkeys(reply.master for reply in valid_replies if reply.epoch == newest))
 
     async def _query_sentinel(self, sentinel: Address) -> _SentinelReply | UnavailableError:
-        """Ask a Sentinel for the master.
+        """Ask a Sentinel for the master, waiting up to `connect_timeout_s` for the connection and again for the reply.
 
-        One that does not reply costs `connect_timeout_s`, while the others are asked.
+        A failure is returned, not raised, because the other Sentinels may still reply.
         """
         name = self._settings.master_name
         try:

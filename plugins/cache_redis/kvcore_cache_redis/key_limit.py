@@ -1,7 +1,7 @@
 """Counts the keys of the cache, and enforces `max_keys`.
 
-Both scan the slots, so keys of other applications never count. An index would slow down every write, and would keep the
-names of keys that Redis has evicted.
+Both are done by scanning for the names of slots, so the keys of other applications never count. An index of the slots
+would avoid the scan, but would slow down every write, and would still list the keys that Redis has evicted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _COUNT: Final = Script("count")
 _EVICT: Final = Script("head", "evict")
 _MAX_COUNTED_PAGES: Final = 20
 _RECOUNT_FRACTION: Final = 0.05
-"""The part of `max_keys` that a process adds before it counts them again."""
+"""A process counts the keys again when it has added this fraction of `max_keys`."""
 _DELAY_FACTOR: Final = 10
 _MIN_DELAY_S: Final = 0.2
 
@@ -38,19 +38,23 @@ async def count_keys(master: Master) -> int:
         total += int(count)
         if cursor == b"0":
             return total
-    # With its bits reversed, a cursor is the part of the hash table that was scanned.
+    # Estimate the total from the part that was scanned. A SCAN cursor with its 64 bits reversed, divided by 2**64, is
+    # the fraction of the hash table that the scan has covered.
     return (total << 64) // int(f"{int(cursor):064b}"[::-1], 2)
 
 
 class KeyLimit:
-    """Evicts the entries that expire first, as `volatile-ttl` does. So accepted writes that the store lacks go last."""
+    """Enforces `max_keys` by evicting the entries that expire first, as the Redis policy `volatile-ttl` does.
+
+    Accepted writes that are not stored yet have the longest TTLs, so they are evicted last.
+    """
 
     def __init__(self, monitor: MasterMonitor, max_keys: int | None) -> None:
         self._monitor = monitor
         self._max_keys = max_keys or 0
         self._added_count = 0
         self._eviction_due = asyncio.Event()
-        self._eviction_due.set()  # the limit may be lower than before
+        self._eviction_due.set()  # check at the start, in case the limit was lowered
 
     def record_added(self, count: int) -> None:
         """Note that this process has filled empty slots."""
@@ -69,11 +73,12 @@ class KeyLimit:
                 delay_s = _DELAY_FACTOR * (time.monotonic() - started_at)
             except UnavailableError:
                 self._eviction_due.set()
-            except Exception:  # else nothing would enforce the limit again
+            except Exception:  # the task must go on, or nothing would enforce the limit any more
                 logger.exception("unexpected error while evicting keys")
-            await asyncio.sleep(max(_MIN_DELAY_S, delay_s))  # leaves most of the time to requests
+            await asyncio.sleep(max(_MIN_DELAY_S, delay_s))  # so that eviction takes at most a tenth of the time
 
     async def _evict(self, master: Master) -> None:
+        """Count the entries by expiry in a first scan, and remove the excess that expires first in a second scan."""
         expiring = await self._sweep(master, 0, 0)
         remaining = excess = expiring.total() - self._max_keys
         if excess <= 0:
@@ -81,12 +86,16 @@ class KeyLimit:
         for second in sorted(expiring):
             remaining -= expiring[second]
             if remaining <= 0:
-                # Processes that do this at the same time find about the same second, and so remove the same entries.
+                # If several processes evict at once, they find about the same second. So they remove the same entries,
+                # instead of each removing the whole excess.
                 await self._sweep(master, second, excess)
                 return
 
     async def _sweep(self, master: Master, expires_by: int, max_removed: int) -> Counter[int]:
-        """Remove entries that expire by `expires_by`. Count the others by the second in which they expire."""
+        """Scan all slots, and remove up to `max_removed` entries that expire by the second `expires_by`.
+
+        Return how many of the remaining entries expire in each second. Seconds are those of the monotonic clock.
+        """
         expiring, cursor, total = Counter[int](), None, 0
         while cursor != b"0":
             max_ttl_ms = math.ceil(1000 * (expires_by - time.monotonic()))

@@ -1,17 +1,22 @@
-"""The connections to a Redis master, and the check that it still is the master, in the same generation.
+"""The connections to a Redis master, and the check that this server is still the master and has lost no writes.
 
-Every key contains the name of a generation, and a new generation begins with an empty cache. So nothing comes back that
-a node has replaced or forgotten. A new generation begins when the server restarts or is promoted: it may have loaded an
-old snapshot, or missed the last writes as a replica. `lua/generation.lua` decides this in the server.
+**Generations.** A cache must never bring back an entry that was replaced. But a restarted server may have loaded an old
+snapshot, and a promoted replica may have missed the last writes. For example, a node replaces version 4 of a key with
+version 5, the master fails before replicating that, and the promoted replica serves version 4 again. To prevent this,
+the name of every slot contains the name of a *generation*. A restart or a promotion begins a new generation, so the
+nodes see an empty cache, and the old slots expire unused. `lua/generation.lua` detects this in the server, from the
+replication id that INFO shows.
 
-If the server forbids INFO, a generation has a random name and a *marker*: a script with that name in it. Since 7.0,
-Redis neither saves nor replicates scripts. So a server that does not know the marker was restarted or promoted.
+If the server forbids INFO, a generation gets a random name and a *marker*: a small script that contains this name.
+Since version 7.0, Redis neither saves nor replicates scripts. So a server that no longer knows the marker has been
+restarted or promoted.
 
-A new identity of the store, as after its failover, begins a generation too. The old entries may have writes that the
-promoted server lacks.
+A new identity of the store, as after a failover of the database, also begins a generation. The old entries may contain
+writes that the promoted database lacks.
 
-The record of the generation is the hash `<namespace>.era`. It also has the newest identity of the store, the counters,
-and the checkpoint in a field that is named after the generation. The namespace ends with the id of the store.
+The hash `<namespace>.era` is the *record* of the current generation. It also holds the newest identity of the store,
+the counters for the statistics, and the checkpoint, in a field that is named after the generation. The namespace ends
+with the id of the store.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ logger = logging.getLogger(__name__)
 Argument = str | bytes | int
 
 CHECK_VALID_S: Final = 2.0
-"""How long a node uses a master after a successful check."""
+"""How long a successful check is valid. After this time, a node stops using the master until a check succeeds again."""
 _RETRY_DELAY_S: Final = 0.05
 
 
@@ -69,6 +74,7 @@ _MARKER: Final = "return 'kvcore era {}'"
 
 
 def _check_keys(namespace: str) -> tuple[str, ...]:
+    """Return the key of the generation's record, an unused key, and an unused key that is named like a slot."""
     return f"{namespace}.era", f"{namespace}.check", f"{namespace}:check"
 
 
@@ -90,11 +96,12 @@ class Master:
     """A server that should be the master. Use it only after a successful `check`.
 
     Attributes:
-        client: For commands that are not urgent.
+        client: A client of redis-py for checks and administration. Requests use the faster `execute`.
         namespace: The first part of all keys.
         prefix: The first part of the keys of all slots.
-        checked_at: Start of the last successful check. This and the following are times of the event loop's clock.
-        usable_at: When the cache may be used. Before, other nodes may still use the former master.
+        checked_at: When the last successful check began, by the event loop's clock.
+        usable_at: When this node may start to use the cache, by the same clock. Until then, other nodes may still be
+            using the previous generation.
         check_requested: Set when a call fails, to ask for a check.
     """
 
@@ -111,8 +118,8 @@ class Master:
         self._store = tracker.newest
         self.namespace = settings.namespace if self._store is None else f"{settings.namespace}:{self._store.id}"
         self._timeout_s = connector.timeout_s
-        self._generation = ""  # of the server
-        self._name = ""  # of the generation, with the store's identity
+        self._generation = ""  # the server's generation at the first check
+        self._name = ""  # a digest of that generation and the store's identity, which is part of `prefix`
         self._must_check_commands = True
         self._generation_keys = _check_keys(self.namespace)[:2]
 
@@ -123,7 +130,7 @@ class Master:
         """Check that the server is the master, accepts writes, and is still in the generation of the first check.
 
         Raises:
-            UnavailableError: It is not, or does not reply within `connect_timeout_s`.
+            UnavailableError: One of these is not true, or the server does not reply within `connect_timeout_s`.
         """
         loop = asyncio.get_running_loop()
         requested_at = loop.time()
@@ -146,7 +153,7 @@ class Master:
         self.checked_at = requested_at
 
     def check_store(self) -> None:
-        """Raise `UnavailableError` if the store has another identity than this generation."""
+        """Raise `UnavailableError` if the store's identity has changed since this object was created."""
         if self._store is not self._tracker.newest:
             self.check_requested.set()
             raise UnavailableError(
@@ -158,7 +165,7 @@ class Master:
         return now_s <= self.checked_at + CHECK_VALID_S
 
     def get(self, key: str) -> Awaitable[bytes | None]:
-        """Return the slot of a key. Raises the errors of `execute`."""
+        """Return the content of a key's slot, or None if it is empty. Raises the errors of `execute`."""
         return self.execute("GET", self.prefix + key)
 
     def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Awaitable[Any]:
@@ -175,7 +182,7 @@ class Master:
         return bool(await self._evaluate(_CHECKPOINT, self._generation_keys, [self._name, previous, checkpoint]))
 
     async def add_counts(self, *, hits: int = 0, misses: int = 0, evictions: int = 0) -> Sequence[int]:
-        """Add to the counters of this generation, and return them in this order."""
+        """Add to the counters of this generation, and return the totals of hits, misses and evictions."""
         return list(await self._evaluate(_COUNTERS, self._generation_keys, [hits, misses, evictions]))
 
     async def run_reports(self, *arguments: Argument) -> Any:
@@ -183,7 +190,7 @@ class Master:
         return await self._evaluate(_REPORTS, [f"{self.namespace}.reports"], arguments)
 
     async def version(self) -> str:
-        """Return the version of the server, if it still allows all commands that the cache needs."""
+        """Return the version of the server. Raise `UnavailableError` if it forbids a command that the cache needs."""
         version: bytes = await self._evaluate(_CHECK_COMMANDS, _check_keys(self.namespace), [])
         return version.decode()
 
@@ -194,7 +201,7 @@ class Master:
         except UnavailableError as error:
             if not isinstance(error.__cause__, exceptions.NoScriptError):
                 raise
-            return await self.execute("EVAL", script.text, *command)  # from now on Redis knows the digest
+            return await self.execute("EVAL", script.text, *command)  # this also loads the script for later calls
 
     async def execute(self, *command: Argument) -> Any:
         """Send a command and return its reply, with strings as bytes.
@@ -204,14 +211,15 @@ class Master:
         """
         connection, is_reply_due = await self.pool.acquire(), False
         try:
-            # Not through the client: that takes 1 ms of CPU time for a command with 256 keys, and this 0.2 ms.
+            # Bypass the client of redis-py. For a command with 256 keys, that takes 0.2 ms of CPU time instead of 1 ms.
             packed = pack_command(command)  # type: ignore[arg-type]  # its types allow one argument only
             try:
                 await connection.send_packed_command(packed, check_health=False)
                 return await connection.read_response(disable_decoding=True, disconnect_on_error=False)
-            except DRIVER_ERRORS as error:  # `translate_errors` would add a tenth to the cost of a command
+            # Not `translate_errors`, because a context manager would add a tenth to the CPU time of a command.
+            except DRIVER_ERRORS as error:
                 raise to_unavailable(error, str(self), "unknown") from error
-        except BaseException as error:  # including a cancellation, by which the core ends slow calls
+        except BaseException as error:  # this includes a cancellation, which is how the core ends slow calls
             self._must_check_commands |= is_forbidden(error.__cause__)
             self.check_requested.set()
             is_reply_due = isinstance(error, asyncio.CancelledError)
@@ -227,7 +235,7 @@ class Master:
         await close(self.client)
 
     async def _current_generation(self, execute: Callable[..., Awaitable[Any]]) -> tuple[str, bool]:
-        """Return the server's generation, and whether other nodes may still use the one before."""
+        """Return the server's generation, and whether other nodes may still be using the previous generation."""
 
         async def ask(*command: Argument) -> Any:
             async with asyncio.timeout(self._timeout_s):
@@ -262,7 +270,7 @@ class Master:
                     await connection.connect()  # type: ignore[no-untyped-call]  # of redis-py
                 generation, _ = await self._current_generation(partial(_execute, connection))
             self._check_generation(generation)
-        except BaseException:  # also a cancellation; raised again
+        except BaseException:  # close it after a cancellation too; the error is raised again
             self.check_requested.set()
             await connection.disconnect(nowait=True)
             raise
@@ -270,13 +278,15 @@ class Master:
 
 
 class Pool:
-    """Up to `size` connections, for one call at a time each.
+    """A pool of up to `size` connections. Each serves one call at a time.
 
-    Unlike the pools of redis-py, it opens connections in a task, not in the calls. So a call with a short deadline does
-    not interrupt a handshake, and no call fails because one more connection cannot be opened.
+    Unlike the pools of redis-py, this pool opens connections in a background task, not in the calls that need them. So
+    a call with a short deadline cannot interrupt a handshake, and a call that can wait for an existing connection does
+    not fail because another connection cannot be opened.
 
-    The reply to a cancelled call gets `timeout_s` to arrive. With a distant server, each new connection would otherwise
-    go to a call that has hardly any time left, and end with it.
+    When a call is cancelled, its connection is not closed at once: the pool waits up to `timeout_s` for the reply,
+    discards it, and reuses the connection. Otherwise a distant server might never be usable. Each new connection would
+    go to a call that has spent most of its deadline waiting for it, and would be closed when that call times out.
     """
 
     def __init__(self, connect: Callable[[], Awaitable[Connection]], size: int, timeout_s: float) -> None:
@@ -309,21 +319,21 @@ class Pool:
             finally:
                 self._waiter_count -= 1
             if connection is None:
-                self._free.put_nowait(None)  # for the next call
+                self._free.put_nowait(None)  # wake the next waiting call too
                 raise UnavailableError(self._close_reason, outcome="not-applied")
             if not await connection.can_read():
                 return connection
-            await connection.disconnect(nowait=True)  # the server has closed it
+            await connection.disconnect(nowait=True)  # an idle connection is readable only if the server has closed it
             self.release(connection)
 
     def release(self, connection: Connection, *, is_reply_due: bool = False) -> None:
-        """Free a connection, which may be closed."""
+        """Give a connection back, even a closed one. `is_reply_due`: its call was cancelled before the reply came."""
         if is_reply_due and connection.is_connected and not self._close_reason:
             self._reclaiming.add(task := asyncio.create_task(self._reclaim(connection)))
             task.add_done_callback(self._reclaiming.discard)
         elif connection.is_connected and not is_reply_due:
             self._free.put_nowait(connection)
-        elif not self._close_reason:  # else `aclose` closes it
+        elif not self._close_reason:  # if the pool is closing, `aclose` closes the connection
             self._connections.discard(connection)
             self._open_more()
 
@@ -358,8 +368,8 @@ class Pool:
             try:
                 connection = await self._connect()
             except UnavailableError:
-                await asyncio.sleep(_RETRY_DELAY_S)  # until `aclose` if the server is down
-            except Exception:  # else the waiting calls would get no connection
+                await asyncio.sleep(_RETRY_DELAY_S)  # if the server is down, this repeats until `aclose`
+            except Exception:  # the task must go on, or the waiting calls would never get a connection
                 logger.exception("unexpected error while connecting to Redis")
                 await asyncio.sleep(_RETRY_DELAY_S)  # do not flood the log
             else:

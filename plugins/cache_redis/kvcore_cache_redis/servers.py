@@ -41,7 +41,7 @@ class ServerSurvey:
         self._layout = None if url is None else _Layout(0, url.address, frozenset())
 
     async def run(self) -> Sequence[ServerState]:
-        """Return the servers by address, then the Sentinels.
+        """Return the states of the servers, sorted by address, followed by the states of the Sentinels.
 
         If no Sentinel replies, ask the servers that they last named.
         """

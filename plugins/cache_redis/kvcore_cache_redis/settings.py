@@ -41,7 +41,7 @@ class Address(NamedTuple):
 
 
 class RedisUrl(NamedTuple):
-    """The parts of a URL. None: it does not have this part."""
+    """The parts of a Redis URL. A part that the URL does not have is None."""
 
     tls: bool
     address: Address
@@ -114,7 +114,7 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         """Check the addresses, and the settings that exclude or need each other.
 
         Raises:
-            SettingsError: The message does not repeat an address, since it may contain a password.
+            SettingsError: The settings are invalid. The message quotes no address, which might contain a password.
         """
         _ = self.sentinel_addresses
         url = self.parsed_url
@@ -151,7 +151,8 @@ def _parse_url(text: str) -> RedisUrl:
     text = re.sub("^valkey", "redis", text)
     parts = urlsplit(text)
     options: dict[str, Any] = dict(parse_url(text))
-    # The driver ignores what it cannot use. A part of a password could then become the address, which messages show.
+    # Check strictly, because the driver ignores what it cannot use. With an unescaped character in a password, a part
+    # of that password could otherwise become the address, and appear in messages.
     if parts.scheme == "unix":
         address = Address(options.pop("path", ""), 0)
         is_valid = address.host.startswith("/") and not parts.netloc.rpartition("@")[2]

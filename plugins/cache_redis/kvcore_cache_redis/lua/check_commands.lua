@@ -1,10 +1,11 @@
--- Tries every command that the cache needs, and leaves nothing behind. Returns the version of the server, if it tells.
+-- Tries every command that the cache needs, and leaves nothing behind. Returns the server's version, or "" if unknown.
 --
--- KEYS: as for generation.lua, then a slot that does not exist. Redis Cluster refuses keys from different hash slots.
+-- KEYS: as for generation.lua, then an unused key that is named like a slot. Redis Cluster refuses a script whose keys
+-- belong to different shards, so these keys also reveal cluster mode.
 
 local key = KEYS[2]
 for _, command in ipairs({
-  {'DEL', key}, -- after its first write, a script may exceed maxmemory
+  {'DEL', key}, -- this comes first so that the writes below work on a full server: see put.lua
   {'SET', key, '', 'XX'},
   {'GET', key},
   {'GETRANGE', key, '0', '0'},

@@ -5,6 +5,6 @@
 if (redis.call('HGET', KEYS[1], ARGV[1]) or '') ~= ARGV[2] then
   return 0
 end
-redis.call('DEL', KEYS[2]) -- after its first write, a script may exceed maxmemory
+redis.call('DEL', KEYS[2]) -- deletes nothing, but lets the next write work on a full server: see put.lua
 redis.call('HSET', KEYS[1], ARGV[1], ARGV[3])
 return 1

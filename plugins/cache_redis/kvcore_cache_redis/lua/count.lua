@@ -1,4 +1,4 @@
--- Continues a SCAN, and returns its cursor and the number of slots.
+-- Takes one step of a SCAN, and returns the next cursor and the number of slots that it found.
 --
 -- ARGV: the cursor and the pattern.
 

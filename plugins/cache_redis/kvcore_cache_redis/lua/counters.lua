@@ -2,7 +2,7 @@
 --
 -- KEYS: as for generation.lua. ARGV: the numbers of new hits, misses and evictions.
 
-redis.call('DEL', KEYS[2]) -- after its first write, a script may exceed maxmemory
+redis.call('DEL', KEYS[2]) -- deletes nothing, but lets the next writes work on a full server: see put.lua
 local totals = {}
 for i, name in ipairs({'hits', 'misses', 'evictions'}) do
   totals[i] = (redis.call('HGET', KEYS[1], name) or 0) + ARGV[i]

@@ -1,7 +1,8 @@
--- Continues a SCAN, and removes entries that expire soon. Leases and the floor stay.
+-- Takes one step of a SCAN, and removes the entries that expire soon. Leases and the cache floor are never removed.
 --
--- ARGV: the cursor, the pattern, the max TTL in milliseconds of an entry to remove, and the max number to remove.
--- Returns the cursor, the number of removed entries, and the TTLs of the others.
+-- ARGV: the cursor, the pattern, the longest remaining TTL in milliseconds that is removed, and the maximum number of
+-- entries to remove.
+-- Returns the next cursor, the number of removed entries, and the TTLs of the remaining entries.
 
 local page = redis.call('SCAN', ARGV[1], 'MATCH', ARGV[2], 'COUNT', '500')
 local max_ttl_ms, max_removed, removed, ttls = tonumber(ARGV[3]), tonumber(ARGV[4]), 0, {}

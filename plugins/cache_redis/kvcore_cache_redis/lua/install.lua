@@ -1,8 +1,9 @@
 -- kvcore.backends.slots.install, for many slots.
 --
--- KEYS: the slots, then that of the floor. ARGV: for each slot an entry, a lease id, and a TTL in milliseconds; then a
--- string with a byte for each slot, which is 1 for an accepted entry.
--- Returns for each slot 1 if it now has this version or a newer one, else 0.
+-- KEYS: the slots, then the slot of the cache floor.
+-- ARGV: for each slot an entry, a lease id, and a TTL in milliseconds. The last argument has one byte for each slot,
+-- which is 1 if the entry is an accepted write, and so must not be below the floor.
+-- Returns for each slot 1 if it now has this version or a newer version, else 0.
 
 local visible = {}
 local floor = redis.call('GET', KEYS[#KEYS])

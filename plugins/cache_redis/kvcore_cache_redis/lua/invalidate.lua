@@ -1,7 +1,8 @@
--- Like refresh.lua without entries and without the version ZERO. It needs fewer arguments, and the invalidator runs it
--- for every written key.
+-- A faster refresh.lua, for refreshes that have no entry and whose version is not ZERO. It drops leases and older
+-- entries. The invalidator runs it for every written key.
 --
 -- KEYS: the slots. ARGV: for each slot the version in the store.
+-- Returns for each slot 1 if it had an older entry, else 0.
 
 local stale = {}
 for i, slot in ipairs(KEYS) do

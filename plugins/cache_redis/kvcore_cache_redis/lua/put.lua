@@ -1,16 +1,20 @@
--- Redis enforces maxmemory only until the first write of a script, even if that is a DEL. So the first write is always a
--- SET, and its result holds for the whole script.
+-- Functions that write slots, and that respect maxmemory.
+--
+-- A full server refuses a SET only if it is the first write of its script. After any successful write, even a DEL of a
+-- missing key, the script may use as much memory as it likes. Scripts that must work on a full server therefore begin
+-- with a DEL. Slots must not overfill the server, so here the first write is always a SET. If it is refused, the script
+-- fills no slot. `is_full` is nil until that first write.
 local is_full = nil
 
 local function try_set(...)
   local failure = redis.pcall('SET', ...).err
   is_full = failure ~= nil
   if failure and not string.find(failure, 'OOM', 1, true) then
-    redis.call('SET', ...) -- raises the error
+    redis.call('SET', ...) -- any other error: repeat the command, so that it raises
   end
 end
 
--- Empties a slot.
+-- Empties a slot. If this is the script's first write, a SET comes first, to find out whether the server is full.
 local function drop(slot)
   if is_full == nil then
     try_set(slot, 'L', 'PX', '1000')

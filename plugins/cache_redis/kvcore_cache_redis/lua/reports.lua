@@ -1,9 +1,12 @@
--- The reports of nodes and workers, with only the commands that the cache needs anyway.
+-- Saves, purges or reads the reports of nodes and workers. It uses only commands that the cache needs anyway, so that
+-- no further ACL rule is required.
 --
--- KEYS: the ids of all processes, separated by spaces. The report of each is in "<that key>.<id>".
--- ARGV: "save", an id and a report; or "purge" and an age in milliseconds; or "read", which returns reports with their ages.
+-- KEYS: a key that lists the ids of all processes, separated by spaces. Each report is in "<that key>.<id>".
+-- ARGV: "save", an id and a report; or "purge" and an age in milliseconds; or "read", which returns the reports with
+-- their ages.
 
--- A report is as old as its TTL has shrunk. The TTL is long, so that `volatile-ttl` evicts cached entries first.
+-- The age of a report is this TTL minus its remaining TTL. The TTL is long, so that `volatile-ttl` evicts cached
+-- entries before reports.
 local TTL_MS = 86400000
 local action, ids, reports = ARGV[1], {}, {}
 
@@ -27,7 +30,7 @@ if action == 'read' then
   return reports
 end
 
-redis.call('DEL', KEYS[1]) -- after its first write, a script may exceed maxmemory
+redis.call('DEL', KEYS[1]) -- lets the writes below work on a full server: see put.lua
 if action == 'save' then
   table.insert(ids, ARGV[2])
   redis.call('SET', KEYS[1] .. '.' .. ARGV[2], ARGV[3], 'PX', TTL_MS)

@@ -1,7 +1,7 @@
 -- kvcore.backends.slots.reserve, for many slots.
 --
 -- KEYS: the slots. ARGV: for each slot a lease id, "reader" or "writer", and a TTL in milliseconds.
--- Returns for each slot 1 (granted), the lease of another, or the version of its entry.
+-- Returns for each slot 1 if the lease is granted, or else another caller's lease or the version of the entry.
 
 local replies = {}
 for i, slot in ipairs(KEYS) do
@@ -10,7 +10,7 @@ for i, slot in ipairs(KEYS) do
   if cached_version then
     replies[i] = cached_version
   elseif head == '' or caller == 'writer' then
-    put(slot, 'L' .. lease_id, ttl_ms) -- without memory, the lease counts as granted and evicted
+    put(slot, 'L' .. lease_id, ttl_ms) -- on a full server, act as if it was granted and then evicted
     replies[i] = 1
   else
     replies[i] = has_lease(slot, head, lease_id) and 1 or redis.call('GET', slot)

@@ -1,9 +1,9 @@
--- Continues a SCAN, and returns its cursor and the name and version of each slot with an entry.
+-- Continues a SCAN. Returns the next cursor, and the name and version of each slot that has an entry.
 --
 -- ARGV: the cursor, the pattern, and a limit for the reply in bytes.
 
 local cursor, remaining_bytes, results = ARGV[1], tonumber(ARGV[3]), {}
--- About 5,000 keys, in steps, since each may have 64 KB.
+-- Scan about 5,000 keys. Do it in small steps and check the size after each, because a key may have 64 KiB.
 for _ = 1, 20 do
   local page = redis.call('SCAN', cursor, 'MATCH', ARGV[2], 'COUNT', '256')
   cursor = page[1]
