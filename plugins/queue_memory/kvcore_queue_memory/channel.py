@@ -12,7 +12,7 @@ __all__ = ("ChannelQueue", "MemoryConsumer", "PendingMessage")
 
 
 class PendingMessage:
-    """A mutation without a result, and the future of the `probe` call that waits for it, if any."""
+    """A message that has not been settled. For a probe, `future` is what the caller of `probe` waits for."""
 
     __slots__ = ("future", "message")
 
@@ -21,12 +21,12 @@ class PendingMessage:
         self.future = future
 
     def resolve(self) -> None:
-        """Wake the caller."""
+        """Let the call of `probe` return, if there is one."""
         if self.future is not None and not self.future.done():
             self.future.set_result(None)
 
     def fail(self) -> None:
-        """Raise an error in the caller."""
+        """Let the call of `probe` fail, if there is one."""
         if self.future is not None and not self.future.done():
             self.future.set_exception(UnavailableError("the queue was closed before the probe was settled"))
 
@@ -120,7 +120,7 @@ class MemoryConsumer:
         """Acknowledge a delivery.
 
         Raises:
-            UnavailableError: it was settled or put back before.
+            UnavailableError: the delivery has already been settled or put back.
         """
         if delivery not in self.unacked:
             raise UnavailableError("this delivery was already settled or put back")

@@ -1,4 +1,4 @@
-"""A connection to one host."""
+"""A connection to one RabbitMQ host."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 REPLY_TO: Final = "amq.rabbitmq.reply-to"
-"""The address for replies to a message. They reach the channel that sent it (www.rabbitmq.com/docs/direct-reply-to)."""
+"""RabbitMQ's pseudo-queue for replies, which go straight to the channel that sent the request.
+
+See https://www.rabbitmq.com/docs/direct-reply-to.
+"""
 _AMQP_HEARTBEAT_S: Final = 10
 _CLOSE_TIMEOUT_S: Final = 0.5
 
@@ -34,8 +37,8 @@ _CLOSE_TIMEOUT_S: Final = 0.5
 class RabbitConnection(aio_pika.Connection, TransportFactory):
     """A connection that can be closed at once.
 
-    aio-pika closes a connection with a handshake. If the server hangs, that takes seconds, and so do all calls that
-    wait for a reply.
+    aio-pika closes a connection with a handshake. If the server hangs, that takes seconds, and all calls that wait for
+    a reply hang for as long. So this class opens the socket itself, and `abort` can close it directly.
     """
 
     driver: Driver
@@ -51,7 +54,7 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
         self._writer: asyncio.StreamWriter | None = None
 
     def __del__(self) -> None:
-        """Do nothing: aio-pika would start a task to close the connection, perhaps without an event loop."""
+        """Do nothing. The inherited method would start a task to close the connection, even without an event loop."""
 
     async def create(self, url: URL, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open the socket for aiormq."""
@@ -84,7 +87,7 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
             raise UnavailableError(problem, outcome=outcome)
 
     async def open_channel(self, **options: Any) -> AbstractChannel:
-        """Open a channel that lives as long as the connection: if one is closed, so is the other."""
+        """Open a channel that the connection cannot do without: if the channel closes, the connection is aborted."""
         with translate_errors("not-applied"):
             channel = await self.channel(**options)
         channel.close_callbacks.add(lambda *_: self.abort())
@@ -93,8 +96,8 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
     async def inspect(self, queue: str) -> tuple[int, int]:
         """Return how many messages wait in a queue, and how many consumers it has.
 
-        If the queue is missing, this raises `UnavailableError` and ends the connection. The next connection declares
-        the queue.
+        If the queue is missing, this raises `UnavailableError` and ends the connection. Reconnecting then declares the
+        queue again.
         """
         with translate_errors("not-applied"):
             declaration = (await asyncio.shield(in_background(self.control.get_queue(queue)))).declaration_result
@@ -127,18 +130,19 @@ async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | Non
     finally:
         close_task = in_background(connection.close())
         await asyncio.wait({close_task}, timeout=_CLOSE_TIMEOUT_S)
-        connection.abort()  # the server may hang
+        connection.abort()  # in case the server has not answered the handshake
         await asyncio.wait({close_task}, timeout=_CLOSE_TIMEOUT_S)
 
 
 def in_background(call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a call of aio-pika that continues if its caller is cancelled.
 
-    If a call that waits for a reply is cancelled, aiormq stops reading its channel. If more than ten frames then arrive
-    on it, the whole connection stops.
+    Calls that wait for a reply must never be cancelled, because aiormq then stops reading their channel. Once more than
+    ten frames have arrived on that channel, the whole connection stalls.
     """
     task = asyncio.get_running_loop().create_task(call)
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # else asyncio logs an unused exception
+    # Retrieve the exception. Otherwise asyncio logs it as never retrieved if the caller has gone.
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())
     return task
 
 

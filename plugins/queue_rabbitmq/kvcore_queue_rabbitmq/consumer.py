@@ -38,7 +38,7 @@ __all__ = ("RabbitConsumer", "UnackedCounter")
 logger = logging.getLogger(__name__)
 
 _PREFETCH: Final = 64
-"""How many messages a consumer holds: enough to receive more while it works, few enough for its memory."""
+"""How many messages a consumer may hold. More would need too much memory, and fewer would leave it idle."""
 _SMALL_DELIVERY_INTERVAL_S: Final = 0.05
 """After a small delivery, the consumer waits this long for more writes before it makes the next delivery.
 
@@ -49,14 +49,14 @@ the cache shows accepted writes.
 _SUBSCRIBE_TIMEOUT_S: Final = 2.0
 _CLOSE_TIMEOUT_S: Final = 1.0
 _REPLY_TIMEOUT_S: Final = 1.0
-"""A request and its reply pass the broker twice, which may be far away."""
+"""How long to wait for the counts of other processes. Both the request and the reply pass a possibly distant broker."""
 _WARNINGS_WAIT_S: Final = 0.3
 _WARNINGS: Final = "warnings"
 """The correlation id of a request for warnings, and the type of its responses."""
 
 
 class UnackedMessage:
-    """A message that a consumer holds, until all its mutations are settled."""
+    """A message that a consumer holds. It has many mutations, and is acknowledged when all of them are settled."""
 
     def __init__(self, message: IncomingMessage) -> None:
         self.message = message
@@ -66,7 +66,7 @@ class UnackedMessage:
 
 
 MutationRef = tuple[UnackedMessage, int]
-"""A mutation, as its message and its position in it."""
+"""A reference to a mutation: its message, and its position in that message."""
 
 
 class RabbitDelivery:
@@ -102,9 +102,9 @@ class RabbitDelivery:
 class RabbitConsumer:
     """A consumer of a queue: see `kvcore.backends.Queue.consume`.
 
-    RabbitMQ can lose a subscription silently, so a consumer that receives nothing for `idle_s` subscribes again. If a
-    queue is deleted and declared again, messages can also get stuck on the old subscription. Only closing its channel
-    releases them.
+    RabbitMQ can lose a subscription without telling the client, so a consumer that receives nothing for `idle_s`
+    subscribes again. If a queue is deleted and declared again, messages can also get stuck on the old subscription
+    until its channel is closed. So the consumer also replaces its channel then, unless it still holds messages from it.
     """
 
     def __init__(
@@ -120,14 +120,16 @@ class RabbitConsumer:
         self.unacked: dict[IncomingMessage, int] = {}
         """The messages that were received and not acknowledged, oldest first.
 
-        Each has the time of its oldest write in Unix milliseconds. Until it is unpacked, that is when it was received.
+        Each maps to the time of its oldest write in Unix milliseconds. Until a message is unpacked, the time at which
+        it was received is used instead.
         """
         self._connection = connection
         self._queue = queue
         self._limit = limit
         self.publisher = publisher
         self._idle_s = idle_s
-        # A channel of aiormq, because aio-pika keeps 4 KB in memory for every channel that was closed.
+        # This uses aiormq directly, because aio-pika leaks 4 KB for every closed channel, and an idle consumer replaces
+        # its channel every few seconds.
         self._channel: DriverChannel | None = None
         self._tag = ""
         self._subscribe_task: asyncio.Task[None]
@@ -150,7 +152,8 @@ class RabbitConsumer:
     async def _subscribe(self) -> None:
         try:
             with translate_errors("not-applied"):
-                await self._connection.inspect(self._queue)  # if the queue is missing, this declares it again
+                # If the queue is missing, this ends the connection, and the next connection declares the queue.
+                await self._connection.inspect(self._queue)
                 if self._channel is not None:
                     await self._channel.basic_cancel(self._tag)
                 if self._channel is None or not self.unacked:
@@ -163,7 +166,7 @@ class RabbitConsumer:
                 self._tag = (await self._channel.basic_consume(self._queue, self._on_message)).consumer_tag or ""
         except UnavailableError as error:
             self._fail(str(error))
-        except Exception as error:  # the caller then starts a new consumer
+        except Exception as error:  # the consumer fails, and the caller starts a new one
             logger.exception("unexpected error while subscribing to %s", self._queue)
             self._fail(f"unexpected {type(error).__name__}")
 
@@ -179,7 +182,7 @@ class RabbitConsumer:
             await self._channel.close()
 
     def _on_close(self, closing: asyncio.Future[None]) -> None:
-        if self._channel is not None and self._channel.is_closed:  # else it was replaced
+        if self._channel is not None and self._channel.is_closed:  # ignore the closing of a replaced channel
             error = None if closing.cancelled() else closing.exception()
             self._fail(f"the channel was closed ({error})")
 
@@ -213,7 +216,8 @@ class RabbitConsumer:
 
     def _take_delivery(self) -> RabbitDelivery:
         count = min(self._limit, len(self._ready))
-        if count < min(self._limit, _PREFETCH) // 4:  # a backlog gives larger deliveries, and must not wait
+        # Pause only after a small delivery. A large delivery means that there is a backlog, which must not wait.
+        if count < min(self._limit, _PREFETCH) // 4:
             self._next_delivery_at = time.monotonic() + _SMALL_DELIVERY_INTERVAL_S
         return RabbitDelivery(self, [self._ready.popleft() for _ in range(count)])
 
@@ -224,7 +228,7 @@ class RabbitConsumer:
         self._changed.set()
 
     async def _unpack(self, message: IncomingMessage) -> None:
-        """Add the mutations of a message to those that are ready.
+        """Unpack a message, and make its mutations ready for the next delivery.
 
         A message that cannot be read becomes a dead letter.
         """
@@ -243,7 +247,7 @@ class RabbitConsumer:
         await self.acknowledge([message])
 
     async def acknowledge(self, messages: Sequence[IncomingMessage]) -> None:
-        """Remove messages from the queue, with a single call if they are the oldest unacked ones."""
+        """Acknowledge messages. If they are the oldest that this consumer holds, one call covers all of them."""
         self.check()
         oldest = list(islice(self.unacked, len(messages)))
         for message in messages:
@@ -257,7 +261,7 @@ class RabbitConsumer:
 
 
 class UnackedCount(msgspec.Struct, frozen=True, array_like=True):
-    """The channel of a consumer, the number of messages that it holds, and the time of the oldest."""
+    """A consumer's reply: its channel, how many messages it holds, and the time of the oldest write in them."""
 
     channel: Channel
     count: int
@@ -267,8 +271,9 @@ class UnackedCount(msgspec.Struct, frozen=True, array_like=True):
 class UnackedCounter:
     """Counts the messages that the consumers of all processes hold.
 
-    RabbitMQ only counts the messages that wait in a queue. So each process asks all others through an exchange.
-    `kvctl doctor` asks for their warnings in the same way.
+    Over AMQP, RabbitMQ reports only the messages that wait in a queue, not those that consumers have received. So a
+    process that needs this number broadcasts a request through an exchange, and every process with consumers replies.
+    `kvctl doctor` collects the warnings of all processes in the same way.
     """
 
     def __init__(
@@ -289,9 +294,10 @@ class UnackedCounter:
         self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
 
     async def start(self) -> None:
-        """Start to reply. Try again until that works, or the connection ends.
+        """Start to answer the requests of other processes. Retry until that works, or until the connection ends.
 
-        RabbitMQ deletes the exchange when the last other process leaves, which can be just before this one binds to it.
+        An attempt can fail even on a healthy server. RabbitMQ deletes the exchange when the last process leaves it,
+        which can happen after this process has declared the exchange and before it has bound its queue.
         """
         closed = asyncio.ensure_future(self._connection.control.closed())
         for delay_s in exponential_delays(0.1, 60):
@@ -307,7 +313,7 @@ class UnackedCounter:
                 return
 
     async def _subscribe(self) -> None:
-        """If a node hangs, this takes long: RabbitMQ waits for it before it creates a binding."""
+        """Subscribe to requests and replies. This is slow if any broker hangs, because a new binding waits for all."""
         with translate_errors("not-applied"):
             self._channel = await self._connection.channel(publisher_confirms=False)
             try:
@@ -325,7 +331,10 @@ class UnackedCounter:
         self._exchange = workers
 
     async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:
-        """Return `unacked` and `oldest_unacked_ms` of `QueueStats`. They are unknown unless all reply in time."""
+        """Return `unacked` and `oldest_unacked_ms` for `QueueStats`, given the number of consumers of each channel.
+
+        Unless all of these consumers reply in time, return (None, 0), which means "unknown".
+        """
         if self._exchange is None:
             return None, 0
         counts: list[UnackedCount] = []
@@ -336,7 +345,8 @@ class UnackedCounter:
                 with translate_errors("not-applied"):
                     request = OutgoingMessage(b"", correlation_id=correlation_id, reply_to=REPLY_TO)
                     await self._exchange.publish(request, "", mandatory=False)
-                # By channel: a node that has just begun to consume "refreshes" must not count as a worker.
+                # Wait until each channel has as many replies as consumers. A total would not do: the reply of a node
+                # that has just begun to consume "refreshes" could take the place of a worker's missing reply.
                 while Counter(consumers) - Counter(count.channel for count in counts):
                     counts += await replies.get()
         except TimeoutError:
@@ -354,7 +364,7 @@ class UnackedCounter:
                 await self._exchange.publish(
                     OutgoingMessage(b"", correlation_id=_WARNINGS, reply_to=REPLY_TO), "", mandatory=False
                 )
-            await asyncio.sleep(_WARNINGS_WAIT_S)  # the number of processes is not known
+            await asyncio.sleep(_WARNINGS_WAIT_S)  # a fixed time, because we do not know how many will reply
         return sorted(self._reported_warnings)
 
     async def _on_request(self, request: AbstractIncomingMessage) -> None:

@@ -22,14 +22,14 @@ __all__ = ("DeadLetterQueue",)
 
 _REQUEUE_TIMEOUT_S: Final = 2.0
 _MAX_LISTED_BYTES: Final = 64 << 20
-"""A listing ends after this much, because it holds the values in memory."""
+"""A listing of dead letters ends after this many bytes, because it holds their values in memory."""
 
 
 class DeadLetterQueue:
     """The queue for dead letters.
 
-    AMQP cannot read a queue without taking its messages, so all that are not removed are returned at the end. While one
-    node lists dead letters, another one sees fewer.
+    AMQP cannot look at messages without taking them from the queue. So each operation takes messages, and at its end
+    returns those that it has not removed. While one node holds them, another node sees fewer dead letters.
     """
 
     def __init__(self, connection: RabbitConnection, publisher: Publisher, settings: RabbitSettings) -> None:
@@ -59,12 +59,14 @@ class DeadLetterQueue:
                 while removed_ids < requested_ids and (message := await anext(messages, None)):
                     letters = _parse_dead_letters(message)
                     matches = [letter for letter in letters if letter.id in requested_ids]
+                    # An unreadable message has the version ZERO, and cannot be replayed.
                     if not matches or (replay and matches[0].mutation.version == ZERO):
                         continue
                     if replay:
                         mutations = [replace(letter.mutation, restored=True) for letter in matches]
                         await self._publisher.publish(self._settings.queue("writes"), mutations)
                     removed_ids |= {letter.id for letter in matches}
+                    # A message can only be removed as a whole, so publish its other dead letters again first.
                     others = [letter for letter in letters if letter.id not in requested_ids]
                     await self._publisher.dead_letter(
                         [(letter.id, pack([letter.mutation]), letter.reason) for letter in others]
@@ -82,7 +84,8 @@ class DeadLetterQueue:
 
         async def messages() -> AsyncIterator[AbstractIncomingMessage]:
             while message := await asyncio.shield(in_background(queue.get(fail=False))):
-                # One `nack` returns all earlier messages too, so only the last open one stays in memory.
+                # A `nack` with `multiple` returns all earlier messages too. So keep only the new message and the last
+                # unacknowledged message before it, and let the others be freed.
                 fetched[:] = [*[earlier for earlier in fetched if not earlier.processed][-1:], message]
                 yield message
 
@@ -104,10 +107,11 @@ class DeadLetterQueue:
 
 
 def _parse_dead_letters(message: AbstractIncomingMessage) -> list[DeadLetter]:
-    """Return the dead letters in a message. If it cannot be read, return its content as a value at version `ZERO`.
+    """Return the dead letters in a message.
 
-    A worker publishes each dead letter as a message, with a reason. RabbitMQ moves messages as they are, with all their
-    mutations.
+    A dead letter from a worker is a message of its own, with the reason in a header. A message that RabbitMQ has
+    removed from a queue is unchanged, and so may have many mutations. A message that cannot be read is returned as one
+    dead letter with the version `ZERO`, whose value is the body of the message.
     """
     message_id = message.message_id or hashlib.sha256(message.body).hexdigest()[:24]
     try:

@@ -97,7 +97,8 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
     publisher = await Publisher(connection, settings).open()
     try:
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
-            await publisher.ping("kvcore.nowhere", mandatory=False)  # an alarm only shows when something is published
+            # RabbitMQ reveals an alarm only to a connection that publishes, so publish to a queue that does not exist.
+            await publisher.ping("kvcore.nowhere", mandatory=False)
     except (TimeoutError, UnavailableError) as error:
         if not await connection.is_blocked():
             raise
@@ -119,7 +120,7 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
     if writes in queues:
         finding = await _check_confirms(settings, publisher, writes)
         yield finding
-        if finding.level == "ok":  # else the statistics are wrong
+        if finding.level == "ok":  # a queue that confirms nothing reports wrong statistics
             for finding in _check_statistics(settings, queues):
                 yield finding
 

@@ -13,7 +13,7 @@ from kvcore.plugin import FailureOutcome, UnavailableError
 __all__ = ("NO_ACCESS", "translate_errors")
 
 NO_ACCESS: Final = "Connection.OpenOk"
-"""Part of the driver's error if the server refuses the virtual host. The driver drops the server's explanation."""
+"""This text in the driver's error means that the server has refused the virtual host. The driver gives no reason."""
 
 
 @contextmanager

@@ -1,7 +1,9 @@
 """Records which store the queues belong to.
 
-AMQP has no place for such a value. But RabbitMQ refuses to declare an exchange again with another `alternate-exchange`,
-which works as a compare-and-set. So the exchange `<prefix>.store` has the id of the store there. It gets no messages.
+AMQP has no place to store such a value. But RabbitMQ refuses to declare an existing exchange with different arguments,
+which works like a compare-and-set. So every process declares the exchange `<prefix>.store` with the id of its store in
+the argument `alternate-exchange`. The first declaration wins, and a process with another store gets an error. The
+exchange never gets any messages.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from kvcore_queue_rabbitmq.settings import RabbitSettings
 __all__ = ("ForeignQueueError", "accept", "claim")
 
 _CONSUMER_TIMEOUT_S: Final = 10.0
-"""Processes that follow the accepted database leave the queue within this time."""
+"""How long `accept` waits for the consumers to leave. Processes that switch to the accepted store need less time."""
 _POLL_INTERVAL_S: Final = 0.2
 
 
@@ -32,10 +34,10 @@ class ForeignQueueError(UnavailableError):
 
 
 async def claim(channel: AbstractChannel, settings: RabbitSettings, store_id: str) -> None:
-    """Make the queues those of a store, unless they belong to another.
+    """Record that the queues belong to a store, unless they already belong to another store.
 
     Raises:
-        ForeignQueueError: They do. The server has closed the channel.
+        ForeignQueueError: They belong to another store. The server has then closed the channel.
         UnavailableError: The server does not reply.
     """
     name = f"{settings.prefix}.store"
@@ -83,6 +85,7 @@ async def accept(settings: RabbitSettings, tracker: IdentityTracker) -> str:
 
 
 async def _take_over(connection: RabbitConnection, settings: RabbitSettings, store_id: str) -> None:
+    """Claim the queues. If another store has them, wait until its processes have left, and remove its claim."""
     loop = asyncio.get_running_loop()
     deadline_at = loop.time() + _CONSUMER_TIMEOUT_S
     while True:
@@ -103,10 +106,11 @@ async def _take_over(connection: RabbitConnection, settings: RabbitSettings, sto
 
 
 async def _is_in_use(connection: RabbitConnection, settings: RabbitSettings) -> bool:
-    """Return True if a node or worker is connected. Each consumes the queue of removed messages."""
+    """Return True if any node or worker is connected. They all consume `removed_queue`, so count its consumers."""
     with suppress(ChannelNotFoundEntity):
         async with connection.channel() as channel:
-            for _ in range(3):  # a consumer is gone for a moment while it renews its subscription
+            # Ask several times, because a consumer disappears for a moment while it renews its subscription.
+            for _ in range(3):
                 if (await channel.get_queue(settings.removed_queue)).declaration_result.consumer_count:
                     return True
                 await asyncio.sleep(_POLL_INTERVAL_S)

@@ -1,8 +1,9 @@
-"""Undoes and reports what policies of RabbitMQ do to the queues.
+"""Repairs and reports the damage that an operator's RabbitMQ policies do to the queues.
 
-AMQP does not show policies, and a limit in a policy wins over a higher one in the arguments of a queue. But no policy
-can change where a queue sends the messages that it removes, or remove a message that a consumer holds. So every process
-consumes `<prefix>.dead`, and puts its messages back.
+A policy such as `message-ttl` makes RabbitMQ remove writes that were already accepted. kvcore can neither see policies
+over AMQP nor override them, because a limit in a policy wins over a higher limit in the arguments of a queue. But no
+policy can change where a queue sends the messages that it removes, and no policy can remove a message that a consumer
+holds. So the queues send removed messages to `<prefix>.dead`, and every process consumes that queue and puts them back.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class PolicyGuard:
             raise UnavailableError(f"a policy removes messages from the queue {self._writes}", outcome="not-applied")
 
     async def warn_about_deleted_queues(self, connection: RabbitConnection) -> None:
-        """Warn about missing queues. Call this only if they have existed."""
+        """Warn if a queue has been deleted. Call this only when reconnecting, after the queues have been declared."""
         for name in (self._writes, self._settings.dead_letter_queue):
             try:
                 with translate_errors("not-applied"):
@@ -93,20 +94,21 @@ class PolicyGuard:
                     if (await asyncio.wait({closed}, timeout=_RENEW_INTERVAL_S))[0]:
                         return
                     unacked_write = await self._keep_idle_queues_alive(channel, publisher, unacked_write)
-                    await dead.cancel(tag)  # RabbitMQ can lose a subscription silently
+                    await dead.cancel(tag)  # renew the subscription, because RabbitMQ can lose it silently
         except UnavailableError:
             connection.abort()
-        except Exception:  # the next connection starts again
+        except Exception:  # the next connection starts a new guard
             logger.exception("unexpected error while consuming %s", self._settings.removed_queue)
             connection.abort()
 
     async def _keep_idle_queues_alive(
         self, channel: AbstractChannel, publisher: Publisher, unacked_write: AbstractIncomingMessage | None
     ) -> AbstractIncomingMessage | None:
-        """Read from the queues without consumers, which a policy with `expires` would delete otherwise.
+        """Read one message from each queue that has no consumer, so that a policy with `expires` does not delete it.
 
-        Return the write to hold until the next call, if its queue is full. A nack would count towards its delivery
-        limit.
+        The message is put back. A write is published again instead of being returned with a nack, which would count
+        towards its delivery limit. If that fails because the queue is full, return the write: the caller holds it, and
+        passes it to the next call as `unacked_write`.
         """
         if letter := await self._get_if_idle(channel, self._settings.dead_letter_queue):
             await letter.nack()
@@ -136,7 +138,9 @@ class PolicyGuard:
                 target, headers = source, {}
                 self._refuse_until = time.monotonic() + _REFUSE_WRITES_FOR_S
         while not message.processed and not publisher.connection.driver.is_closed:
-            await asyncio.sleep(_RETRY_DELAY_S)  # the queue may refuse it, or remove another message for it at once
+            # Wait before each attempt. The queue may refuse the message, or make space for it by removing another
+            # message at once, and either would cause a busy loop.
+            await asyncio.sleep(_RETRY_DELAY_S)
             with suppress(UnavailableError), translate_errors("unknown"):
                 await (message.ack() if message.body == pack([]) else publisher.move(message, target, headers))
 

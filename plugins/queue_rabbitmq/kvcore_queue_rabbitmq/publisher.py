@@ -1,7 +1,7 @@
 """The format of messages, publishing them, and receiving the replies to probes.
 
-A message is a version byte, then a list in msgpack. Later releases only append fields to the structs of `kvcore.model`,
-so different releases can read each other's messages.
+A message is one byte with the version of the format, followed by a list of mutations in msgpack. Later releases only
+append fields to the structs of `kvcore.model`, so different releases can read each other's messages.
 """
 
 from __future__ import annotations
@@ -38,11 +38,14 @@ REASON_HEADER: Final = "x-kvcore-reason"
 REMOVED_HEADER: Final = "x-kvcore-removed"
 """The header that says why RabbitMQ has made a whole message a dead letter."""
 _CONTENT_TYPE: Final = "application/vnd.kvcore.pack"
-_MAX_REASON_CHARS: Final = 4096  # characters; all headers must fit into one frame
+_MAX_REASON_CHARS: Final = 4096  # all headers of a message must fit into one frame
 _ALARM_CHECK_INTERVAL_S: Final = 0.05
 _CONFIRM_TIMEOUT_S: Final = 3.0
 _ALMOST_FULL_RATIO: Final = 0.7
-"""A queue that was full accepts messages again below 80 % of its length, so with less than this it is not full."""
+"""A queue with less than this fraction of `max_length` cannot be refusing messages because it is full.
+
+A full queue goes on refusing messages until it has drained to 80 %, and it may drain further before we ask.
+"""
 
 
 def pack(content: Sequence[Mutation]) -> bytes:
@@ -58,14 +61,14 @@ def unpack(body: bytes) -> list[Mutation]:
 
 
 def get_message_id(message: AbstractIncomingMessage) -> str:
-    """Return the id of a message from kvcore. Others get a new one, since theirs may be missing or not unique."""
+    """Return the id of a message. If kvcore did not publish it, return a new id, since its own may not be unique."""
     return (message.content_type == _CONTENT_TYPE and message.message_id) or secrets.token_hex(12)
 
 
 class Publisher:
     """Publishes messages over one connection.
 
-    Each message is persistent, confirmed, and refused if its queue is missing.
+    Every message is persistent, waits for the broker's confirmation, and fails if its queue does not exist.
     """
 
     def __init__(self, connection: RabbitConnection, settings: RabbitSettings) -> None:
@@ -75,7 +78,7 @@ class Publisher:
         self._settings = settings
         self._confirm_channel: AbstractChannel
         self._reply_channel: AbstractChannel
-        self._replies: dict[str, asyncio.Future[bool]] = {}  # False: the connection was lost
+        self._replies: dict[str, asyncio.Future[bool]] = {}  # by message id; the result False means a lost connection
 
     async def open(self) -> Self:
         """Open the channels, and start to receive replies."""
@@ -127,13 +130,13 @@ class Publisher:
         await asyncio.gather(*calls)
 
     async def move(self, message: AbstractIncomingMessage, queue: str, headers: dict[str, str]) -> None:
-        """Publish a received message again, with these headers only. Then acknowledge the original."""
+        """Copy a received message to a queue, replacing its headers. Then acknowledge the original."""
         await self._publish(queue, message.body, message_id=get_message_id(message), headers=headers)
         with translate_errors("unknown"):
             await message.ack()
 
     async def ping(self, queue: str, *, mandatory: bool = True) -> None:
-        """Publish a message without mutations, which workers skip. Unless `mandatory`, the queue may be missing."""
+        """Publish a message without mutations, which workers skip. If `mandatory`, fail if the queue is missing."""
         await self._publish(queue, pack([]), mandatory=mandatory)
 
     async def _publish(self, queue: str, body: bytes, *, mandatory: bool = True, **properties: Any) -> None:
@@ -150,11 +153,13 @@ class Publisher:
         self.unconfirmed.add(delivery)
         delivery.add_done_callback(self.unconfirmed.discard)
         while not (await asyncio.wait({delivery}, timeout=_ALARM_CHECK_INTERVAL_S))[0]:
-            await self.connection.check("unknown")  # the server may read the message when the alarm is over
+            # Stop waiting if an alarm has begun. The outcome is unknown, because the server may still read the message
+            # when the alarm is over.
+            await self.connection.check("unknown")
         delivery.result()
 
     async def _deliver(self, queue: str, message: Message, mandatory: bool) -> None:
-        """Publish a message. Continues if the caller is cancelled, to detect a confirm that does not come."""
+        """Publish a message. This goes on if the caller is cancelled, so that a missing confirm is still noticed."""
         with translate_errors("unknown"):
             try:
                 exchange = self._confirm_channel.default_exchange
@@ -164,10 +169,11 @@ class Publisher:
         self.confirmed_at = time.monotonic()
 
     async def _handle_failure(self, queue: str, error: DeliveryError | TimeoutError) -> UnavailableError:
-        """Return why a message was not confirmed. Unless the queue may be full, close the connection.
+        """Return the error for an unconfirmed message. Unless the queue may be full, also close the connection.
 
-        The next connection declares a missing queue. It also finds the new leader of a queue: a channel that used the
-        queue while its leader was lost waits for the old leader forever, or refuses all messages.
+        Reconnecting repairs two problems. It declares a missing queue again. And it finds the new leader of a queue: a
+        channel that used the queue while the leader was lost either waits for the old leader forever, or refuses all
+        messages.
         """
         outcome: FailureOutcome = "unknown"
         if isinstance(error, TimeoutError):
@@ -176,7 +182,8 @@ class Publisher:
         elif isinstance(error, PublishError):
             problem, outcome = "is missing", "not-applied"
         else:
-            # A nack has no reason. Unless the reason is overflow, the queue may have kept the message.
+            # The broker has refused the message without giving a reason. Only a full queue has certainly not kept it,
+            # so look at the length of the queue.
             try:
                 queue_length, _ = await self.connection.inspect(queue)
             except UnavailableError as failure:

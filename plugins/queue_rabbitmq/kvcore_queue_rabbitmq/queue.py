@@ -48,18 +48,18 @@ _OPEN_TIMEOUT_S: Final = 3.0
 _MAX_RECONNECT_DELAY_S: Final = 0.2
 _FOREIGN_RETRY_DELAY_S: Final = 2.0
 _CONFIRM_VALID_S: Final = 1.0
-"""How long a confirm proves that the queue accepts messages."""
+"""For this long after a confirmed message, `ping` assumes that the queue accepts messages, and publishes nothing."""
 _MAX_PING_BACKLOG: Final = 100
-"""If so many messages wait, `ping` adds none. Without workers, pings would fill the queue."""
+"""If this many messages wait, `ping` publishes nothing. Otherwise pings would fill a queue that has no workers."""
 
 T = TypeVar("T")
 
 
 class Session(NamedTuple):
-    """What runs on two connections to one host.
+    """The two connections to one host, and the objects that use them.
 
-    During a memory or disk alarm RabbitMQ blocks connections that publish, so consumers need another one to drain the
-    queues.
+    During a memory or disk alarm, RabbitMQ blocks every connection that publishes. Consumers have a connection of their
+    own, so that they can still drain the queues and end the alarm.
     """
 
     publisher: Publisher
@@ -75,7 +75,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
     def __init__(self, settings: RabbitSettings, idle_s: float, tracker: IdentityTracker | None = None) -> None:
         self._tracker = tracker
-        self._read_settings = settings.expanded  # the password in its URL may change
+        self._read_settings = settings.expanded  # called for each connection, because the URL's password may change
         self._settings = settings = settings.expanded()
         files = (settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file) if settings.tls else ()
         self._tls = ReloadedFiles(filter(None, files), partial(tls_context, settings))
@@ -90,7 +90,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
     @property
     def _store_id(self) -> str | None:
-        """The id of the store. None: the queue serves any store, or this process has not reached it yet."""
+        """The id of the store, or None if the store has no identity or this process has not reached it yet."""
         return self._tracker.newest.id if self._tracker and self._tracker.newest else None
 
     @property
@@ -104,7 +104,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         return self._session
 
     async def stay_connected(self) -> None:
-        """Use one host after the other, each until its connection is lost."""
+        """Keep a connection until cancelled. Whenever the connection is lost, go on to the next host."""
         if self._tracker is not None and self._store_id is None:
             self.opened.set()
             await self._tracker.known.wait()
@@ -124,22 +124,22 @@ class RabbitQueue(Queue, QueueAdministration, Status):
                     self._host_errors[host] = problem
                 if isinstance(error, ForeignQueueError):
                     self.opened.set()
-                    await asyncio.sleep(_FOREIGN_RETRY_DELAY_S)  # only an operator can change that
-            except Exception:  # else nothing would connect again
+                    await asyncio.sleep(_FOREIGN_RETRY_DELAY_S)  # retry slowly: only an operator can resolve this
+            except Exception:  # the task must go on, or nothing would connect any more
                 logger.exception("unexpected error of the connection to RabbitMQ at %s", host)
             await asyncio.sleep(random.uniform(0, _MAX_RECONNECT_DELAY_S))  # noqa: S311 - spreads the load
 
     async def _run_session(self, host: str) -> None:
         """Connect to a host, and use it until a connection is lost.
 
-        Raises `UnavailableError` or `TimeoutError` then.
+        This never returns normally: it ends with `UnavailableError` or `TimeoutError`.
         """
         settings, tls, loop = self._read_settings(), self._tls.content(), asyncio.get_running_loop()
         store_id = self._store_id
         async with asyncio.timeout(settings.connect_timeout_s) as deadline, AsyncExitStack() as stack:
 
             async def run_step(step: Awaitable[T]) -> T:
-                """Give each step the whole timeout: together they take about thirty round trips."""
+                """Run a step with a fresh timeout, because all steps together take about thirty round trips."""
                 deadline.reschedule(loop.time() + settings.connect_timeout_s)
                 return await step
 
@@ -179,7 +179,10 @@ class RabbitQueue(Queue, QueueAdministration, Status):
     async def _run_heartbeat(
         self, publisher_connection: RabbitConnection, consumer_connection: RabbitConnection, store_id: str | None
     ) -> None:
-        """Ping the server at every interval. AMQP's heartbeats need several seconds to detect a server that hangs."""
+        """Ping the server regularly, and raise `UnavailableError` if it is silent or a connection is lost.
+
+        AMQP has its own heartbeats, but they need several seconds to detect a server that hangs.
+        """
         channel = await consumer_connection.open_channel()
         close_futures = {
             asyncio.ensure_future(open_channel.closed()) for open_channel in (publisher_connection.control, channel)
@@ -188,8 +191,11 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         while not (await asyncio.wait(close_futures, timeout=interval_s, return_when=asyncio.FIRST_COMPLETED))[0]:
             if store_id != self._store_id:
                 raise UnavailableError("the database was replaced")
+            # AMQP has no ping, so send a command that has no effect and needs a reply.
             reply = in_background(channel.set_qos(prefetch_count=1))
-            for _ in range(2):  # if this process was suspended, the first wait ends before the reply is read
+            # Wait in two halves. If this process was suspended, the first wait times out before the event loop has read
+            # the reply, which must not count against the server.
+            for _ in range(2):
                 await asyncio.wait({reply}, timeout=interval_s / 2)
             if not reply.done():
                 publisher_connection.abort()
@@ -264,7 +270,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 async def open_rabbitmq(
     settings: RabbitSettings, tracker: IdentityTracker | None = None, *, idle_s: float = 5.0
 ) -> AsyncIterator[RabbitQueue]:
-    """Yield the queue when it is connected, when each host was tried, or after 3 s.
+    """Yield the queue as soon as it is connected or has tried every host, but after 3 s at the latest.
 
     Raises `SettingsError` for unusable TLS files.
     """

@@ -21,8 +21,9 @@ _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _DELIVERY_LIMIT: Final = 1000
 """How often a write is delivered before it becomes a dead letter.
 
-Without a limit, a message that crashes every worker would stop all writes. The default of RabbitMQ 4, 20, is too low: a
-worker that crashes, or waits for the store for 30 minutes, returns all messages that it holds.
+Without a limit, a message that crashes every worker would stop all writes. RabbitMQ 4's default of 20 is too low,
+because harmless messages are delivered again too: a worker returns all messages that it holds whenever it crashes, or
+has waited for the store for 30 minutes.
 """
 _NO_LIMIT: Final = 1_000_000_000
 
@@ -74,14 +75,15 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         self.expanded()
 
     def expanded(self) -> RabbitSettings:
-        """Return these settings with the parts of `url` in the separate settings."""
+        """Return a copy of these settings in which `url` is split into `hosts`, `username` and so on."""
         if self.url is None:
             return self
         from yarl import URL  # noqa: PLC0415 - every process loads this module, but few need the driver's parser
 
         try:
             url = URL(self.url.reveal().strip(), encoded=True)
-            # With "@" behind the host, a part of the password has become the host, which messages show.
+            # An "@" after the host means that the password has an unescaped character, so that a part of the password
+            # was parsed as the host. Refuse that, because messages show the host.
             is_valid = (
                 url.scheme in _PORTS and url.host and url.port != 0 and "@" not in url.raw_path_qs + url.raw_fragment
             )
@@ -122,8 +124,8 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     def queues(self) -> dict[str, Arguments]:
         """Return the arguments of each queue by its name. RabbitMQ 3.10 to 4.x supports all of them.
 
-        A dead letter is only delivered "at least once" if the queue also has "reject-publish"
-        (www.rabbitmq.com/docs/quorum-queues).
+        RabbitMQ moves removed messages "at-least-once" only if the queue also has the overflow "reject-publish":
+        https://www.rabbitmq.com/docs/quorum-queues.
         """
         quorum: Arguments = {
             "x-queue-type": "quorum",
@@ -141,7 +143,7 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             self.removed_queue: quorum | {"x-delivery-limit": _NO_LIMIT},
             self.dead_letter_queue: quorum
             | guarded
-            | {"x-delivery-limit": _NO_LIMIT},  # each listing delivers them again
+            | {"x-delivery-limit": _NO_LIMIT},  # no limit, because each listing counts as a delivery
             self.queue("refreshes"): bounded | {"x-delivery-limit": _NO_LIMIT},
             self.queue("writes"): bounded | guarded | {"x-delivery-limit": _DELIVERY_LIMIT},
         }
