@@ -79,7 +79,7 @@ class Database:
         self._settings = settings
         self.servers = Servers(settings, tracker or IdentityTracker(), self._get_addresses)
         self._reply_timeout_s = _REPLY_SHARE * Target.from_settings(settings).timeout_s
-        self._turns = count(random.randrange(1 << 16))  # noqa: S311 - spreads the processes over the servers
+        self._rotation = count(random.randrange(1 << 16))  # noqa: S311 - spreads the processes over the servers
         self._tasks: set[asyncio.Task[None]] = set()
         # True after a statement has timed out on PostgreSQL. The next write then checks for a missing standby.
         self._commits_may_wait = False
@@ -320,7 +320,7 @@ class Database:
     async def _order_addresses(self) -> list[ServerAddress]:
         """Return all addresses, those most likely to work first. Among equals, the order rotates with each call."""
         addresses = await Target.from_settings(self._settings).resolve()
-        now_s, first = time.monotonic(), next(self._turns) % len(addresses)
+        now_s, first = time.monotonic(), next(self._rotation) % len(addresses)
         self._failed_at = {key: at for key, at in self._failed_at.items() if at > now_s - 2 * _MAX_CONNECTION_AGE_S}
         return sorted(
             addresses[first:] + addresses[:first],
