@@ -24,7 +24,9 @@ For example, a deletion of the prefix `a/` gets version 10, while three older wr
 A day later the purge removes the fence, and raises the purge horizon to at least 10. If the queue now delivers `a/3`
 again, the horizon stops it.
 
-`evaluate_mutation` enforces the fences and the horizon. `Cache.install` enforces the floor.
+`evaluate_mutation` enforces the fences and the horizon, and `Cache.install` enforces the floor. A worker also raises
+the floor above a write that the store has rejected, so that a slow node cannot put that write into the cache
+afterwards.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
         name: Identifies the caller. Grants with the same name share their idempotency keys and rate limits. It appears
             in logs and metrics, so it must not reveal the token.
         scopes: The allowed scopes.
-        prefixes: The allowed keys begin with one of these. "" allows all keys.
+        prefixes: A key is allowed if it begins with one of these. The prefix "" allows all keys.
     """
 
     name: str
@@ -62,10 +62,10 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
             )
 
     def check_scope(self, scope: Scope) -> None:
-        """Check a scope before the key is known.
+        """Check that the grant has a scope. Use this while the key is not known yet.
 
         Raises:
-            ForbiddenError: it is not allowed.
+            ForbiddenError: the grant does not have the scope.
         """
         if scope not in self.scopes:
             raise ForbiddenError(_FORBIDDEN_MESSAGE)
@@ -76,17 +76,17 @@ _FORBIDDEN_MESSAGE: Final = "the token does not allow this: use one with the req
 UNRESTRICTED: Final = Grant("anybody", frozenset(("read", "write", "admin")))
 """The grant of all requests if the node asks for no tokens."""
 ANONYMOUS: Final = Grant("anonymous", frozenset())
-"""The grant of requests for open paths."""
+"""The grant of a request for a path that needs no token. It allows no operation on keys."""
 
 
 class Authenticator(Protocol):
-    """Checks tokens. Every request waits for it, and it may be called concurrently."""
+    """Checks tokens. It is called concurrently, and every request waits for it, so it should be fast."""
 
     async def authenticate(self, token: str) -> Grant | None:
-        """Return what a bearer token allows. None: it is not valid.
+        """Return what a bearer token allows, or None if the token is not valid.
 
-        `token` can be any string, and is empty if there is no token. The duration, logs and errors must not reveal
-        anything about valid tokens.
+        `token` can be any string, and is empty if the request has no token. Neither the time that this takes, nor its
+        logs and errors, may reveal anything about valid tokens.
 
         Raises:
             UnavailableError: the token cannot be checked now.
@@ -100,10 +100,10 @@ class AuthenticatorFactory(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: The name, such as "jwt".
         settings: A frozen msgspec Struct. It is the table `[auth.<name>]` in the configuration.
-        open: Takes the settings and a function, and returns an async context manager that yields the authenticator. It
-            raises `SettingsError` if the settings cannot work. It calls the function for each change of a file of
-            tokens or keys that cannot be read (`kvcore_auth_file_errors_total`), as
-            `kvcore.system.reloading.ReloadedFile` does.
+        open: Takes the settings and a callback, and returns an async context manager that yields the authenticator. It
+            raises `SettingsError` if the settings cannot work. The authenticator calls the callback whenever a file of
+            tokens or keys has changed and cannot be read, as `kvcore.system.reloading.ReloadedFile` does. The node
+            counts these calls in `kvcore_auth_file_errors_total`.
     """
 
     name: str

@@ -14,7 +14,14 @@ from kvcore.model import Entry, Version
 
 
 class ReserveRequest(msgspec.Struct, frozen=True, gc=False):
-    """A request for the lease on a key. A writer takes over another's lease, a reader does not."""
+    """A request for the lease on a key: see `slots.reserve`.
+
+    Attributes:
+        key: The key.
+        lease_id: The id that the lease gets.
+        reader: True for a reader, which gets no lease if another caller has one. A writer takes that lease over.
+        ttl_ms: How long the lease lasts, in milliseconds.
+    """
 
     key: str
     lease_id: str
@@ -23,7 +30,15 @@ class ReserveRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class InstallRequest(msgspec.Struct, frozen=True, gc=False):
-    """An entry for a key, with the id of a lease. `accepted`: it comes from a write that is still queued."""
+    """A request to put an entry into the slot of a key: see `slots.install`.
+
+    Attributes:
+        key: The key.
+        entry: The entry.
+        lease_id: The id of the caller's lease. Without a matching lease, the entry can only replace an older entry.
+        ttl_ms: How long the entry stays in the cache, in milliseconds.
+        accepted: The entry is a write that is still queued, so it is refused if it is below the cache floor.
+    """
 
     key: str
     entry: Entry
@@ -33,7 +48,15 @@ class InstallRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class RefreshRequest(msgspec.Struct, frozen=True, gc=False):
-    """The version that the store has of a key, and its entry if it is known."""
+    """Tells the cache which version of a key the store has: see `slots.refresh`.
+
+    Attributes:
+        key: The key.
+        version: The version in the store.
+        entry: The entry of that version, or None if the caller does not have it.
+        ttl_ms: How long that entry stays in the cache, in milliseconds.
+        lease_id: The id of the lease that the writer of this version took, if it took one.
+    """
 
     key: str
     version: Version
@@ -45,7 +68,7 @@ class RefreshRequest(msgspec.Struct, frozen=True, gc=False):
 class CachePage(msgspec.Struct, frozen=True):
     """The versions of some cached entries, by key.
 
-    `cursor` is the argument for the next page. None: this is the last one.
+    Pass `cursor` to `AcceptedWrites.scan` for the next page. It is None on the last page.
     """
 
     versions: Mapping[str, Version]
@@ -53,7 +76,7 @@ class CachePage(msgspec.Struct, frozen=True):
 
 
 class CacheStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The statistics of a cache since its server started. None: no limit, or not known."""
+    """The statistics of a cache since its server started. A maximum is None if there is none, or it is unknown."""
 
     keys_count: int
     max_keys: int | None = None
@@ -65,12 +88,14 @@ class CacheStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Cache(Protocol):
-    """Slots with an entry or a lease, each with a TTL. `kvcore.backends.slots` has the rules.
+    """A slot for each key, which holds an entry or a lease until its TTL ends. `kvcore.backends.slots` has the rules.
 
-    Each operation is atomic per key. A cache may lose any slot at any time. It must never bring back a slot that it has
-    lost or replaced, as a restart from an old snapshot or a failover to an old replica would.
+    Each operation is atomic per key. A cache may lose any slot at any time. But it must never bring back content that
+    it has lost or replaced, as would happen after a restart from an old snapshot, or a failover to a replica that is
+    behind.
 
-    A full cache is not unavailable. It behaves as if it had evicted each new slot at once, and still drops old entries.
+    A full cache must not raise an error. It acts as if it had filled each slot and evicted it at once. In particular,
+    it must still remove an entry that a newer version replaces.
 
     Attributes:
         capabilities: What the cache can do beyond this contract.
@@ -83,9 +108,10 @@ class Cache(Protocol):
 
     @abstractmethod
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
-        """Return the entries, including tombstones and entries with version `ZERO`. None: an empty slot or a lease.
+        """Return the entry of each key, or None if its slot is empty or has a lease.
 
-        May return results for the first keys only.
+        An entry can be a tombstone, or have the version `ZERO`, which says that the key was never written. The result
+        may cover only the first keys: see `MAX_READ_BYTES`.
         """
 
     @abstractmethod
@@ -96,12 +122,15 @@ class Cache(Protocol):
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         """Fill slots, as `slots.install` does. If an entry does not fit into the cache, empty the slot.
 
-        Return for each whether the slot now has this version or a newer one (`slots.has_at_least`).
+        Return for each request whether its slot now has this version or a newer one (`slots.has_at_least`).
         """
 
     @abstractmethod
     async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
-        """Update slots, as `slots.refresh` does. Return for each whether it had an older entry (`slots.is_stale`)."""
+        """Update slots, as `slots.refresh` does.
+
+        Return for each request whether its slot had an older entry than the store (`slots.is_stale`).
+        """
 
     @abstractmethod
     async def clear(self) -> None:
@@ -146,21 +175,23 @@ class Cache(Protocol):
 class AcceptedWrites(Protocol):
     """The capability ACCEPTED_WRITES of a cache: it shows writes that are still queued.
 
-    With a cache that lacks it, a node also stores each accepted write before it responds.
+    If the cache lacks this capability, a node also writes each accepted write to the store before it responds, so that
+    the next read sees the write.
     """
 
     async def raise_cache_floor(self, version: Version) -> None:
-        """From now on, let `install` skip `accepted` entries below this version. The highest floor counts.
+        """Raise the cache floor to `version`, unless it is higher already.
 
-        A deletion by prefix calls this before `scan`, so that no older write appears behind the scan. A cache may
-        forget the floor after a minute, or lose it like a slot.
+        From then on, `install` must skip each `accepted` entry below the floor. A deletion by prefix calls this before
+        `scan`, so that no older write appears in a slot that the scan has already passed. `kvcore.model` has an
+        example. A cache may forget the floor after a minute, or lose it as it may lose any slot.
         """
         ...
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        """Return a page of the entries whose keys begin with `prefix`, with tombstones, in any order. Start with None.
+        """Return a page of the cached entries whose keys begin with `prefix`, including tombstones, in any order.
 
-        The pages have every key that had an entry during the whole scan, at least once. A page may be empty. A call
-        takes a fraction of a second at most.
+        `cursor` is None for the first page. Every key that has an entry during the whole scan must appear in at least
+        one page. A page may be empty. A call must take no more than a fraction of a second.
         """
         ...

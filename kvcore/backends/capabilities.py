@@ -17,7 +17,7 @@ class Capability(StrEnum):
     REPORTS = "reports"
     """A shared cache or store keeps the reports by which nodes and workers find each other: see `Reports`."""
     IDENTITY = "identity"
-    """A store tells which one it is, and a cache or queue keeps stores apart: see `IdentityTracker`."""
+    """A store reports its identity, and a cache or queue keeps the data of different stores apart: see `identity`."""
     ACCEPTED_WRITES = "accepted-writes"
     """A cache shows writes that are still queued: see `AcceptedWrites`."""
     ADMINISTRATION = "administration"

@@ -10,7 +10,7 @@ import msgspec
 from kvcore.model import ZERO, Mutation, Version
 
 ChangeRecord = Mapping[str, Version]
-"""The keys that one transaction has changed, at least one, with their new versions."""
+"""The keys that one transaction has changed, with their new versions. A record is never empty."""
 
 
 def build_change_record(mutations: Iterable[Mutation]) -> ChangeRecord:
@@ -40,14 +40,14 @@ class ChangeRecordHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 class HighWatermarks(msgspec.Struct, frozen=True, kw_only=True):
-    """The last record number of each partition of a change log.
+    """The current end of a change log: the number of the last record in each partition.
 
     Attributes:
-        epoch: Identifies the log. Change it when the store may have lost writes, as in a restore or a failover. All
-            cursors then expire, and the cache is cleared.
+        epoch: Identifies the log. It must change whenever the store may have lost writes, as after restoring a backup
+            or after a failover. All cursors then expire, and the cache is cleared.
         numbers: The number of the last record in each partition, or 0. A store has a fixed number of partitions, from 1
             to 64.
-        purge_horizon: The horizon of the store: see `Store.purge`.
+        purge_horizon: The purge horizon of the store: see `Store.purge`.
     """
 
     epoch: int
@@ -58,37 +58,38 @@ class HighWatermarks(msgspec.Struct, frozen=True, kw_only=True):
 class ChangeLog(Protocol):
     """The capability CHANGES of a store.
 
-    The change feed and the invalidator of the cache read it. A full copy also needs LISTING.
+    The change feed and the invalidator of the cache read this log. A watcher that wants to begin with a copy of all
+    keys also needs the capability LISTING.
 
-    `Store.apply` adds a `ChangeRecord` of the keys that it changes, in the same transaction. So does `Store.purge` for
-    the expired entries that it turns into tombstones, but not for the rows that it removes.
+    `Store.apply` and `Store.transact` add a `ChangeRecord` of the keys that they change, in the same transaction. So
+    does `Store.purge` for the expired entries that it turns into tombstones, but not for the rows that it removes.
 
     The log has partitions. In each partition, records are numbered 1, 2, 3 without gaps, **in the order of their
-    commits**. So a writer must lock its partition from taking a number until it commits. A sequence is not enough: a
-    lower number could commit after a reader has passed it. One partition is correct; more partitions let more writers
-    commit at once.
+    commits**. So a writer must keep its partition locked from taking a number until it commits. A database sequence is
+    not enough: if one writer takes number 7, and another takes 8 and commits first, a reader moves on to 8 and never
+    sees 7. One partition is enough to be correct. More partitions let more writers commit at the same time.
     """
 
     async def log_watermarks(self) -> HighWatermarks:
         """Return the high watermarks of all partitions at one moment.
 
-        They include every `apply` that has returned, and never go back.
+        The result must include every write that has returned. Within an epoch, the numbers never go back.
 
         A node with watchers calls this many times per second.
         """
         ...
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
-        """Return the times and sizes of records. None: the record does not exist."""
+        """Return the header of each record, or None if the record does not exist."""
         ...
 
     async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
-        """Return records. None: the record does not exist."""
+        """Return each record, or None if it does not exist."""
         ...
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
         """Remove records atomically, if they exist.
 
-        They are the oldest of a partition, and never include its last one.
+        The core passes only the oldest records of a partition, and never its last record.
         """
         ...

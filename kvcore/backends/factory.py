@@ -28,8 +28,8 @@ B = TypeVar("B", Cache, Queue, Store)
 class Finding(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """One result of `kvctl doctor`.
 
-    `subject` names what was checked ("sentinel 10.0.0.7:26379"), `summary` is its state, `evidence` is the proof, such
-    as the server's reply, and `remedy` says what to do. The last two are empty if all is well.
+    `subject` names what was checked, such as "sentinel 10.0.0.7:26379", and `summary` describes its state. `evidence`
+    shows how that is known, such as the server's reply, and `remedy` says what to do. Both are empty if all is well.
     """
 
     level: Literal["ok", "warning", "error"]
@@ -51,16 +51,19 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
 
     Attributes:
         name: The name, such as "redis".
-        backend: The class of the backend, or only its capabilities if it is imported later: see `LazyImport`.
+        backend: The class of the backend. If the class is imported only when it is needed (see `LazyImport`), pass the
+            set of its capabilities instead.
         settings: A frozen msgspec Struct. It is the table `[<kind>.<name>]` in the configuration.
         open: Takes the settings and returns an async context manager that yields the backend. It raises `SettingsError`
-            if the settings cannot work. It does not raise if the server is down. With the capability IDENTITY, it may
-            get an `IdentityTracker` too.
+            if the settings cannot work, but does not raise if the server is down. If both this backend and the store
+            have the capability IDENTITY, it gets an `IdentityTracker` as a second argument.
         diagnose: Takes the settings and examines every server, for `kvctl doctor`. It never raises.
         migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it
-            has applied. Several may run at once.
-        accept: Takes the settings and an `IdentityTracker`, for `kvctl store accept`, and says what it has done. A
-            store raises its `accepted_at_ms`, if it has one, and tells the tracker. A queue then goes to that store.
+            has applied. It must be safe to run in several processes at once.
+        accept: Implements `kvctl store accept`, by which an operator declares which store is the right one. It takes
+            the settings and an `IdentityTracker`, and returns a message that says what it has done. The store is called
+            first: it increases its `accepted_at_ms`, if it keeps one, and passes its identity to the tracker. The queue
+            is called next, and makes that store its owner.
         schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its
             setting `url`, a `Secret`.
     """
@@ -83,8 +86,9 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
 class LazyImport(msgspec.Struct, frozen=True):
     """A function that is imported when it is needed. `name` is "module:function".
 
-    Every process loads every installed plugin. With this, only processes that use a backend import its driver.
-    A built-in plugin sets `extra` to the extra of kvcore that installs the driver.
+    Every process loads every installed plugin. If a plugin names its functions in this way, only the processes that use
+    its backend import its driver. A built-in plugin sets `extra` to the name of the optional dependencies that contain
+    the driver, as in `kvcore[postgres]`, so that an error can say what to install.
     """
 
     name: str
@@ -96,7 +100,8 @@ class LazyImport(msgspec.Struct, frozen=True):
             return resolve_name(self.name)
         except (Exception, SystemExit) as error:  # a module can raise anything while it is imported
             if self.extra and isinstance(error, ImportError):
-                require_server(self.extra)  # without a server, the driver is only one of many missing libraries
+                # If the server's own libraries are missing too, report that, and not only the driver.
+                require_server(self.extra)
             reason = f"{type(error).__name__}: {error}"
             remedy = install_hint(self.extra) if self.extra else "reinstall its plugin"
             raise PluginError(f"cannot import {self.name} ({reason}): {remedy}") from error

@@ -1,14 +1,20 @@
 """Which store a process belongs to: the capability IDENTITY.
 
-The backends of a process share one `IdentityTracker`. It is the second argument of `BackendFactory.open` for those that
-have the capability, if the store has it too. Without that argument, a backend works for any store.
+A cache or a queue holds data for one particular store. If a process were connected to another database by mistake, or
+to a former primary after a failover, it would mix their data. So each store has a `StoreIdentity`, and the backends of
+a process share one `IdentityTracker`, which has the newest identity that any of them has seen.
 
-* A **store** passes the identity of each server to `observe` before it uses the server, and then waits for `compared`.
-  It uses only a server whose identity is `newest`, and discards a reply if that has changed meanwhile.
-* A **cache** keeps separate slots, and a separate checkpoint, for each identity. A call fails unless it can use those
-  of `newest`. The cache remembers the newest identity of each store id, and passes it to `observe`. So a process learns
-  of a failover that only others have seen.
-* A **queue** belongs to the first store id that uses it, and refuses others. A failover keeps the id, and the queue.
+The tracker is the second argument of `BackendFactory.open`, if both the backend and the store have the capability. A
+backend that is opened without a tracker works with any store. With a tracker, the rules are:
+
+* A **store** passes the identity of each server to `observe` before it uses that server, and then waits for the event
+  `compared`, so that the cache can report a newer identity first. It uses only a server whose identity is `newest`, and
+  discards a reply if `newest` has changed during the call.
+* A **cache** keeps separate slots, and a separate checkpoint, for each identity. A call must use those of `newest`, or
+  else fail. The cache also saves the newest identity of each store id, and passes it to `observe`. In this way a
+  process learns of a failover that only other processes have seen.
+* A **queue** belongs to the first store id that uses it, and refuses all others. A failover does not change the store
+  id, so the queue stays in use.
 """
 
 from __future__ import annotations
@@ -29,14 +35,14 @@ _MAX_SKEW_MS: Final = 60_000
 
 
 def derive_store_id(*parts: object) -> str:
-    """Return a store id from a random value in the store, and from the names that tell it from a copy."""
+    """Return a store id, given a random value kept in the store and the names that distinguish it from a copy."""
     return sha256("\0".join(map(str, parts)).encode(errors="surrogateescape")).hexdigest()[:12]
 
 
 class StoreIdentity(msgspec.Struct, frozen=True, gc=False):
-    """A store, and the history of writes that a server of it has.
+    """Identifies a store, and which history of writes one of its servers has.
 
-    As text, it has 32 hex digits. Identities with the same `id` sort by age in that form.
+    As text, an identity has 32 hex digits. Among identities with the same `id`, a newer one has the higher text.
 
     Attributes:
         id: The result of `derive_store_id`. A standby has the id of its primary.
@@ -53,24 +59,25 @@ class StoreIdentity(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def parse(cls, text: str) -> StoreIdentity:
-        """Return the identity that has this text. Raises ValueError for other text."""
+        """Parse the result of `str(identity)`. Raises `ValueError` for other text."""
         return cls(text[:12], int(text[12:24], 16), int(text[24:32], 16))
 
     def replaces(self, other: StoreIdentity) -> bool:
-        """Return True if this one was accepted later, or is a later timeline of the same store."""
+        """Return True if this identity was accepted later than `other`, or is a later timeline of the same store."""
         if self.accepted_at_ms != other.accepted_at_ms:
             return self.accepted_at_ms > other.accepted_at_ms
         return self.id == other.id and self.timeline > other.timeline
 
 
 class IdentityTracker:
-    """The newest identity that the backends of a process have seen. It never goes back.
+    """Holds the newest identity that the backends of a process have seen. It never returns to an older identity.
 
     Attributes:
-        newest: None until the store has reached a server. It is another object only after a change.
-        known: Set once there is a `newest`.
-        compared: A cache that is opened before `known` clears this, and sets it after its first attempt to tell what it
-            remembers.
+        newest: None until the store has reached a server. The object is replaced only when the identity changes, so
+            callers can detect a change with `is`.
+        known: Set as soon as `newest` is not None.
+        compared: Set unless a cache has yet to compare `newest` with the identity that it has saved. A cache that is
+            opened before `known` is set clears this event, and sets it after its first attempt, even if that fails.
     """
 
     def __init__(self) -> None:
@@ -81,10 +88,10 @@ class IdentityTracker:
         self._known_at_ms = 0
 
     def observe(self, identity: StoreIdentity) -> None:
-        """Make an identity the newest, if it is the first or replaces that.
+        """Make an identity the newest, if it is the first that was seen or if it replaces the newest.
 
-        Another store counts only if it was accepted while this process ran. Otherwise a wrong address could lead to a
-        staging database that was restored last month.
+        An identity with a different store id counts only if an operator has accepted it while this process was running.
+        Otherwise a wrong address could switch the process to, say, a staging database that was accepted last month.
         """
         if self.newest is None:
             self.newest, self._known_at_ms = identity, time.time_ns() // 1_000_000

@@ -13,9 +13,9 @@ _SURROGATES: Final = range(0xD800, 0xE000)
 
 
 class KeyRange(msgspec.Struct, frozen=True, gc=False):
-    """The keys with `start <= key < end`, and the direction in which to list them. An `end` of None is no bound.
+    """The keys with `start <= key < end`, and the direction in which to list them. None as `end` means no limit.
 
-    The bounds are valid Unicode without NUL. They need not be keys, and `start` may be above `end`.
+    The bounds are valid Unicode without NUL, but need not be valid keys. If `start` is above `end`, the range is empty.
     """
 
     start: str = ""
@@ -35,10 +35,10 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
         return self.within(prefix, _prefix_end(prefix))
 
     def after(self, key: str | None) -> KeyRange:
-        """Return the part that is listed after a key. None: the whole range."""
+        """Return the part of the range that is listed after a key. If the key is None, return the whole range."""
         if key is None:
             return self
-        # Keys have no NUL, so U+0001 makes the next possible key.
+        # Keys contain no NUL, so appending U+0001 gives the next possible key.
         return self.within(end=key) if self.reverse else self.within(start=f"{key}\x01")
 
     def after_prefix(self, prefix: str) -> KeyRange:
@@ -60,6 +60,6 @@ def _prefix_end(prefix: str) -> str | None:
     if not stripped:
         return None
     code_point = ord(stripped[-1]) + 1
-    if code_point in _SURROGATES:  # UTF-8 has none of these
+    if code_point in _SURROGATES:  # surrogates cannot be encoded in UTF-8
         code_point = _SURROGATES.stop
     return stripped[:-1] + chr(code_point)

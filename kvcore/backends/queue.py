@@ -16,7 +16,7 @@ Channel = Literal["writes", "refreshes"]
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
-    """A mutation that a consumer has received. `redelivered`: another consumer may have received it before."""
+    """A mutation that a consumer has received. If `redelivered` is set, it may have been delivered before."""
 
     mutation: Mutation
     redelivered: bool = False
@@ -33,20 +33,25 @@ class Delivery(Protocol):
     async def settle(self, results: Sequence[ApplyResult]) -> None:
         """Acknowledge the messages, with a result for each.
 
-        In this order: rejected mutations become dead letters, if the queue has these; calls of `probe`
-        return; the messages are acknowledged. If this raises, messages may be delivered again.
+        The order of the steps matters, so that a crash loses nothing. First, rejected mutations become dead letters, if
+        the queue keeps dead letters. Then the calls of `probe` that wait for these messages return. Last, the messages
+        are acknowledged. If this method raises, the messages may be delivered again.
         """
         ...
 
 
 class QueueStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """By channel: waiting messages, messages that consumers have received, and consumers. None: not known.
+    """The statistics of a queue. A queue may count all mutations of one `publish` as one message.
 
-    `waiting` has both channels. A queue may count the mutations of one `publish` as one message.
-
-    `oldest_unacked_ms` is at most the `oldest_write_ms` of the writes that consumers hold. None: they hold none, or the
-    queue never knows. 0: a consumer has not told. It keeps the store's horizon from passing the writes of a worker that
-    is stuck.
+    Attributes:
+        waiting: For each channel, even an empty one, the number of messages that no consumer has received yet.
+        unacked: For each channel, the number of messages that consumers hold. None: not known.
+        consumers: For each channel, the number of consumers.
+        dead_letters: The number of dead letters. None: not known.
+        oldest_unacked_ms: A time in Unix milliseconds that is no later than the `oldest_write_ms` of the writes that
+            consumers hold. The purge stays behind this time, so that the purge horizon does not pass the writes of a
+            worker that is stuck. None: consumers hold no writes, or this queue never knows the time. 0: a consumer did
+            not reply, so the time is unknown for now.
     """
 
     waiting: dict[Channel, int]
@@ -65,8 +70,8 @@ def oldest_write_ms(mutations: Iterable[Mutation]) -> int | None:
 class Queue(Protocol):
     """Two channels of mutations, delivered at least once and roughly in order.
 
-    "writes" has accepted writes for the store. "refreshes" has keys and versions that a worker could not send to the
-    cache.
+    The channel "writes" carries accepted writes to the store. The channel "refreshes" has keys and their stored
+    versions: a worker puts them there if it cannot reach the cache, so that the cache can be updated later.
     """
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset()
@@ -84,9 +89,9 @@ class Queue(Protocol):
     def consume(self, channel: Channel, limit: int) -> AbstractAsyncContextManager[AsyncIterator[Delivery]]:
         """Return a context in which the caller is a consumer of a channel. Consumers compete.
 
-        The iterator waits for messages and yields deliveries of at most `limit`. At the end of the context or the
-        process, the queue delivers unacked messages again. The iterator raises `UnavailableError` if the server does
-        not reply; then enter a new context.
+        The iterator waits for messages, and yields deliveries of at most `limit` messages. When the context or the
+        process ends, the queue delivers the unacknowledged messages again. The iterator raises `UnavailableError` if
+        the server does not reply. The caller then enters a new context.
         """
 
     @abstractmethod

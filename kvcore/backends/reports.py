@@ -33,5 +33,5 @@ class Reports(Protocol):
         ...
 
     async def purge_reports(self, min_age_ms: int) -> None:
-        """Remove the reports that have at least this age."""
+        """Remove the reports that are at least `min_age_ms` old."""
         ...

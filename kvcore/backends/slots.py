@@ -1,21 +1,28 @@
 """What happens to a slot of the cache, as pure functions.
 
-A slot is empty (None), a `Lease`, or an `Entry`. Once all writes have gone through, a slot is empty, a lease, or the
-entry that the store has, whatever was evicted, repeated or reordered, and whatever crashed.
+A *slot* is the place of a key in the cache. It is empty (None), or has a `Lease` or an `Entry`. The rules below make
+one promise: once all writes have been processed, a slot never has an entry that differs from the store's. This holds
+whatever was evicted, repeated or reordered, and whatever crashed.
 
-The naive way ("write the store, then the cache; on a miss, read the store, then fill the cache") breaks this: a delayed
-reader puts an old value over a new one, or into the gap that an eviction has left. Comparing versions only prevents the
-first case. So there are these rules:
+The naive way is "write the store, then the cache; on a miss, read the store, then fill the cache". It breaks the
+promise if a reader is delayed:
 
-* An empty slot is never filled. A reader or writer leaves a lease there before it looks at the store.
-* A lease allows one fill, with its id. If a worker applies a newer version meanwhile, it drops the lease.
-* A holder that cannot fill its lease releases it, so that no reader waits for it.
-* A refresh compares with the version in the *store*, not with that of the message, since messages may be reordered.
-* A worker acknowledges a message after the refresh, so a crash repeats both.
-* The invalidator repeats the refresh for every write in the change log, in case its writer could not.
+1. A reader misses the key, and reads version 4 from the store.
+2. A writer stores version 5, and puts it into the cache.
+3. The reader puts version 4 into the cache.
 
-A cache backend does each transition atomically. If a transition changes nothing, it returns the same object, and the
-slot keeps its TTL. Otherwise the slot gets the TTL of the operation.
+Comparing versions in step 3 is not enough, because version 5 may have been evicted by then. So there are these rules:
+
+* An empty slot is never filled directly. A reader or writer first leaves a lease there, before it uses the store.
+* A lease allows one fill, by the caller that has its id. If another version is stored meanwhile, the refresh for that
+  version drops the lease. So in the example, step 2 removes the reader's lease, and step 3 does nothing.
+* A caller that cannot fill its lease releases it, so that no reader waits for it.
+* A refresh uses the version that the *store* has, not the version in the message, because messages may be reordered.
+* A worker acknowledges a message only after the refresh, so after a crash both the write and the refresh are repeated.
+* The invalidator repeats the refresh for every write in the change log, in case the writer could not do it.
+
+A cache backend makes each transition atomically. If a transition changes nothing, its function returns the slot that it
+was given, and the slot keeps its TTL. Otherwise the slot gets the TTL of the request.
 """
 
 from __future__ import annotations
@@ -34,7 +41,13 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
 
 
 class Reservation(msgspec.Struct, frozen=True, gc=False):
-    """The result of `reserve`: the caller has the lease, or the slot has an entry's `version`, or a `holder`."""
+    """The result of `reserve`.
+
+    Attributes:
+        granted: The caller has the lease.
+        version: If the slot has an entry, the version of that entry. No lease is granted then.
+        holder: If a reader was refused because another caller has the lease, the id of that lease.
+    """
 
     granted: bool
     version: Version | None = None
@@ -47,7 +60,7 @@ GRANTED = Reservation(granted=True)
 
 
 def read(slot: Slot) -> Entry | None:
-    """Return the entry. None: the slot is empty or a lease."""
+    """Return the entry in a slot, or None if the slot is empty or has a lease."""
     return slot if isinstance(slot, Entry) else None
 
 
@@ -64,8 +77,8 @@ def is_stale(slot: Slot, stored: Version) -> bool:
 def reserve(slot: Slot, lease_id: str, *, reader: bool) -> tuple[Slot, Reservation]:
     """Ask for the lease on a slot.
 
-    A writer takes over another's lease, since the value that its holder reads will soon be old. A reader does not: one
-    fill is enough.
+    A writer takes over another caller's lease, because the value that the other caller is about to install will soon be
+    out of date. A reader does not, because one fill is enough.
     """
     if isinstance(slot, Entry):
         return slot, Reservation(granted=False, version=slot.version)
@@ -84,12 +97,14 @@ def install(slot: Slot, entry: Entry, lease_id: str) -> Slot:
 
 
 def refresh(slot: Slot, stored: Version, entry: Entry | None = None, lease_id: str = "") -> Slot:
-    """Update a slot: the store has the version `stored`.
+    """Update a slot, given that the store has the version `stored`.
 
-    `entry` is the entry of that version, if the caller has it. `lease_id` is that of the writer of this version, and
-    turns its lease into the entry. Other leases are dropped, since their holders may have read an older value.
+    `entry` is the entry of that version, if the caller has it. An older entry in the slot is replaced by `entry`, or
+    else dropped. `lease_id` is the lease that the writer of this version took: if the slot still has that lease, it is
+    filled with `entry`. Any other lease is dropped, because its holder may have read an older value.
 
-    Nothing is older than `ZERO`. So a refresh with `ZERO` and without an entry only *releases* the caller's own lease.
+    The version `ZERO` is a special case, because no value can be older. A refresh with `ZERO` and without an entry
+    leaves other callers' leases alone, and so only *releases* the caller's own lease.
     """
     if isinstance(slot, Entry):
         if slot.version > stored:

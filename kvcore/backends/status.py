@@ -13,8 +13,11 @@ __all__ = ("PoolStats", "ServerState", "Status")
 class PoolStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The connections that a backend uses for its calls.
 
-    `open` and `in_use` are numbers of connections. At `limit`, calls wait; None: there is no limit. `retries` counts
-    statements and connection attempts that the backend has repeated since it was opened.
+    Attributes:
+        open: The number of open connections.
+        in_use: How many of them are serving a call.
+        limit: The maximum number of connections, at which further calls wait. None: there is no limit.
+        retries: How many statements and connection attempts the backend has repeated since it was opened.
     """
 
     open: int
@@ -26,9 +29,12 @@ class PoolStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     """A server of a backend.
 
-    `address` is `host:port` or the path of a socket, never a URL with a password. `role` is the server's own term, such
-    as "master". `version` has the product's name, such as "Redis 7.2.4", or is empty if it is unknown. `detail` says
-    what is wrong.
+    Attributes:
+        address: `host:port` or the path of a socket. Never a URL, which might contain a password.
+        role: The server's own term for its role, such as "master".
+        status: Whether the server works.
+        version: The product and its version, such as "Redis 7.2.4". Empty if it is unknown.
+        detail: What is wrong, if anything.
     """
 
     address: str
@@ -46,7 +52,7 @@ class Status(Protocol):
         return None
 
     def warnings(self) -> Sequence[str]:
-        """Return what endangers data on the servers, as last seen, each with a remedy. Do no I/O.
+        """Return the conditions on the servers that endanger data, as last seen, each with a remedy. Do no I/O.
 
         `/health` calls this after `ping`. With any warning, the node is degraded.
         """
@@ -55,7 +61,7 @@ class Status(Protocol):
     async def servers(self) -> Sequence[ServerState]:
         """Ask all servers for their state at the same time, and return within about two seconds.
 
-        A server that does not reply is "down": do not raise `UnavailableError`. While somebody looks at the cluster, a
-        node calls this once a second for a cache, and every five seconds for a queue or store.
+        Report a server that does not reply as "down", instead of raising `UnavailableError`. While somebody has the
+        cluster view open, a node calls this once a second for a cache, and every five seconds for a queue or store.
         """
         return ()

@@ -19,8 +19,9 @@ MAX_KEY_BYTES: Final = 65_536
 MAX_READ_BYTES: Final = 4 << 20
 """The approximate size limit, in bytes, of one result of `Cache.read` or `Store.get`.
 
-It keeps large values from filling the memory and delaying other requests. A backend that has its data in memory can
-return all of it.
+If the values are larger, these methods return results for only the first keys, and the core asks again for the rest.
+This keeps large values from filling the memory and delaying other requests. A backend whose data is already in the
+node's memory may ignore the limit.
 """
 
 _DEFAULT_LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=1 << 30)
@@ -37,18 +38,22 @@ class KeyMetadata(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScanPage(msgspec.Struct, frozen=True, gc=False):
-    """A page of a listing. `after` is the last key that was read, even if not listed. None: this is the last page."""
+    """A page of a listing.
+
+    The next page begins after the key `after`. That is the last key that the store has read, even if it was left out of
+    `items` because it has expired. On the last page, `after` is None.
+    """
 
     items: Sequence[KeyMetadata]
     after: str | None
 
     def first(self, count: int) -> ScanPage:
-        """Return the page with only its first keys. If it has any, `count` is at least 1."""
+        """Return the page with only its first `count` keys. Unless the page is empty, `count` must be at least 1."""
         return self if count >= len(self.items) else ScanPage(self.items[:count], self.items[count - 1].key)
 
 
 class PurgeResult(msgspec.Struct, frozen=True, gc=False):
-    """The number of freed values and removed rows, and whether there may be `more`."""
+    """`removed` counts the freed values and removed rows. `more` is True if the purge has stopped early."""
 
     removed: int
     more: bool
@@ -57,10 +62,11 @@ class PurgeResult(msgspec.Struct, frozen=True, gc=False):
 class Store(Protocol):
     """Durably keeps the newest entry of each key, including tombstones.
 
-    Inherit from this class, and implement `get`, `transact`, `purge` and `ping`. `versions` and `apply` are built on
-    these. Override them if the server has a faster way. If there is a server, override `now_ms` too.
+    Inherit from this class, and implement `get`, `transact`, `purge` and `ping`. The methods `versions` and `apply` are
+    built on `transact`; override them if the server has a faster way. A store with a server should also override
+    `now_ms`.
 
-    A store without the capability SHARED refuses a second `open` of the same data, with `SettingsError` or
+    A store without the capability SHARED must refuse to open the same data a second time, with `SettingsError` or
     `UnavailableError`.
     """
 
@@ -68,9 +74,10 @@ class Store(Protocol):
 
     @abstractmethod
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
-        """Return the entries, including tombstones and expired ones. None: the store has no entry for the key.
+        """Return the entry of each key, even a tombstone or an expired entry, or None if the store has no entry.
 
-        Every `get` that starts after a write has returned sees its result. May return results for the first keys only.
+        A `get` must see every write that has returned before it started. The result may cover only the first keys: see
+        `MAX_READ_BYTES`.
         """
 
     @abstractmethod
@@ -78,9 +85,9 @@ class Store(Protocol):
         """Read a snapshot, pass it to `decide`, and commit all of its result or nothing. Return when that is durable.
 
         Between the snapshot and the commit, no other write may change or create one of the keys, or save a result under
-        one of the digests. Transactions with different keys can have the same digest. Either lock the keys in their
-        order, or detect the conflict and start again. Never raise for a conflict or a deadlock that a new attempt
-        resolves.
+        one of the digests. Locking the keys does not protect the digests, because transactions with different keys can
+        have the same digest. Either lock the keys in their order, or detect a conflict and start again. Never raise an
+        error for a conflict or a deadlock that a new attempt would resolve.
 
         `decide` does no I/O. The store may call it from any thread, and again after a rollback; the last call counts.
         Never start again if the commit may have succeeded. If `decide` raises, roll back and pass the exception on.
@@ -95,22 +102,25 @@ class Store(Protocol):
 
     @abstractmethod
     async def purge(self, before: Version, limit: int) -> PurgeResult:
-        """Free expired values, then remove old rows: up to `limit` of both together.
+        """Free expired values, then remove old rows. Handle at most `limit` values and rows in total.
 
-        An entry that has expired becomes a tombstone with the same version. Tombstones and fences are removed if they
-        are older than the time of `before`. Their time is `version_ms`, or their `expires_at_ms` if that is later. An
-        expired key keeps its expiry, and a deletion that can be undone writes tombstones with one in the future.
+        An entry that has expired becomes a tombstone with the same version and the same `expires_at_ms`. Tombstones and
+        prefix fences are removed if their time is earlier than the time of `before`. Their time is the `version_ms` of
+        their version, or a tombstone's `expires_at_ms` if that is later. A deletion that can be undone uses this rule:
+        its tombstones have an expiry in the future, so they stay for as long as the undo needs them.
 
-        The store keeps its *horizon*: the highest `version_stamp` of the tombstones and fences that it has ever
-        removed, or `ZERO`. No write below it can create a key, so a late write cannot undo a forgotten delete. A call
-        that finds a row gone must see the horizon that covers it. So the store may raise it first, and remove the rows
-        in a later call. The horizon is durable, and never falls.
+        The store keeps a *purge horizon*: the highest `version_stamp` of all tombstones and fences that it has ever
+        removed, or `ZERO`. No write below the horizon can create a key, so a late write cannot bring back a key whose
+        tombstone is gone. `kvcore.model` has an example. Any call that finds a row gone must also see a horizon that
+        covers that row. To ensure this, the store may raise the horizon in one call, and remove the rows in a later
+        call. The horizon is durable, and never falls.
 
-        Saved results are removed once they have expired, whatever `before` is. A store with a server asks the server
-        for the time, both here and in the commit. Otherwise one node with a wrong clock could let retries count twice.
+        Saved results are removed once they have expired, whatever `before` is. A store with a server must use the
+        server's clock for them, both here and when it saves them. Otherwise one node with a wrong clock could remove
+        results early, and a retried request would be applied twice.
 
-        Every node calls this every second. So its cost must depend on what it finds, not on the size of the store. A
-        call takes a fraction of a second at most. `more` is True only if it stopped early.
+        Every node calls this every second. So its cost must depend on how much it finds, not on the size of the store,
+        and a call must take no more than a fraction of a second. Set `more` only if the call stopped early.
         """
 
     @abstractmethod
@@ -130,23 +140,29 @@ class Store(Protocol):
         return _DEFAULT_LIMITS
 
     async def now_ms(self) -> int:
-        """Return the time of the server in Unix milliseconds. It limits what counts as old enough to purge."""
+        """Return the time of the server in Unix milliseconds. The core never purges by a later time than this."""
         return time.time_ns() // 1_000_000
 
     async def versions(self, keys: Sequence[str]) -> Sequence[Version]:
-        """Return the versions of all keys. A key without an entry gets the horizon, since it may have been purged."""
+        """Return the version of each key.
+
+        For a key without an entry, return the purge horizon, because the key may have had a tombstone up to that
+        version.
+        """
         snapshot = await read_versions(self.transact, keys)
         return [entry.version if (entry := snapshot.entries.get(key)) else snapshot.purge_horizon for key in keys]
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Let the newest version of each key win, as `kvcore.model.evaluate_mutation` decides. Return when durable.
 
-        This is atomic per key, and applying a mutation again changes nothing. A mutation that the store refuses is
-        REJECTED with a reason, and the others are applied. A store may repeat a call that got no reply. If a mutation
-        is then superseded, its result is UNKNOWN: the first attempt may have been applied, and overwritten since.
+        This is atomic per key, and applying a mutation a second time changes nothing. A mutation that the store refuses
+        is REJECTED with a reason, and the others are still applied. A store may repeat a call that got no reply from
+        its server. If the repeat finds a mutation superseded, report UNKNOWN, because the first attempt may have been
+        applied and then overwritten.
 
         Raises:
-            RejectedByStoreError: the store refuses one of the mutations, but cannot tell which. The core finds it.
+            RejectedByStoreError: the store refuses one of the mutations, but cannot tell which. The core then splits
+                the call until it has found that mutation.
         """
         limits = self.limits
         reasons = {mutation.key: reason for mutation in mutations if (reason := limits.size_error(mutation))}
@@ -174,9 +190,10 @@ class Listing(Protocol):
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return the first `limit` existing keys of a range in byte order of UTF-8, descending if it is `reverse`.
 
-        The cost must not depend on the size of the range: the core makes a small call for each folder. It should not
-        depend on tombstones or the sizes of values either. A call takes a fraction of a second at most. So if it has to
-        pass many keys, such as expired ones that await the purge, it may return fewer, or none, and where to continue.
+        The cost must not depend on the size of the range, because to list folders, the core makes one small call for
+        each folder. It should not depend on the number of tombstones or the sizes of values either. A call must take no
+        more than a fraction of a second. So if the store has to skip many keys, such as expired keys that the purge has
+        not reached, it may return fewer than `limit` keys, or none, with `after` set to where it stopped.
         """
         ...
 
@@ -184,15 +201,16 @@ class Listing(Protocol):
 class PrefixFences(Protocol):
     """The capability FENCES of a store. A node with a queue needs it to delete by prefix.
 
-    A listing misses the keys whose writes are still queued. A fence keeps these writes from creating their keys later.
+    A deletion by prefix lists the keys to delete, and so misses a key whose first write is still queued. A *prefix
+    fence* keeps such a write from creating its key afterwards. `kvcore.model` has an example.
     """
 
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:
-        """Durably add a fence for the keys that begin with `prefix`. It changes no entry. Adding it again does nothing.
+        """Durably add a fence for the keys that begin with `prefix`. No entry changes, and a repeat does nothing.
 
-        `Store.apply` passes the fences of each key to `kvcore.model.evaluate_mutation`. When this returns, every
-        concurrent `apply` has either committed or will see the fence. The same holds for transactions. No two fences
-        have the same version.
+        `Store.apply` passes the fences of each key to `kvcore.model.evaluate_mutation`, and `Store.transact` puts them
+        into its snapshot. When this method returns, every concurrent `apply` or `transact` must either have committed,
+        or be certain to see the fence. The core never adds two fences with the same version.
 
         Raises:
             ClockSkewError: the version is far ahead of the server's clock, so the fence would stop future writes.

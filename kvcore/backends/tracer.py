@@ -1,4 +1,4 @@
-"""The request and the trace that work belongs to, and the contract of plugins that export spans.
+"""Which request and trace the current task works for, and the contract of plugins that export spans.
 
 A `traceparent` identifies a trace and the parent span (W3C Trace Context, https://www.w3.org/TR/trace-context/). A node
 takes it from the request, and the queue carries it to the worker, so their log lines have the same trace id.
@@ -42,7 +42,7 @@ _ODD_DIGITS: Final = frozenset("13579bdf")
 
 
 class RequestContext(msgspec.Struct, frozen=True, gc=False):
-    """The request that work belongs to. A batched call has the `traceparents` of all its requests."""
+    """The request that a task works for. A call that serves many requests has the `traceparents` of all of them."""
 
     request_id: str = ""
     traceparents: tuple[str, ...] = ()
@@ -59,21 +59,21 @@ REQUEST_CONTEXT: Final[ContextVar[RequestContext]] = ContextVar("kvcore_request_
 
 
 def parse_traceparent(header: bytes) -> str:
-    """Return a valid `traceparent` header, or an empty string. The standard says to ignore others."""
+    """Return a `traceparent` header in version 00, or an empty string if it is invalid and so must be ignored."""
     match = _TRACEPARENT.fullmatch(header)
     if match is None or (header[:2] == b"00" and match["rest"]):
         return ""
-    # Later versions may have more fields.
+    # Later versions of the standard may append fields. Keep only the fields of version 00.
     return f"00-{header[3:55].decode()}"
 
 
 def new_traceparent() -> str:
-    """Return the traceparent of a new trace that is not sampled. It only connects lines of the log."""
+    """Return the traceparent of a new trace that is not sampled. Its only use is to connect lines in the log."""
     return f"00-{random.getrandbits(128) or 1:032x}-{random.getrandbits(64) or 1:016x}-00"
 
 
 def is_sampled(traceparent: str) -> bool:
-    """Return True if a traceparent has the flag "sampled", the lowest bit. An empty string does not have it."""
+    """Return True if a traceparent has the flag "sampled", which is its lowest bit. Return False for ""."""
     return traceparent[-1:] in _ODD_DIGITS
 
 
@@ -83,8 +83,9 @@ def get_trace_id(traceparent: str) -> str:
 
 
 def merge_contexts(contexts: Iterable[RequestContext]) -> RequestContext:
-    """Return the context of a batched call: its only request, or the traces of the first ones.
+    """Return the context for a call that serves several requests.
 
+    If all contexts are the same, return that context. Otherwise the result has no request id, and up to 32 traces.
     Sampled traces come first, because the first trace decides whether the call gets a span.
     """
     distinct = list(dict.fromkeys(contexts))
@@ -111,23 +112,25 @@ class Tracer(Protocol):
     """Makes spans. Its methods are called for every request: they must return at once and never raise."""
 
     def sample_new_trace(self) -> bool:
-        """Return True if work without a `traceparent` gets spans. This is asked once for each such request."""
+        """Decide whether to sample a request that came without a `traceparent`. This is called once per request."""
         ...
 
     def begin(
         self, name: str, kind: SpanKind, traceparents: Sequence[str], attributes: Mapping[str, str | int]
     ) -> Span:
-        """Start a span: a child of the first of `traceparents`, linked to the others. Without any, start a new trace.
+        """Start a span as a child of the first of `traceparents`, with links to the others.
 
-        Only sampled work gets here, so a tracer must not sample again.
+        If `traceparents` is empty, start a new trace. The core calls this only for work that is already sampled, so a
+        tracer must not sample again.
         """
         ...
 
 
 def should_sample(tracer: Tracer, traceparent: str) -> bool:
-    """Return True if work gets spans.
+    """Return True if a request is sampled, and so gets spans.
 
-    The caller decides that, or else the tracer. Ask once: it may draw a random number.
+    If the client has sent a `traceparent`, its flag decides. Otherwise the tracer decides, perhaps at random, so call
+    this only once per request.
     """
     return is_sampled(traceparent) if traceparent else tracer.sample_new_trace()
 
@@ -143,7 +146,7 @@ def start_span(
     failure = ""
     try:
         yield
-    except BaseException as error:  # a cancellation also fails the span; raised again
+    except BaseException as error:  # a cancellation counts as a failure too; the error is raised again
         failure = type(error).__name__
         raise
     finally:
@@ -158,8 +161,8 @@ class TracerFactory(msgspec.Struct, frozen=True, kw_only=True):
         name: The name, such as "otlp".
         settings: A frozen msgspec Struct. It is the table `[tracing.<name>]` in the configuration.
         open: Takes the settings and the name of the node, and returns an async context manager that yields the tracer.
-            At the end it sends the remaining spans, within seconds. It raises `SettingsError` if the settings cannot
-            work. It does not raise if the server is down.
+            On exit it sends the remaining spans, taking no more than a few seconds. It raises `SettingsError` if the
+            settings cannot work, but does not raise if the server is down.
     """
 
     name: str

@@ -14,12 +14,13 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     """What a transaction needs from the store.
 
     Attributes:
-        keys: All keys that it may read or write, each once, in the order of their bytes.
-        value_keys: The keys whose values it needs. For the others, the store may replace a value with `b""`.
-        max_bytes: The max size of these values together.
+        keys: All keys that the transaction may read or write, each once, in the order of their bytes.
+        value_keys: The keys whose values it needs. For the other keys, the store may replace a value with `b""`.
+        max_bytes: The maximum total size of the values of `value_keys`.
         digests: The digests of idempotency keys whose saved results it needs: 16 bytes each, each once, sorted.
         read_only: Its `Commit` will be empty, so a snapshot is enough and the store need not lock anything.
-        deadline_s: How long other calls wait for the store. If this node falls silent, release its locks before that.
+        deadline_s: How long other calls wait for the store. If this node hangs in the middle of the transaction, the
+            store should release its locks in less time, so that those calls still succeed.
     """
 
     keys: Sequence[str]
@@ -42,9 +43,10 @@ class Snapshot(msgspec.Struct, frozen=True):
         entries: The entries by key, including tombstones and expired ones.
         results: The `data` of the results that earlier transactions have saved, by digest. This includes those that
             have expired, until `Store.purge` removes them.
-        prefix_fences: The highest fence of each key: see `PrefixFences`. A store may leave it out if the
-            transaction is read-only, or if the key has a higher version, or a value that never expires.
-        purge_horizon: The horizon: see `Store.purge`.
+        prefix_fences: The version of the highest prefix fence that covers each key: see `PrefixFences`. A store may
+            leave a fence out where it cannot matter: if the transaction is read-only, if the key has a higher version
+            than the fence, or if the key has a value that never expires.
+        purge_horizon: The purge horizon of the store: see `Store.purge`.
     """
 
     entries: Mapping[str, Entry]
@@ -54,11 +56,11 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 class SavedResult(msgspec.Struct, frozen=True, gc=False):
-    """What a retry of a request needs.
+    """The result of a request with an idempotency key, saved so that a retry gets the same response.
 
     Attributes:
-        data: Bytes that the store does not look into. Usually there are about 50. At most, there are 60 for each
-            operation of the request, and 600 more.
+        data: The result in a format that only the core reads. It usually has about 50 bytes, and at most 600 bytes plus
+            60 for each operation of the request.
         ttl_s: The result expires this many seconds after the commit, by the clock of the server if there is one.
     """
 
@@ -70,8 +72,8 @@ class Commit(msgspec.Struct, frozen=True):
     """What a transaction writes.
 
     Attributes:
-        writes: At most one mutation for each key. The core has checked them, so the store writes their entries as they
-            are, even if it has the same version already.
+        writes: At most one mutation for each key. The core has already checked them, so the store must write each entry
+            without comparing versions, even if the key has the same version already.
         results: Results to save, for digests that have none in the snapshot.
     """
 
@@ -82,7 +84,7 @@ class Commit(msgspec.Struct, frozen=True):
 async def read_versions(
     transact: Callable[[Transaction, Callable[[Snapshot], Commit]], Awaitable[None]], keys: Iterable[str]
 ) -> Snapshot:
-    """Return the horizon and the entries of keys at one moment, without their values. `transact` is that of a store."""
+    """Return a snapshot of keys without their values, and with the purge horizon. Pass a store's `transact`."""
     snapshots: list[Snapshot] = []
 
     def decide(snapshot: Snapshot) -> Commit:

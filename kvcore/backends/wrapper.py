@@ -1,11 +1,14 @@
 """A store around another store, for the hook `kvcore_wrap_store`.
 
-An encoded value has a *label* before its media type: `@name:size `, with the name of the wrapper and the size of the
-value before it was encoded. No valid media type begins with `@`, so no client can forge a label. A listing gets sizes
-from it without reading values. Saved results have no media type, so their label is in front of their data.
+A wrapper can encode values, for example to encrypt them. It marks each encoded value with a *label* in front of its
+media type. The label has the name of the wrapper and the size of the value before encoding, as in `@encryption:120
+application/json`. No valid media type begins with `@`, so no client can forge a label. A listing takes the original
+size from the label, without reading the value. Saved results have no media type, so their label is in front of their
+data.
 
-A value that cannot be decoded keeps its label, and the core refuses every value that still has one. So one bad value
-fails no other key of its call, and a node that lacks a wrapper never serves or updates what that wrapper has encoded.
+A value that cannot be decoded is not an error here: it keeps its label, and the core refuses every value that still has
+a label. So one bad value does not fail the other keys of the same call. And a node that lacks a wrapper never serves or
+patches the values that this wrapper has encoded.
 """
 
 from __future__ import annotations
@@ -38,14 +41,15 @@ __all__ = (
 
 _LABEL: Final = re.compile(r"@(\w+):(\d{1,18}) ")
 _RESULT_LABEL: Final = b"\0wrapped"
-"""Followed by a name, a space and the data; or by a space and why the result cannot be decoded.
+"""The start of a saved result that a wrapper has encoded, or has failed to decode.
 
-A plain result begins with 8 bytes of a hash, so it does not look like this.
+An encoded result goes on with the wrapper's name, a space and the data. A result that cannot be decoded goes on with a
+space and the reason. A plain result begins with 8 bytes of a hash, so in practice it never begins like this.
 """
 
 
 class UnreadableEntry(Entry, frozen=True, gc=False):
-    """An entry as it is stored, and why it cannot be decoded."""
+    """An entry that cannot be decoded, in its stored form. `reason` says why."""
 
     reason: str = ""
 
@@ -53,14 +57,14 @@ class UnreadableEntry(Entry, frozen=True, gc=False):
 class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     """Forwards every call to the store `inner`, and has its capabilities.
 
-    To transform values, override `encode` and `decode`. They get every value and every saved result that passes.
-    Listings and limits still count the bytes that clients see. Override other methods to observe calls.
+    To transform values, override `encode` and `decode`. They are called for every value and every saved result.
+    Listings and size limits still use the sizes that clients see. To observe calls, override the other methods.
 
     Attributes:
         inner: The wrapped store.
         name: Stored with each encoded value, so it must never change: letters, digits and `_`. Default: the name of
             the class.
-        max_growth_bytes: How many bytes `encode` adds at most. The limit for values is lower by this.
+        max_growth_bytes: How many bytes `encode` adds at most. The size limit for values is lowered by this amount.
     """
 
     name = ""
@@ -75,23 +79,23 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         self._result_label = _RESULT_LABEL + self.name.encode() + b" "
 
     def encode(self, key: str, value: bytes, media_type: str) -> bytes | None:
-        """Return the bytes to store. None: store the value as it is.
+        """Return the bytes to store, or None to store the value as it is.
 
-        A saved result has an empty media type, and a key of its own that begins with NUL. This may run in any thread
-        while the store holds locks, so it does no I/O. If it raises, the write fails.
+        For a saved result, `media_type` is empty, and `key` is a made-up key that begins with NUL. This method may run
+        in any thread while the store holds locks, so it must do no I/O. If it raises, the write fails.
         """
         return None
 
     def decode(self, key: str, data: bytes, media_type: str) -> bytes:
-        """Return the value for which `encode` has returned `data`. The other arguments are the same as then.
+        """Return the original value, given the `data` that `encode` has returned for the same key and media type.
 
-        If this raises, requests that need this value get `UnreadableValueError`, and nothing is changed. Clients see
-        the message of a `KvcoreError`, and only the class of other exceptions.
+        If this raises, the requests that need this value get `UnreadableValueError`, and nothing is changed. For a
+        `KvcoreError`, clients see its message. For any other exception, they see only the name of its class.
         """
         raise NotImplementedError
 
     def check_unencoded(self) -> None:
-        """Raise, as `decode` does, to refuse values that this wrapper has not encoded. By default, they pass."""
+        """Called for a value that this wrapper has not encoded. Raise as in `decode` to refuse such values."""
 
     def describe(self) -> str:
         """Return a few words about this wrapper's state in this process, for the cluster view. Do no I/O."""
@@ -106,8 +110,8 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         return Entry(entry.version, data, f"@{self.name}:{len(entry.value)} {entry.media_type}", entry.expires_at_ms)
 
     def decode_entry(self, key: str, stored: Entry) -> Entry:
-        """Return an entry of `inner` as it was before `encode_entry`. If that fails, an `UnreadableEntry`."""
-        if stored.value is None:  # an expired key keeps its media type
+        """Reverse `encode_entry`. If the value cannot be decoded, return an `UnreadableEntry`."""
+        if stored.value is None:  # the tombstone of an expired key keeps its media type, with the label
             return self._without_label(stored)
         if isinstance(stored, UnreadableEntry):
             return stored
@@ -157,13 +161,13 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     def _explain(self, error: Exception) -> str:
         if isinstance(error, KvcoreError):
             return str(error)
-        return f"the store wrapper {self.name} raised {type(error).__name__}"  # its message may quote the value
+        return f"the store wrapper {self.name} raised {type(error).__name__}"  # the message might quote the value
 
     # --- calls in which values pass -----------------------------------------------------------------------------------
 
     @property
     def limits(self) -> Limits:
-        """The limits of `inner`, with room for what `encode` adds."""
+        """The limits of `inner`, less the bytes that `encode` may add to a value."""
         limits = self.inner.limits
         if type(self).encode is StoreWrapper.encode:
             return limits
@@ -176,7 +180,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         for key, stored in zip(keys, await self.inner.get(keys), strict=False):
             entries.append(entry := stored and self.decode_entry(key, stored))
             size_bytes += len(entry.value or b"") if entry else 0
-            if size_bytes > MAX_READ_BYTES:  # decoded values may be much larger
+            if size_bytes > MAX_READ_BYTES:  # `inner` could only limit the encoded size, which may be much smaller
                 break
         return entries
 

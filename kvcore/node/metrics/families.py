@@ -226,7 +226,7 @@ class WriteMetrics:
         ).initialize_labels()
 
     def count_transactions(self, results: Sequence[object]) -> None:
-        """Count the results of transactions, each a list of entries or an error."""
+        """Count the results of transactions. A result is a list of entries if it was committed, or else an error."""
         errors = [result for result in results if not isinstance(result, list)]
         self._transactions.labels("committed").inc(len(results) - len(errors))
         for error in errors:
@@ -373,7 +373,7 @@ class TierMetrics:
             self._pools[tier.kind] = require(tier.backend, Capability.STATUS), self._retries.labels(tier.kind)
 
     def has_disconnected_backend(self) -> bool:
-        """Return True if a backend that counts its connections has none."""
+        """Return True if a backend reports that it has no open connection."""
         self._update_pools()
         return any(state == "open" and not gauge.value for (_, state), gauge in self._connections.items())
 
@@ -399,7 +399,7 @@ class TierMetrics:
 # --- workers ----------------------------------------------------------------------------------------------------------
 
 RetryOperation = Literal["consume-writes", "consume-refreshes", "apply", "refresh", "late-refresh"]
-"""What a worker repeats until it works. "late-refresh": a refresh that the cache missed."""
+"""The steps that a worker retries until they work. "late-refresh" delivers a refresh that had to be queued."""
 
 
 class WorkerMetrics:
@@ -451,11 +451,11 @@ class WorkerMetrics:
         self._oldest = oldest
 
     def oldest_s(self) -> float:
-        """Return the age of that mutation in seconds, or 0 if there is none."""
+        """Return the age in seconds of the oldest mutation that was received and not applied yet, or 0."""
         return 0.0 if self._oldest is None else max(0.0, time.time() - version_ms(self._oldest) / 1000)
 
     def observe_lag(self, versions: Iterable[Version], now_ms: int) -> None:
-        """Count the lag of mutations that the store has now."""
+        """Record the lag of mutations that were just stored: the time from their versions until `now_ms`."""
         observe = self.lag.observe
         for version in versions:
             observe(max(0, now_ms - version_ms(version)) / 1000)
