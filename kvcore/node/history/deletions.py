@@ -116,7 +116,7 @@ class Deletions:
         self._settings = store.settings
         self._size = size
         self._clock = clock
-        self._undone_keys = metrics.history.restored
+        self._undone_keys = metrics.history.undone
 
     @property
     def are_kept(self) -> bool:

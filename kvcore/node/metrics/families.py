@@ -275,7 +275,7 @@ class HistoryMetrics:
             "kvcore_history_dropped_bytes_total",
             "Bytes of versions that were not recorded because the history is full. Raise history.max_bytes.",
         ).labels()
-        self.restored = families.counter("kvcore_undo_restored_total", "Keys that undos have restored.").labels()
+        self.undone = families.counter("kvcore_undo_restored_total", "Keys that undos have restored.").labels()
 
 
 # --- backends ---------------------------------------------------------------------------------------------------------

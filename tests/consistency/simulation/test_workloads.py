@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import Commit, Snapshot, Transaction
+from kvcore.node.history.commits import Committer
 from kvcore.node.transactions import evaluation, groups
 from kvcore.node.transactions.evaluation import Evaluation
-from kvcore.node.transactions.groups import TransactionPath
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.network import StoreLink
 from tests.consistency.simulation.simulation import simulate
@@ -134,5 +134,5 @@ def test_without_storing_accepted_writes(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_without_refreshing_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     """A cached read misses a transaction that leaves the cache as it is."""
-    monkeypatch.setattr(TransactionPath, "_finish", lambda *arguments: asyncio.sleep(0))
+    monkeypatch.setattr(Committer, "_finish", lambda *arguments: asyncio.sleep(0))
     assert_noticed(monkeypatch, "no order", operations=["cached", "transaction"])
