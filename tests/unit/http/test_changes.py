@@ -363,7 +363,7 @@ async def test_the_feed_survives_a_bug_in_the_store(harness: FeedHarness, monkey
 
 async def test_a_store_without_the_capability_returns_501(monkeypatch: pytest.MonkeyPatch) -> None:
     """The response names the store."""
-    monkeypatch.setattr(MemoryStore, "capabilities", frozenset({Capability.LISTING}))
+    monkeypatch.setattr(MemoryStore, "capabilities", frozenset({Capability.LISTING, Capability.FENCES}))
     async with serve_node() as (_, client):
         response = await client.get("/changes")
     assert response.status_code == 501
