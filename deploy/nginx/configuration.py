@@ -14,7 +14,7 @@ from deploy.nginx.proxy import Proxy
 from kvcore.config.settings import HttpSettings, LimitSettings
 from kvcore.http.cors import PREFLIGHT_HEADERS
 from kvcore.http.requests import body_limit
-from kvcore.http.server.protocol import MAX_HEAD_BYTES
+from kvcore.http.server.reader import MAX_HEAD_BYTES
 from kvcore.model import Limits
 
 __all__ = ("render",)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from kvcore.http.problems import explain, problem_body
-from kvcore.http.server.protocol import MAX_HEAD_BYTES
+from kvcore.http.server.reader import MAX_HEAD_BYTES
 from kvcore.wire.problems import PROBLEMS
 
 __all__ = ("ERROR_PAGES", "EXPLANATIONS", "ErrorPage", "too_large")

@@ -14,7 +14,7 @@ __all__ = ("add_large_value_defaults", "build_limits")
 _OPERATION_BYTES: Final = 1 << 20
 """Room for an operation of a batch without its value. JSON needs up to 384 KiB for a key."""
 _BUFFERED_VALUES: Final = 16
-"""Large requests share half of the budget, and a write needs its value twice. So four of them run at once."""
+"""Bodies share half of the budget, and a write needs its value twice. So four of them run at once."""
 _MAX_FACTOR: Final = 16
 """For 64 MiB. With longer deadlines, the store's would not end before `worker.deadline_s` and the database's own."""
 

@@ -145,7 +145,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         Count,
         Meta(
             description="The [memory](../understand/limits.md#memory) for all requests, the values that they read, and their responses,"
-            " in bytes. When it is short, requests wait or get 503, and the node disconnects clients that stall."
+            " in bytes. When it is short, large requests wait or get 503."
         ),
     ] = 192 << 20
 

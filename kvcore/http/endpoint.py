@@ -39,7 +39,7 @@ from kvcore.http.requests import (
 )
 from kvcore.http.responses import NO_STORE, json_response
 from kvcore.http.routing import WAITS_FOR_EVENTS, hide_key
-from kvcore.node.memory import acquire_room
+from kvcore.node.memory import wait_for_memory
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import NoQuery
 from kvcore.wire.problems import ProblemName
@@ -79,9 +79,9 @@ class Body(Generic[T]):
         return data
 
     async def read_many(self, limits: LimitSettings) -> bytes:
-        """Return the bytes of many operations or entries, when there is room to parse them."""
+        """Return the bytes of many operations or entries, once there is memory to parse them."""
         body = await self.read(limits.batch_bytes)
-        await acquire_room(estimate_parsed_bytes(body, limits))
+        await wait_for_memory(estimate_parsed_bytes(body, limits))
         return body
 
     async def parse_many(

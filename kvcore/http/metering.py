@@ -1,4 +1,4 @@
-"""Counts the body and the response of an ASGI request in its reservation. So this holds for every route."""
+"""Counts the body and the response of an ASGI request in its memory claim, so that no route has to do that itself."""
 
 from __future__ import annotations
 
@@ -6,73 +6,55 @@ from typing import Any, Final
 
 from litestar.types import Receive, Send
 
-from kvcore.errors import UnavailableError
 from kvcore.http.problems import problem_response
-from kvcore.http.responses import Response, asgi_headers
-from kvcore.node.memory import SMALL_BYTES, MemoryReservation
+from kvcore.http.responses import asgi_headers
+from kvcore.node.memory import SMALL_BYTES, MemoryClaim, NoMemoryError
 
-__all__ = ("meter_receive", "meter_send", "watch_send")
+__all__ = ("ABORT", "meter_receive", "meter_send")
+
+ABORT: Final = "kvcore.abort"
+"""In the scope: a function of our server that closes the connection at once. Other servers do not provide it."""
 
 _BODY_COPIES: Final = 2
-"""A body, and the values that are taken from it."""
+"""A body is in memory twice: as it has arrived, and as the values that are taken from it."""
 _MIN_GROWTH_BYTES: Final = 2 << 20
-"""A large body of unknown length reserves this much at a time, or as much as it has already."""
+"""The claim for a large body of unknown length grows by at least this much, so that it rarely waits again."""
 _MAX_AHEAD_BYTES: Final = 8 << 20
-"""A longer response is probably sent in parts, so only this much is reserved when it begins."""
+"""A longer response is probably sent in parts, so only this much is counted when it begins."""
 
 
-def meter_receive(reservation: MemoryReservation, scope: Any, receive: Receive) -> Receive:
-    """Return a `receive` that reserves room for the body before it reads. It raises `NoRoomError`."""
-    # The body of a GET is only discarded. Its length must not let a client without a token reserve room.
+def meter_receive(claim: MemoryClaim, scope: Any, receive: Receive) -> Receive:
+    """Return a `receive` that waits for the memory of the body before it reads. It may raise `NoMemoryError`."""
+    # The body of a GET is only discarded. Otherwise a client without a token could claim memory by announcing a body.
     has_started, more_body = scope["method"] == "GET", True
+    claimed_bytes = needed_bytes = 0
 
     async def receive_body() -> Any:
-        nonlocal has_started, more_body
+        nonlocal has_started, more_body, claimed_bytes, needed_bytes
         if not more_body:
             return await receive()  # waits for the client to disconnect
         if not has_started:
-            has_started = True
-            await reservation.reserve(_BODY_COPIES * (_content_length(scope["headers"]) or 0))
-        reservation.blocked += 1
-        try:
-            event: Any = await receive()
-        finally:
-            reservation.blocked -= 1
-        more_body, size_bytes = bool(event.get("more_body")), _BODY_COPIES * len(event.get("body", b""))
-        reservation.record_progress(size_bytes)
-        fits = size_bytes <= reservation.own_spare_bytes
-        reservation.add(size_bytes)
-        if more_body and not fits:
-            await reservation.reserve(max(_MIN_GROWTH_BYTES, reservation.used_bytes))
+            has_started, claimed_bytes = True, _BODY_COPIES * (_content_length(scope["headers"]) or 0)
+            await claim.wait_for(claimed_bytes)
+        event: Any = await receive()
+        more_body = bool(event.get("more_body"))
+        needed_bytes += _BODY_COPIES * len(event.get("body", b""))
+        if (growth_bytes := needed_bytes - claimed_bytes) > 0:  # the body is chunked, so its length is not known
+            if more_body and needed_bytes > SMALL_BYTES:
+                growth_bytes = max(_MIN_GROWTH_BYTES, needed_bytes)
+            claimed_bytes += growth_bytes
+            await claim.wait_for(growth_bytes)
         return event
 
     return receive_body
 
 
-def watch_send(reservation: MemoryReservation, send: Send) -> Send:
-    """Return a `send` that tells the reservation how fast the client reads."""
+def meter_send(claim: MemoryClaim, scope: Any, send: Send) -> Send:
+    """Return a `send` that counts each part of a response.
 
-    async def send_watched(message: Any) -> None:
-        reservation.blocked += 1
-        try:
-            await send(message)
-        finally:
-            reservation.blocked -= 1
-        reservation.record_progress(len(message.get("body", b"")))
-
-    return send_watched
-
-
-def cover_response(reservation: MemoryReservation, scope: Any, size_bytes: int) -> Response | None:
-    """Count a response that its handler has not reserved. If there is no room, return the one to send instead."""
-    if size_bytes <= SMALL_BYTES or reservation.cover(size_bytes):
-        return None
-    detail = "other requests use all the memory for large responses (limits.buffered_bytes): try again"
-    return problem_response(UnavailableError(detail, outcome="not-applied" if scope["method"] == "GET" else "unknown"))
-
-
-def meter_send(reservation: MemoryReservation, scope: Any, send: Send) -> Send:
-    """Return a `send` that counts each part of a response. Without room, it sends 503 or breaks the response off."""
+    If the response does not fit when it begins, the client gets 503 instead. If a later part does not fit, the
+    connection is closed.
+    """
     is_stream = is_dropped = False
 
     async def send_metered(message: Any) -> None:
@@ -82,20 +64,37 @@ def meter_send(reservation: MemoryReservation, scope: Any, send: Send) -> Send:
         if message["type"] == "http.response.start":
             length = _content_length(message.get("headers", ()))
             is_stream = length is None
-            if refusal := cover_response(reservation, scope, min(length or 0, _MAX_AHEAD_BYTES)):
+            if error := _count_response(claim, min(length or 0, _MAX_AHEAD_BYTES)):
                 is_dropped = True
+                # The handler has finished, so a write may have been committed.
+                refusal = problem_response(error.after(may_have_applied=scope["method"] != "GET"))
                 await send(message | {"status": refusal.status, "headers": asgi_headers(refusal.headers)})
                 message = {"type": "http.response.body", "body": refusal.body}
             await send(message)
-        elif reservation.cover(len(message.get("body", b""))):
-            await send(message)
-            if is_stream:  # it may never end, so what it has read for this part must not add up
-                reservation.release()
-        else:
+        elif error := _count_response(claim, len(message.get("body", b""))):
             is_dropped = True
-            reservation.evict()
+            if ABORT not in scope:
+                raise error  # any server closes the connection if a response fails after it has begun
+            scope[ABORT]()
+        else:
+            await send(message)
+            if is_stream:  # a stream may never end, so the values that it has read for each part must not add up
+                claim.release()
 
     return send_metered
+
+
+def _count_response(claim: MemoryClaim, size_bytes: int) -> NoMemoryError | None:
+    """Grow a claim to the size of a response, or return the error if the response does not fit.
+
+    The claim usually covers the values of the response already. The JSON around them must not cause a refusal.
+    """
+    missing_bytes = size_bytes - claim.size_bytes
+    if missing_bytes > SMALL_BYTES and not claim.fits(missing_bytes):
+        return claim.budget.refuse()
+    if missing_bytes > 0:
+        claim.add(missing_bytes)
+    return None
 
 
 def _content_length(headers: Any) -> int | None:

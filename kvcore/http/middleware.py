@@ -8,7 +8,7 @@ import logging
 import re
 import time
 from collections.abc import Iterable, Mapping
-from functools import cache, partial
+from functools import cache
 from typing import Any, Final
 
 from litestar.handlers import BaseRouteHandler
@@ -28,20 +28,18 @@ from kvcore.http.auth import RequestAuthorizer, get_request_key
 from kvcore.http.cors import Cors
 from kvcore.http.dependencies import DEPENDENCIES
 from kvcore.http.headers import http_date
-from kvcore.http.metering import meter_receive, meter_send, watch_send
+from kvcore.http.metering import meter_receive, meter_send
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.responses import Response, asgi_headers
 from kvcore.http.routing import MAX_PATH_CHARS, WAITS_FOR_EVENTS, RouteTable, hide_key
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.node.logs import log_fields
-from kvcore.node.memory import MemoryReservation
+from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Instance
 
 __all__ = (
-    "DROP_PIPELINED",
-    "EVICT",
     "LONG_LIVED",
     "ORIGINAL_METHOD",
     "REQUESTER",
@@ -54,10 +52,6 @@ __all__ = (
 
 logger = logging.getLogger(__name__)
 
-EVICT: Final = "kvcore.evict"
-"""In the scope: a function of our server that ends the connection, and drops what the client has not read."""
-DROP_PIPELINED: Final = "kvcore.drop_pipelined"
-"""In the scope: a function of our server that drops the requests that wait behind this one."""
 REQUESTER: Final = "kvcore.requester"
 """In the scope: the `Requester`, which tells whether the client has gone."""
 SAMPLED: Final = "kvcore.sampled"
@@ -124,18 +118,10 @@ class Middleware:
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Serve one request. The server has no other scopes."""
-        with MemoryReservation(self.memory) as reservation:
-            reservation.on_evict = scope.get(EVICT) or partial(self._cancel, asyncio.current_task())
-            reservation.on_refusal = scope.get(DROP_PIPELINED)  # each of them would wait as long again
-            await self._serve(scope, receive, watch_send(reservation, send), reservation)
+        with MemoryClaim(self.memory) as claim:
+            await self._serve(scope, receive, send, claim)
 
-    def _cancel(self, task: asyncio.Task[Any] | None) -> None:
-        """Evict a client of another server, which closes the connection when the response ends early."""
-        self.memory.count_limit_hit()
-        if task is not None:
-            task.cancel()
-
-    async def _serve(self, scope: Any, receive: Receive, send: Send, reservation: MemoryReservation) -> None:
+    async def _serve(self, scope: Any, receive: Receive, send: Send, claim: MemoryClaim) -> None:
         started_at = time.perf_counter()
         method = scope["method"]
         request_id, traceparent = self._get_request_ids(scope)
@@ -158,14 +144,14 @@ class Middleware:
         self.begin_requests(1)
         try:
             handler = self._routes.find_handler(scope["method"], scope["path"])
-            if refusal := await self._admit(scope, handler, reservation):
+            if refusal := await self._admit(scope, handler):
                 await refusal(scope, receive, send_with_id)
             elif handler and handler.opt.get(WAITS_FOR_EVENTS):
                 waited_s = await self._wait_for_events(scope, receive, send_with_id)
                 status = status or _CLIENT_CLOSED
             else:
-                tracked_receive = self._track_receive(meter_receive(reservation, scope, receive), scope["path"])
-                metered_send = meter_send(reservation, scope, send_with_id)
+                tracked_receive = self._track_receive(meter_receive(claim, scope, receive), scope["path"])
+                metered_send = meter_send(claim, scope, send_with_id)
                 await _run_app(self._app, scope, tracked_receive, metered_send, server_scope=server_scope)
         except asyncio.CancelledError:  # the node stops at once
             if not status:
@@ -220,9 +206,7 @@ class Middleware:
             parse_traceparent(traceparents[0]) if len(traceparents) == 1 else "",
         )
 
-    async def _admit(
-        self, scope: HTTPScope, handler: BaseRouteHandler | None, reservation: MemoryReservation
-    ) -> Response | None:
+    async def _admit(self, scope: HTTPScope, handler: BaseRouteHandler | None) -> Response | None:
         """Check the limits and the token of a request. Return None if Litestar may serve it, or else its response."""
         path = scope["path"]
         # Before the limits: a page can read the error of its request, but not that of the preflight.
@@ -233,7 +217,6 @@ class Middleware:
             self.limiter.check_address(scope)
             grant = await self.authorizer.authorize(scope)
             self.limiter.check_token(grant)
-            reservation.caller = grant.name
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
         except Exception as error:  # noqa: BLE001 - it is logged

@@ -1,23 +1,29 @@
-"""The one budget for the memory that clients can make a process hold (`limits.buffered_bytes`).
+"""The memory budget: one counter for all the memory that clients can make a process hold (`limits.buffered_bytes`).
 
-A third of it is for *input*: requests as they arrive, which the server counts. The rest is for *reservations*: bodies
-that are being parsed, values that are being read, and responses until the client has read them.
+Each request has a `MemoryClaim`, which counts its body, the values that it reads, and its response. Each connection
+counts the requests that it has received, and the responses that its client has not read yet.
 
-A request reserves before it reads, where it knows the size. The size of a value is known only when a bulk call returns
-it, and these calls are few and limited in bytes. So a request takes room for each value as it arrives. If there is
-none, it drops what it has, waits for room, and reads again. Reserving the largest value for every read would let only
-a hundred small reads run at once.
+A request is *small* while it holds at most `SMALL_BYTES`. A small request always fits, because other limits bound the
+number of requests. Whether a large request may take memory depends on how much all the *others* hold:
 
-Small reservations always succeed, because `limits.concurrent_requests` and `limits.watchers` limit their number. Large
-ones share half of the budget. While room is short, clients that keep the node waiting are disconnected.
+    the others hold less than   then
+    1/2 of the budget           a request that knows its size in advance may start. Otherwise it waits in the queue.
+    3/4 of the budget           values that have arrived may stay. Otherwise their request gets 503.
+    the whole budget            a connection may keep what its client has not read. Otherwise it is closed.
+
+The first level is lower than the second, so that a queue of uploads leaves memory for reads, which cannot wait. The
+request's own size is not part of the test. So an idle node serves a request of any size, and the counter can pass each
+level by one request.
+
+Memory is never taken away from a request. If a slow client holds some, the timeouts of its connection free it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
-from contextvars import Context, ContextVar, Token
+from collections.abc import Iterable, Sequence
+from contextvars import ContextVar, Token
 from functools import partial
 from typing import Final, NamedTuple, Self
 
@@ -26,387 +32,258 @@ from kvcore.errors import OverloadedError
 from kvcore.node.metrics.families import Metrics
 
 __all__ = (
-    "RESERVATION",
+    "CURRENT_CLAIM",
     "SMALL_BYTES",
     "MemoryBudget",
-    "MemoryReservation",
-    "NoRoomError",
-    "acquire_room",
-    "get_reservation",
+    "MemoryClaim",
+    "NoMemoryError",
+    "get_claim",
     "response_bytes",
+    "take_memory",
+    "wait_for_memory",
 )
 
 SMALL_BYTES: Final = 64 << 10
-"""A reservation of up to this size never waits."""
-_MIN_EVICTED_BYTES: Final = 16 << 10
-"""Disconnecting a client that holds less frees next to nothing."""
-_TICK_S: Final = 0.05
-_STALL_S: Final = 0.5
-"""While room is short, a client is disconnected when it is this far behind."""
-_TRANSFER_S: Final = 10.0
-"""A client is not behind if it is fast enough to send or read all that it holds in this time."""
+"""A claim of up to this size never waits, and is never refused."""
+_BUDGET_PER_WAITER: Final = 1 << 20
+"""The queue has one place for this many bytes of the budget.
 
-RESERVATION: Final[ContextVar[MemoryReservation | None]] = ContextVar("reservation", default=None)
-"""The reservation of the current request. The service counts there what it reads. None: nothing is counted."""
+The connection of a waiting upload has already received up to 320 KiB of the body. In a longer queue, these bytes alone
+could fill half of the budget, and then no upload would ever start.
+"""
+
+CURRENT_CLAIM: Final[ContextVar[MemoryClaim | None]] = ContextVar("memory_claim", default=None)
+"""The claim of the request that the current task serves. If it is None, the task's memory is not counted."""
 
 
-class NoRoomError(OverloadedError):
-    """The budget has no room for `size_bytes` more. Nothing was done."""
+class NoMemoryError(OverloadedError):
+    """A large request does not fit into the memory budget now."""
 
-    def __init__(self, size_bytes: int) -> None:
-        super().__init__("other requests use all the memory for large values (limits.buffered_bytes): try again")
-        self.size_bytes = size_bytes
+    def __init__(
+        self, message: str = "other requests use all the memory for large values (limits.buffered_bytes): try again"
+    ) -> None:
+        super().__init__(message)
 
 
 def response_bytes(value_bytes: int) -> int:
-    """Return the room that values need until their response is sent. It may have them in Base64."""
+    """Return the memory that values need until their response is sent. The response may have them in Base64."""
     return value_bytes * 4 // 3
 
 
-def get_reservation() -> MemoryReservation:
-    """Return the reservation of the current request. Raise LookupError outside of a request."""
-    if (reservation := RESERVATION.get()) is None:
+def get_claim() -> MemoryClaim:
+    """Return the claim of the current request. Raise LookupError outside of a request."""
+    if (claim := CURRENT_CLAIM.get()) is None:
         raise LookupError("this task serves no request")
-    return reservation
+    return claim
 
 
-async def acquire_room(size_bytes: int) -> None:
-    """Wait until the current request, if any, has room for more bytes, and count them. May raise `NoRoomError`."""
-    reservation = RESERVATION.get()
-    if reservation is not None and not reservation.take(size_bytes):
-        await reservation.reserve(size_bytes)
-        reservation.add(size_bytes)
+def take_memory(size_bytes: int) -> None:
+    """Count bytes that have just arrived for the current request, if there is one. May raise `NoMemoryError`."""
+    if (claim := CURRENT_CLAIM.get()) is not None:
+        claim.take(size_bytes)
 
 
-_LineKey = tuple[str, int, bool]
-"""The caller, the order of the size, and whether the waiters have a deadline."""
+async def wait_for_memory(size_bytes: int) -> None:
+    """Count bytes that the current request, if there is one, is about to load. See `MemoryClaim.wait_for`."""
+    if (claim := CURRENT_CLAIM.get()) is not None:
+        await claim.wait_for(size_bytes)
 
 
 class _Waiter(NamedTuple):
-    """A reservation that waits until it can use `size_bytes` more. `admitted` is False if it has lost its place."""
+    """A claim that waits until it may grow by `size_bytes`."""
 
-    reservation: MemoryReservation
+    claim: MemoryClaim
     size_bytes: int
-    admitted: asyncio.Future[bool]
-    has_deadline: bool
+    admitted: asyncio.Future[None]
 
 
 class MemoryBudget:
-    """Counts the bytes, keeps the line of those that wait for room, and disconnects clients that stall."""
-
-    def __init__(self, limits: LimitSettings, metrics: Metrics) -> None:
-        self.max_bytes = limits.buffered_bytes
-        self.max_input_bytes = self.max_bytes // 3
-        self.max_reserved_bytes = self.max_bytes - self.max_input_bytes
-        self.max_large_bytes = self.max_bytes // 2
-        self.input_bytes = self.reserved_bytes = 0
-        self._wait_s = limits.read_deadline_s
-        # Requests in line count as in progress. The rest of that limit stays free for small ones.
-        self._waiting_requests, self._max_waiting_requests = 0, max(1, limits.concurrent_requests * 3 // 4)
-        self._passing_bytes = self._max_passing_bytes = self.max_bytes // 128  # in each tick
-        self.count_limit_hit = partial(metrics.http.count_limit_hit, "buffered-bytes")
-        self._holders: dict[MemoryReservation, None] = {}
-        self._references: Counter[int] = Counter()  # by the id of a shared object
-        # A line for each caller and order of size. They take turns, so a flood delays only requests like its own.
-        self._lines: dict[_LineKey, deque[_Waiter]] = {}
-        self._is_turn_of_newest = False
-        self._timer: asyncio.TimerHandle | None = None
-        metrics.http.buffered.set_function(lambda: self.used_bytes)
-
-    @property
-    def used_bytes(self) -> int:
-        """All that is counted."""
-        return self.input_bytes + self.reserved_bytes
-
-    @property
-    def spare_bytes(self) -> int:
-        """What a large reservation can take now, without passing those that wait."""
-        return 0 if self._lines else max(0, self.max_large_bytes - self.reserved_bytes)
-
-    def resize(self, reservation: MemoryReservation, size_bytes: int) -> None:
-        """Set the size of a reservation. A larger one than all may have together counts as that much, and is alone."""
-        added_bytes = min(size_bytes, self.max_large_bytes) - min(reservation.size_bytes, self.max_large_bytes)
-        reservation.size_bytes = size_bytes
-        self.reserved_bytes += added_bytes
-        if reservation.held_bytes > _MIN_EVICTED_BYTES:
-            self._holders[reservation] = None
-            self._start_timer()
-        elif self._holders:
-            self._holders.pop(reservation, None)
-        if added_bytes < 0 and self._lines:
-            self._admit()
-
-    def share(self, data: bytes, *, may_refuse: bool) -> bool:
-        """Count an object once, however many reservations hold it. Return False if there is no room for it."""
-        if id(data) not in self._references:
-            if may_refuse and len(data) > self.spare_bytes:
-                return False
-            self.reserved_bytes += min(len(data), self.max_large_bytes)
-        self._references[id(data)] += 1
-        return True
-
-    def unshare(self, objects: Iterable[bytes]) -> None:
-        """Undo `share` for each object."""
-        for data in objects:
-            self._references[id(data)] -= 1
-            if not self._references[id(data)]:
-                del self._references[id(data)]
-                self.reserved_bytes -= min(len(data), self.max_large_bytes)
-        self._admit()
-
-    def may_pass_line(self, size_bytes: int) -> bool:
-        """Return True if there is room for a response that cannot wait.
-
-        It may use the room that is kept for small ones. But only a few may pass the line, or that would never move.
-        """
-        if self.reserved_bytes + min(size_bytes, self.max_large_bytes) > self.max_reserved_bytes:
-            return False
-        if self._lines:
-            if self._passing_bytes <= 0:
-                return False
-            self._passing_bytes -= size_bytes
-        return True
-
-    async def wait(self, reservation: MemoryReservation, size_bytes: int, *, has_deadline: bool) -> bool:
-        """Wait in line until a reservation has grown by `size_bytes`. Return False if it has waited in vain."""
-        waiter = _Waiter(reservation, size_bytes, asyncio.get_running_loop().create_future(), has_deadline)
-        key = reservation.caller, size_bytes.bit_length(), has_deadline
-        self._lines.setdefault(key, deque()).append(waiter)
-        self._waiting_requests += has_deadline
-        self._admit()
-        if self._waiting_requests > self._max_waiting_requests:
-            self._shorten_longest_line()
-        self._start_timer()
-        try:
-            if not waiter.admitted.done():
-                await asyncio.wait([waiter.admitted], timeout=self._wait_s if has_deadline else None)
-        finally:
-            if not waiter.admitted.done():
-                self._leave(key, waiter, is_admitted=False)
-                self._admit()
-        return waiter.admitted.result()
-
-    def _shorten_longest_line(self) -> None:
-        key = max(
-            (key for key, line in self._lines.items() if line[0].has_deadline), key=lambda key: len(self._lines[key])
-        )
-        self._leave(key, self._lines[key][-1], is_admitted=False)
-
-    def _leave(self, key: _LineKey, waiter: _Waiter, *, is_admitted: bool) -> None:
-        self._lines[key].remove(waiter)
-        if not self._lines[key]:
-            del self._lines[key]
-        self._waiting_requests -= waiter.has_deadline
-        waiter.admitted.set_result(is_admitted)
-
-    def _admit(self) -> None:
-        """Give room to those whose turn it is."""
-        while self._lines:
-            key = next(iter(self._lines))
-            # A line without deadlines can take long to clear. So its newest and its oldest waiter take turns.
-            line = self._lines[key]
-            waiter = line[-1] if self._is_turn_of_newest and not line[0].has_deadline else line[0]
-            if self.reserved_bytes + waiter.size_bytes > self.max_large_bytes:
-                return
-            self._is_turn_of_newest ^= not waiter.has_deadline
-            self._grant(key, waiter)
-
-    def _grant(self, key: _LineKey, waiter: _Waiter) -> None:
-        self._lines[key] = self._lines.pop(key)  # to the end
-        self._leave(key, waiter, is_admitted=True)
-        if not waiter.reservation.is_closed:
-            self.resize(waiter.reservation, waiter.reservation.size_bytes + waiter.size_bytes)
-
-    def _admit_one_alone(self) -> None:
-        """If hardly anybody but the waiters holds room, none will come free. Let the one go on that holds the most.
-
-        So a request that is larger than the budget is served too, and requests that need more do not block each other.
-        """
-        waiters = [(key, waiter) for key, line in self._lines.items() for waiter in line]
-        held_bytes = sum(
-            min(reservation.size_bytes, self.max_large_bytes)
-            for reservation in {waiter.reservation for _, waiter in waiters}
-        )
-        if waiters and self.reserved_bytes - held_bytes <= self.max_bytes // 16:
-            key, waiter = max(waiters, key=lambda pair: pair[1].reservation.size_bytes)
-            if self.reserved_bytes <= self.max_reserved_bytes:
-                self._grant(key, waiter)
-
-    def _start_timer(self) -> None:
-        if self._timer is None and self._is_short:
-            self._timer = asyncio.get_running_loop().call_later(_TICK_S, self.tick, context=Context())
-
-    @property
-    def _is_short(self) -> bool:
-        return bool(self._lines) or self.reserved_bytes > self.max_large_bytes
-
-    def tick(self) -> None:
-        """Disconnect clients that stall, as long as room is short.
-
-        Time is counted in ticks. By the clock, a busy event loop would make every client look slow.
-        """
-        self._timer = None
-        self._passing_bytes = min(self._passing_bytes, 0) + self._max_passing_bytes
-        try:
-            stalled = [reservation for reservation in tuple(self._holders) if reservation.fall_behind(_TICK_S)]
-            wanted_bytes = self.reserved_bytes + sum(
-                waiter.size_bytes for line in self._lines.values() for waiter in line
-            )
-            for reservation in sorted(stalled, key=lambda reservation: reservation.held_bytes, reverse=True):
-                # One that is alone may be larger than the budget, and need not make room for small ones.
-                is_alone = self.reserved_bytes - reservation.held_bytes <= self.max_bytes // 16
-                if wanted_bytes > self.max_large_bytes and (self._lines or not is_alone):
-                    wanted_bytes -= min(reservation.held_bytes, self.max_large_bytes)
-                    reservation.evict()
-            self._admit_one_alone()
-        finally:
-            self._start_timer()
-
-
-class MemoryReservation:
-    """The room of one request, or of the unread responses of one connection. A `with` block makes it the current one.
+    """The counter, and the queue of the requests that wait for memory.
 
     Attributes:
-        size_bytes: The room that it has. `used_bytes` of it are in use.
-        caller: The name of the token.
-        may_wait: False for a group of requests. Those that find no room get `NoRoomError` at once, and go on alone.
-        blocked: How many calls wait for the client now.
-        on_evict: Disconnects the client.
-        on_tick: Updates `blocked` and the progress, if only asking tells them.
-        on_refusal: Called when it has waited in vain.
+        used_bytes: All that is counted. Change it with `add`.
+        half_bytes: The first level in the table of this module. No single request counts for more than this, so even a
+            request that is larger than the budget leaves memory for small ones.
+        full_bytes: The second level.
+        max_bytes: The third level, which is the whole budget.
     """
 
-    # Defaults of the class: most reservations are small and short, and never set these.
-    size_bytes = used_bytes = blocked = _shared_bytes = 0
-    _behind_s = 0.0
-    _shared: Sequence[bytes] = ()
-    is_closed = False
-    on_evict: Callable[[], object] | None = None
-    on_tick: Callable[[], object] | None = None
-    on_refusal: Callable[[], object] | None = None
-    _token: Token[MemoryReservation | None]
+    def __init__(self, limits: LimitSettings, metrics: Metrics) -> None:
+        self.used_bytes = 0
+        self.max_bytes = limits.buffered_bytes
+        self.half_bytes = self.max_bytes // 2
+        self.full_bytes = self.max_bytes * 3 // 4
+        self.count_limit_hit = partial(metrics.http.count_limit_hit, "buffered-bytes")
+        self._queue: deque[_Waiter] = deque()
+        # A waiting request may count as in progress, so the queue must leave a part of that limit to small requests.
+        self._max_waiters = max(1, min(self.max_bytes // _BUDGET_PER_WAITER, limits.concurrent_requests * 3 // 4))
+        self._wait_s = limits.read_deadline_s
+        self._sharers: Counter[int] = Counter()  # the number of claims that hold a shared object, by the object's id
+        metrics.http.buffered.set_function(lambda: self.used_bytes)
 
-    def __init__(self, budget: MemoryBudget, caller: str = "", *, requests: int = 1) -> None:
+    def add(self, size_bytes: int) -> None:
+        """Change the counter. A negative size frees memory, which goes to the requests in the queue."""
+        self.used_bytes += size_bytes
+        if self._queue and size_bytes < 0:
+            self._admit_waiters()
+
+    def refuse(self) -> NoMemoryError:
+        """Count a refusal in the metrics, and return its error."""
+        self.count_limit_hit()
+        return NoMemoryError()
+
+    async def wait(self, claim: MemoryClaim, size_bytes: int) -> None:
+        """Wait in the queue until a claim may grow, and add the bytes to it. See `MemoryClaim.wait_for`."""
+        # A request that is large already goes first, and may use the second level. Suppose that six batches hold half
+        # of the budget with their bodies, and now need memory to parse them. At the end of the queue, they would wait
+        # for memory that only they can free.
+        if (claim.is_large or not self._queue) and self._can_admit(claim):
+            claim.add(size_bytes)
+            return
+        if len(self._queue) >= self._max_waiters and not claim.is_large:
+            raise self.refuse()
+        waiter = _Waiter(claim, size_bytes, asyncio.get_running_loop().create_future())
+        self._queue.insert(0 if claim.is_large else len(self._queue), waiter)
+        try:
+            await asyncio.wait([waiter.admitted], timeout=self._wait_s)
+        finally:
+            if not waiter.admitted.done():
+                self._queue.remove(waiter)
+                self._admit_waiters()
+        if not waiter.admitted.done():
+            raise self.refuse()
+
+    def _can_admit(self, claim: MemoryClaim) -> bool:
+        return claim.others_bytes < (self.full_bytes if claim.is_large else self.half_bytes)
+
+    def _admit_waiters(self) -> None:
+        while self._queue and self._can_admit(self._queue[0].claim):
+            waiter = self._queue.popleft()
+            waiter.claim.add(waiter.size_bytes)
+            waiter.admitted.set_result(None)
+
+    def is_shared(self, data: bytes) -> bool:
+        """Return True if this very object is counted already."""
+        return id(data) in self._sharers
+
+    def share(self, data: bytes) -> None:
+        """Count an object once, however many claims hold it."""
+        if not self.is_shared(data):
+            self.add(min(len(data), self.half_bytes))
+        self._sharers[id(data)] += 1
+
+    def unshare(self, data: bytes) -> None:
+        """Undo one call of `share`."""
+        self._sharers[id(data)] -= 1
+        if not self._sharers[id(data)]:
+            del self._sharers[id(data)]
+            self.add(-min(len(data), self.half_bytes))
+
+
+class MemoryClaim:
+    """The memory of one request, or of the unread responses of one connection.
+
+    In a `with` block it is the claim of the current request, and it is closed at the end.
+
+    Attributes:
+        size_bytes: The memory that it holds, without shared objects.
+        is_group: It is for a group of requests on the fast path. Each addition then belongs to another request, so a
+            small addition fits however large the claim is.
+    """
+
+    # These are defaults of the class, because most claims never change them, and each request creates a claim.
+    size_bytes = _counted_bytes = 0
+    _shared: Sequence[bytes] = ()
+    _is_closed = False
+    _token: Token[MemoryClaim | None]
+
+    def __init__(self, budget: MemoryBudget, *, is_group: bool = False) -> None:
         self.budget = budget
-        self.caller = caller
-        self.may_wait = requests == 1
-        self._small_bytes = SMALL_BYTES * requests
+        self.is_group = is_group
 
     def __enter__(self) -> Self:
-        self._token = RESERVATION.set(self)
+        self._token = CURRENT_CLAIM.set(self)
         return self
 
     def __exit__(self, *error: object) -> None:
-        RESERVATION.reset(self._token)
+        CURRENT_CLAIM.reset(self._token)
         self.close()
 
     @property
-    def held_bytes(self) -> int:
-        """Its own room, and the objects that it shares."""
-        return self.size_bytes + self._shared_bytes
+    def is_large(self) -> bool:
+        """True if it holds more than `SMALL_BYTES`."""
+        return self.size_bytes > SMALL_BYTES
 
     @property
-    def own_spare_bytes(self) -> int:
-        """What it can take, whatever other requests do."""
-        return max(0, max(self.size_bytes, self._small_bytes) - self.used_bytes)
+    def others_bytes(self) -> int:
+        """The memory that all other requests and connections hold."""
+        return self.budget.used_bytes - (0 if self.is_group else self._counted_bytes)
+
+    def fits(self, size_bytes: int, *, uncounted_bytes: int = 0) -> bool:
+        """Return True if `take` would succeed after other requests have taken `uncounted_bytes`.
+
+        This changes nothing, so any thread may call it.
+        """
+        is_small = size_bytes + (0 if self.is_group else self.size_bytes) <= SMALL_BYTES
+        return is_small or self.others_bytes + uncounted_bytes < self.budget.full_bytes
 
     def add(self, size_bytes: int) -> None:
-        """Count bytes that are in memory already, whether or not there is room."""
-        if not self.is_closed:
-            self.used_bytes += size_bytes
-            if self.used_bytes > self.size_bytes:
-                self.budget.resize(self, self.used_bytes)
+        """Count bytes, whether or not they fit."""
+        if not self._is_closed:
+            self.size_bytes += size_bytes
+            counted_bytes = self.size_bytes if self.is_group else min(self.size_bytes, self.budget.half_bytes)
+            self.budget.add(counted_bytes - self._counted_bytes)
+            self._counted_bytes = counted_bytes
 
-    def take(self, size_bytes: int) -> bool:
-        """Count bytes if there is room for them now. Return False otherwise."""
-        missing_bytes = self.used_bytes + size_bytes - self.size_bytes
-        if size_bytes > self.own_spare_bytes and missing_bytes > self.budget.spare_bytes and not self.is_closed:
-            return False
+    def take(self, size_bytes: int) -> None:
+        """Count bytes that have just arrived. Raise `NoMemoryError` if they do not fit."""
+        if not self.fits(size_bytes):
+            raise self.budget.refuse()
         self.add(size_bytes)
-        return True
 
-    def cover(self, size_bytes: int) -> bool:
-        """Make the room large enough for a response that exists already. Return False if it must be dropped."""
-        budget, missing_bytes = self.budget, size_bytes - self.size_bytes
-        if missing_bytes > SMALL_BYTES and not budget.may_pass_line(missing_bytes):
-            budget.count_limit_hit()
-            return False
-        if missing_bytes > 0 and not self.is_closed:
-            budget.resize(self, size_bytes)
-        return True
-
-    async def reserve(self, size_bytes: int, *, has_deadline: bool = True) -> None:
-        """Wait until `take` will succeed for this many bytes.
+    async def wait_for(self, size_bytes: int) -> None:
+        """Count bytes that the request is about to load. A large request may first have to wait in the queue.
 
         Raises:
-            NoRoomError: there is no room within `limits.read_deadline_s`, or at once without `may_wait`.
+            NoMemoryError: the queue is full, or `limits.read_deadline_s` has passed.
         """
-        if self.take(size_bytes):
-            self.used_bytes -= size_bytes
-            return
-        if not self.may_wait:
-            raise NoRoomError(size_bytes)
-        budget = self.budget
-        missing_bytes = self.used_bytes + size_bytes - self.size_bytes
-        if not await budget.wait(self, missing_bytes, has_deadline=has_deadline):
-            budget.count_limit_hit()
-            if self.on_refusal is not None:
-                self.on_refusal()
-            raise NoRoomError(size_bytes)
+        if self.size_bytes + size_bytes <= SMALL_BYTES:
+            self.add(size_bytes)
+        elif size_bytes:
+            await self.budget.wait(self, size_bytes)
 
     def share(self, objects: Iterable[bytes]) -> int:
-        """Hold the first objects, as many as there is room for, and return their number. Others may hold them too.
+        """Hold the first objects, as many as fit, and return their number. Call `release` before sharing others.
 
-        They replace the room that it has reserved. Call `release` before sharing others.
+        This is for the changes that many watchers send at the same time. An object counts once for all of them.
         """
-        shared: list[bytes] = []
-        own_bytes, total = max(self.size_bytes, SMALL_BYTES // 2), 0
-        for data in () if self.is_closed else objects:
-            if not self.budget.share(data, may_refuse=total + len(data) > own_bytes):
-                break
+        budget, shared, total_bytes = self.budget, list[bytes](), 0
+        for data in () if self._is_closed else objects:
+            total_bytes += len(data)
+            # There can be twice as many watchers as other requests, so half as much always fits.
+            if total_bytes > SMALL_BYTES // 2 and not budget.is_shared(data):
+                needed_bytes = len(data) if shared else 0  # as everywhere, the first object may pass the level
+                if budget.used_bytes + needed_bytes >= budget.full_bytes:
+                    break
+            budget.share(data)
             shared.append(data)
-            total += len(data)
-        self._shared, self._shared_bytes, self.used_bytes = shared, total, 0
-        self.budget.resize(self, 0)
+        self._shared = shared
         return len(shared)
 
-    def give_back(self, size_bytes: int) -> None:
-        """Stop counting bytes, and return the room that is not in use."""
-        if not self.is_closed:
-            self.used_bytes -= size_bytes
-            self.budget.resize(self, self.used_bytes)
-
     def release(self) -> None:
-        """Return all its room."""
-        self.used_bytes, self._behind_s = 0, 0.0
-        if self.size_bytes or self._shared:
-            shared, self._shared, self._shared_bytes = self._shared, (), 0
-            self.budget.resize(self, 0)
-            if shared:
-                self.budget.unshare(shared)
+        """Free all its memory. The claim can be used again."""
+        if self.size_bytes:
+            counted_bytes, self.size_bytes, self._counted_bytes = self._counted_bytes, 0, 0
+            self.budget.add(-counted_bytes)
+        if self._shared:
+            for data in self._shared:
+                self.budget.unshare(data)
+            self._shared = ()
 
     def close(self) -> None:
-        """Return all its room for good. Work that outlives its request is not counted."""
-        self.is_closed = True
-        self.on_evict = self.on_tick = self.on_refusal = None  # they refer to it: free both without a collection
+        """Free all its memory, and count nothing more.
+
+        A commit can end after its request has timed out. If its values were counted then, nothing would free them.
+        """
+        self._is_closed = True
         self.release()
-
-    def record_progress(self, size_bytes: int) -> None:
-        """Note that the client has sent or read bytes. Credit does not accumulate."""
-        if self._behind_s:
-            self._behind_s = max(0.0, self._behind_s - _TRANSFER_S * size_bytes / max(1, self.held_bytes))
-
-    def fall_behind(self, seconds: float) -> bool:
-        """Count time against the client if it keeps the node waiting. Return True if it has stalled."""
-        if self.on_tick is not None:
-            self.on_tick()
-        if not self.blocked:
-            return False
-        self._behind_s += seconds
-        return self._behind_s > _STALL_S
-
-    def evict(self) -> None:
-        """Disconnect the client. The room returns only when the request has ended, and so has freed its memory."""
-        on_evict, self.on_evict = self.on_evict, None
-        if on_evict is not None:
-            on_evict()

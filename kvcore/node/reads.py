@@ -38,7 +38,7 @@ from kvcore.model import ZERO, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.reader import EntryCallback
 from kvcore.node.clock import HybridClock
-from kvcore.node.memory import RESERVATION, MemoryReservation, NoRoomError, response_bytes
+from kvcore.node.memory import CURRENT_CLAIM, NoMemoryError, response_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated
@@ -123,31 +123,18 @@ class ReadPath:
         """Return a result or an error for each key. See `KeyValueService.read`."""
         if min_version != ZERO and self._clock.is_ahead(min_version):
             raise RequestError(f"min_version {min_version} is in the future: send a version from an ETag")
-        reservation = RESERVATION.get()
-        while True:
-            counter = _ValueCounter(max_bytes, min_version, reservation)
-            results = await self._read_once(keys, min_version, wait_s, from_store, counter.count)
-            if reservation is None or not counter.lacks_room:
-                return results
-            del results  # wait without the values
-            reservation.give_back(counter.taken_bytes)
-            try:
-                await reservation.reserve(counter.estimate(len(keys)))
-            except NoRoomError as error:
-                return [copy_error(error) for _ in keys]
-
-    async def _read_once(
-        self, keys: Sequence[str], min_version: Version, wait_s: float, from_store: bool, on_entry: EntryCallback
-    ) -> list[ReadResult | KvcoreError]:
+        counter = _ValueCounter(max_bytes, min_version)
         hits: Sequence[ReadResult | None] = [None] * len(keys)
         if self._cache.is_in_process and not from_store:
-            hits = await self.read_hits(keys, [min_version] * len(keys), on_entry)
+            hits = await self.read_hits(keys, [min_version] * len(keys), counter.count)
         results: dict[str, ReadResult | KvcoreError] = {}
-        if others := [key for key, hit in zip(keys, hits, strict=True) if hit is None]:
+        if not counter.refusal and (others := [key for key, hit in zip(keys, hits, strict=True) if hit is None]):
             async for chunk in self.iter_reads(
-                others, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=on_entry
+                others, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=counter.count
             ):
                 results |= chunk
+        if counter.refusal:  # the whole read fails, so the values that did fit are freed too
+            return [copy_error(counter.refusal) for _ in keys]
         return [hit or results[key] for key, hit in zip(keys, hits, strict=True)]
 
     async def read_hits(
@@ -228,7 +215,7 @@ class ReadPath:
                 yield await self._revalidate(expired, min_version, now_ms, remaining)
         else:
             # The values add up while the store is asked, so they count even if the caller would hold none.
-            count = on_entry or _ValueCounter(math.inf, min_version, RESERVATION.get()).count
+            count = on_entry or _ValueCounter(math.inf, min_version).count
             cached = {key: entry async for chunk in self._cache.read(keys, count) for key, entry in chunk}
             yield await self._revalidate(cached, min_version, now_ms, remaining)
             del cached
@@ -278,7 +265,7 @@ class ReadPath:
         for (key, entry), hit in zip(cached, hits, strict=True):
             if hit is not None:
                 results[key] = hit
-            elif isinstance(entry, (ResponseTooLargeError, NoRoomError)):
+            elif isinstance(entry, (ResponseTooLargeError, NoMemoryError)):
                 results[key] = entry
             elif isinstance(entry, Entry) and entry.version >= min_version:
                 expired[key] = Entry(entry.version)  # its value is of no use
@@ -445,46 +432,42 @@ class ReadPath:
 
 
 class _ValueCounter:
-    """Counts the values of a read as they arrive, and stops it at `max_bytes` or when its reservation cannot grow.
+    """Counts the values of a read as they arrive, against `max_bytes` and in the memory of the current request.
 
-    A single value is never too large. Values that are older than `min_version` are dropped, so they do not count.
+    The first value may exceed `max_bytes`. Values that are older than `min_version` are dropped, so they do not count.
+
+    Attributes:
+        refusal: The error, once a value has not fitted into the memory budget.
     """
 
-    def __init__(self, max_bytes: float, min_version: Version, reservation: MemoryReservation | None) -> None:
+    def __init__(self, max_bytes: float, min_version: Version) -> None:
         self._max_bytes = max_bytes
         self._min_version = min_version
-        self._reservation = reservation
-        self._total = self._count = self.taken_bytes = 0
-        self.lacks_room = False
+        self._claim = CURRENT_CLAIM.get()
+        self._total_bytes = 0
+        self.refusal: NoMemoryError | None = None
 
     def count(self, entry: Entry | None) -> None:
         """Count an entry.
 
         Raises:
-            ResponseTooLargeError: it exceeds `max_bytes`.
-            NoRoomError: the node has no room for it now.
+            ResponseTooLargeError: the values exceed `max_bytes` with this one.
+            NoMemoryError: the value does not fit into the memory budget.
         """
         if entry is None or entry.value is None or entry.version < self._min_version:
             return
-        if self.lacks_room:
-            raise NoRoomError(response_bytes(len(entry.value)))
-        if self._total and self._total + len(entry.value) > self._max_bytes:
+        if self._total_bytes and self._total_bytes + len(entry.value) > self._max_bytes:
             raise ResponseTooLargeError(
                 f"the values of one batch may have {self._max_bytes} bytes together: read this key in another request"
             )
-        self._total += len(entry.value)
-        self._count += 1
-        if self._reservation is not None:
-            size_bytes = response_bytes(len(entry.value))
-            if not self._reservation.take(size_bytes):
-                self.lacks_room = True
-                raise NoRoomError(size_bytes)
-            self.taken_bytes += size_bytes
-
-    def estimate(self, key_count: int) -> int:
-        """Return the room for all keys, if the others are like those so far."""
-        expected_bytes = min(self._total * key_count / self._count, self._max_bytes)
-        return response_bytes(max(self._total, math.ceil(expected_bytes)))
+        self._total_bytes += len(entry.value)
+        if (claim := self._claim) is None:
+            return
+        size_bytes = response_bytes(len(entry.value))
+        if not claim.fits(size_bytes):
+            self.refusal = self.refusal or claim.budget.refuse()
+            raise copy_error(self.refusal)
+        claim.add(size_bytes)
 
 
 def _accepts(on_entry: EntryCallback, entry: Entry) -> bool:

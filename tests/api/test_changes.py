@@ -25,7 +25,7 @@ from kvcore.node.auth.tokens import new_token
 from tests.api.calls import JSON, make_client, metric
 from tests.api.test_auth import format_token_entry
 
-SMALL_BUDGET = {"profile": "memory", "limits.buffered_bytes": str(64 << 20)}
+SMALL_BUDGET = {"profile": "memory", "limits.buffered_bytes": str(64 << 20), "http.send_timeout_s": "3"}
 STREAM = {"Accept": "text/event-stream"}
 RAW_STREAM = b"GET /changes?after=beginning&values=true HTTP/%s\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n"
 
@@ -144,7 +144,7 @@ def test_a_hostile_watcher_blocks_neither_writes_nor_the_shutdown() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stream", "beginning", "long poll"])
 def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
-    """Each of them would hold a page of 2.7 MB. A watcher that reads gets every change meanwhile."""
+    """Each of them would hold a page of 2.7 MB. Once they time out, a watcher that resumes gets every change."""
     keys = [f"{n:02}" for n in range(20)]
     with running_node(SMALL_BUDGET) as node, make_client(node) as client, ExitStack() as stack:
         cursors = []
@@ -163,24 +163,32 @@ def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             connection.connect(("127.0.0.1", node.port))
             connection.sendall(request)
-        evictions = 'kvcore_http_limited_total{limit="buffered-bytes"}'
+        refusals = 'kvcore_http_limited_total{limit="buffered-bytes"}'
+        wait_until(lambda: metric(client, refusals) > 0, timeout_s=30, what="the budget is full")
+        assert memory().rss - before_bytes < 100e6
         seen: list[str] = []
-        with stream(client, after=cursors[0], values=True) as events:
-            while len(seen) < len(keys):
-                seen += [event["key"] for event in [next(events)] if "key" in event]
+        cursor = cursors[0]
+
+        def has_seen_all() -> bool:
+            nonlocal cursor
+            response = client.get("/changes", params={"after": cursor, "values": True})
+            if response.status_code != 503:
+                page = response.json()
+                cursor = page["cursor"]
+                seen.extend(change["key"] for change in page["data"])
+            return len(seen) >= len(keys)
+
+        wait_until(has_seen_all, timeout_s=60, what="the watcher has all changes", max_delay_s=0.1)
         assert seen == keys
-        wait_until(lambda: metric(client, evictions) > 0, timeout_s=30, what="watchers are disconnected")
         assert memory().rss - before_bytes < 100e6
         stack.close()
-        wait_until(
-            lambda: metric(client, "kvcore_http_buffered_bytes") < 8192, timeout_s=20, what="all room is returned"
-        )
+        wait_until(lambda: metric(client, "kvcore_http_buffered_bytes") < 8192, timeout_s=20, what="all memory is free")
     assert "ERROR" not in node.log_tail()
 
 
 @pytest.mark.slow
 def test_a_slow_watcher_is_not_taken_for_a_stuck_one() -> None:
-    """It reads 650 KB per second while stuck ones fill the budget."""
+    """It reads 650 KB per second while stuck ones time out."""
     with running_node(SMALL_BUDGET) as node, make_client(node) as client, ExitStack() as stack:
         for n in range(8):
             client.put(f"/kv/{n}?ack=stored", content=bytes(900_000)).raise_for_status()
@@ -195,11 +203,11 @@ def test_a_slow_watcher_is_not_taken_for_a_stuck_one() -> None:
 
         slow = watch()
         for number in range(180):  # more than the buffers of the kernel can hold
-            if number % 3 == 0:  # so rarely that none has to wait in line
+            if number % 3 == 0:
                 watch()
             assert slow.recv(32768), f"disconnected at read {number}"
             time.sleep(0.05)  # sets the rate of reading
-        assert metric(client, 'kvcore_http_limited_total{limit="buffered-bytes"}') > 0
+        assert metric(client, 'kvcore_http_limited_total{limit="send-timeout"}') > 0
 
 
 def test_shortened_pages_have_every_change_once() -> None:
@@ -217,7 +225,7 @@ def test_shortened_pages_have_every_change_once() -> None:
             while pages[-1]["more"]:
                 pages.append(client.get("/changes", params={"after": pages[-1]["cursor"], "values": True}).json())
             assert [change["key"] for page in pages for change in page["data"]] == list(sizes)
-            assert max(len(page["data"]) for page in pages) == 2
+            assert max(len(page["data"]) for page in pages) == 3
             with stream(client, after=after, values=True) as events:
                 changes = islice((event for event in events if "key" in event), len(sizes))
                 assert [(change["key"], change["size"]) for change in changes] == list(sizes.items())

@@ -13,8 +13,9 @@ import socket
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
-from http.client import HTTPException, HTTPResponse
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection, HTTPException, HTTPResponse
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -33,8 +34,8 @@ MAX_MIB = 512
 CLIENTS = 1000
 SEND_S = 2.0
 """Clients send for this long at most. A node stops reading from those that wait."""
-RECOVERY_S = 30.0
-"""As long as `http.send_timeout_s`, so it is not that timeout which lets an honest client through."""
+RECOVERY_S = 20.0
+"""Shorter than `http.send_timeout_s`, so it is not that timeout which lets a small request through."""
 VALUE_BYTES = 1_000_000
 NESTED = b'{"a":[%s[]],"b":1}' % (b"[[[[[[[[]]]]]]]]," * (VALUE_BYTES // 20))
 """Decoded, it takes 40 times its size."""
@@ -188,6 +189,7 @@ FLOODS = {
     "clearCache": Flood("POST /admin/cache/clear", {}),  # last: the others need a full cache
 }
 """By the operation of the OpenAPI document, or another name for the routes that it does not have."""
+SMALL_REQUESTS = (Flood("PUT /kv/small", bytes(1000), BINARY), Flood("GET /kv/small"))
 MIXED = (
     "getRawValue: long heads",
     "getLiveness",
@@ -282,7 +284,7 @@ def is_idle(client: httpx.Client) -> bool:
 
 
 def check_flood(node: NodeProcess, name: str, floods: list[Flood]) -> None:
-    """Flood a node, and check its peak memory, that it serves an honest client, and that all room comes back."""
+    """Flood a node, and check its peak memory, that it serves small requests, and that all memory comes back."""
     status = Path(f"/proc/{node.pid}/status")
     status.with_name("clear_refs").write_text("5")  # resets the peak
     with make_client(node) as client:
@@ -292,12 +294,18 @@ def check_flood(node: NodeProcess, name: str, floods: list[Flood]) -> None:
     with ExitStack() as stack:
         send_without_reading(node, stack, payloads)
         started_at, request = time.monotonic(), floods[0].encode(0).replace(*ids)
-        wait_until(lambda: is_served(node, request), timeout_s=RECOVERY_S, what="an honest client is served")
+        wait_until(
+            lambda: all(is_served(node, flood.encode(0)) for flood in SMALL_REQUESTS),
+            timeout_s=RECOVERY_S,  # the flood can take all of `limits.concurrent_requests` for a while
+            what="small requests are served",
+        )
         served_s = time.monotonic() - started_at
+        is_served(node, request)
     with make_client(node) as client:
-        wait_until(lambda: is_idle(client), timeout_s=60, what="all room is returned")
+        wait_until(lambda: is_idle(client), timeout_s=60, what="all memory is free")
+    assert is_served(node, request)
     peak_mib = int(re.findall(r"VmHWM:\s*(\d+)", status.read_text())[0]) // 1024
-    print(f"{name}: {peak_mib} MiB at the peak; an honest client was served after {served_s:.1f} s")
+    print(f"{name}: {peak_mib} MiB at the peak; small requests were served after {served_s:.1f} s")
     assert peak_mib <= MAX_MIB
     assert "ERROR" not in node.log_tail()
 
@@ -312,11 +320,42 @@ def test_every_route_has_a_flood(full_node: NodeProcess) -> None:
 
 
 def test_floods_of_many_routes_at_once_stay_within_the_memory(full_node: NodeProcess) -> None:
-    """They fill all parts of the budget together."""
+    """Bodies, values, heads and unread responses fill the budget together."""
     check_flood(full_node, "many routes", [FLOODS[name] for name in MIXED])
 
 
 @pytest.mark.parametrize("name", FLOODS)
 def test_a_flood_of_one_route_stays_within_the_memory(full_node: NodeProcess, name: str) -> None:
-    """An honest client of the same route is served while the others are still connected."""
+    """Small requests are served meanwhile. An honest client of the same route is served, or told to try again."""
     check_flood(full_node, name, [FLOODS[name]])
+
+
+@pytest.mark.parametrize("form", ["raw", "json", "chunked", "batch"])
+def test_64_clients_with_values_of_1_mib_get_no_error(full_node: NodeProcess, form: str) -> None:
+    """They never retry. They begin together, so at first all of them write, and then reads and writes mix."""
+    size_bytes = 1 << 20
+    value = "x" * (size_bytes - 2)  # its quotes count
+
+    def run_client(number: int) -> set[int]:
+        key, statuses = f"busy/{number}", set[int]()
+        requests: dict[str, list[tuple[str, str, Any]]] = {
+            "raw": [("PUT", f"/kv/{key}", f'"{value}"'), ("GET", f"/kv/{key}", None)],
+            "json": [
+                ("PUT", "/kv", json.dumps({"data": {"key": key, "value": value}})),
+                ("GET", f"/kv?key={key}", None),
+            ],
+            "chunked": [("PUT", f"/kv/{key}", [f'"{value}"'.encode()]), ("GET", f"/kv/{key}", None)],
+            "batch": [
+                ("POST", "/batch", json.dumps({"operations": [operation | {"key": key}]}))
+                for operation in ({"op": "put", "value": value}, {"op": "get"})
+            ],
+        }
+        with closing(HTTPConnection("127.0.0.1", full_node.port, timeout=60)) as connection:
+            for method, target, body in requests[form] * 4:
+                connection.request(method, target, body, {"Content-Type": "application/json"})
+                response = connection.getresponse()
+                statuses.add(503 if b'"status":503' in response.read() else response.status)
+        return statuses
+
+    with ThreadPoolExecutor(64) as pool:
+        assert set().union(*pool.map(run_client, range(64))) == {200}

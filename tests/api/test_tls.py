@@ -445,7 +445,7 @@ def test_slow_clients_are_disconnected(authority: Authority, context: TlsContext
     ("setting", "value", "limit"),
     [("limits.connections", 10, "connections"), ("limits.buffered_bytes", 8 << 20, "buffered-bytes")],
 )
-def test_handshakes_make_room_for_others(
+def test_stalled_handshakes_do_not_block_others(
     authority: Authority, context: TlsContext, tmp_path: Path, setting: str, value: int, limit: str
 ) -> None:
     """Each limit allows ten of them. The node ends the others long before their timeout."""

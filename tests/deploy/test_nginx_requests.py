@@ -13,7 +13,7 @@ from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import wait_until
 from kvcore.config.settings import LimitSettings
 from kvcore.http.problems import explain
-from kvcore.http.server.protocol import MAX_HEAD_BYTES
+from kvcore.http.server.reader import MAX_HEAD_BYTES
 from tests.deploy.fake_node import FakeNode
 from tests.deploy.proxy import request_head, running_proxy, send_raw
 

@@ -24,7 +24,7 @@ from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
 from kvcore.http.writes import convert_patch, embed_entry, require_stored, write_status
 from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version
-from kvcore.node.memory import NoRoomError
+from kvcore.node.memory import NoMemoryError
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester
 from kvcore.node.service import (
@@ -192,7 +192,9 @@ class BatchRunner(msgspec.Struct, frozen=True):
         returned = await calls[0] if len(calls) == 1 else chain.from_iterable(await asyncio.gather(*calls))
         for index, result in zip([*keys, *writes, *patches], returned, strict=True):
             results[index] = result.entry if isinstance(result, ReadResult) else result
-        return _refuse_without_room(results) or self._respond(operations, list(map(_build_result, operations, results)))
+        return _refuse_without_memory(results) or self._respond(
+            operations, list(map(_build_result, operations, results))
+        )
 
     def _authorize(self, operation: Operation) -> None:
         if not isinstance(operation, Write):
@@ -212,16 +214,16 @@ class BatchRunner(msgspec.Struct, frozen=True):
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
-def _refuse_without_room(results: Collection[object]) -> Response | None:
-    """Return 503 for the whole batch if no operation has found room. Only that response has `Retry-After`.
+def _refuse_without_memory(results: Collection[object]) -> Response | None:
+    """Return 503 for the whole batch if there was no memory for any operation. Only that response has `Retry-After`.
 
-    A repeated write can have been applied, and lack only the room for its result. It must keep its own outcome.
+    A repeated write can have been applied, and lack only the memory for its result. It must keep its own outcome.
     """
     first = next(iter(results), None)
-    is_refused = isinstance(first, NoRoomError) and all(
-        isinstance(result, NoRoomError) and result.outcome == "not-applied" for result in results
+    is_refused = isinstance(first, NoMemoryError) and all(
+        isinstance(result, NoMemoryError) and result.outcome == "not-applied" for result in results
     )
-    return problem_response(cast("NoRoomError", first)) if is_refused else None
+    return problem_response(cast("NoMemoryError", first)) if is_refused else None
 
 
 def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:

@@ -33,7 +33,7 @@ from kvcore.http.sse import (
 from kvcore.model import JSON, Entry, to_datetime
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
-from kvcore.node.memory import RESERVATION, get_reservation, response_bytes
+from kvcore.node.memory import CURRENT_CLAIM, get_claim
 from kvcore.node.runtime import Node
 from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
 from kvcore.wire.kv import embed_value
@@ -122,7 +122,7 @@ class _WatchResponse:
         scope[LONG_LIVED] = self._is_stream or query.wait > 0
         self._limit = MAX_CHANGES if self._is_stream else query.limit
         self._has_started = False
-        self._reservation = get_reservation()
+        self._claim = get_claim()
         self._authorized_at = asyncio.get_running_loop().time()
         after = last_event_id(scope) or query.after or NOW
         self._position: Position | None = None
@@ -139,7 +139,7 @@ class _WatchResponse:
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Send a page, or a stream. The last event of a stream is a problem that says why it ends."""
         response = _DRAINING
-        RESERVATION.set(None)  # the feed makes few reads at once, and the finished pages count
+        CURRENT_CLAIM.set(None)  # the feed makes few reads at once, and the finished pages count
         try:
             with self._limiter.track_watcher(get_grant(self._scope)):
                 if self._is_stream:
@@ -152,7 +152,7 @@ class _WatchResponse:
         except Exception as error:  # noqa: BLE001 - it is logged
             response = internal_error("", error)
         finally:
-            self._reservation.release()
+            self._claim.release()
         if self._has_started:
             await _send_body(send, format_event(response.body, name=b"problem"), more=False)
         else:
@@ -180,7 +180,7 @@ class _WatchResponse:
             is_behind = page.more
             # Wait until the client has read this page, without holding it or the next one.
             del page, parts
-            self._reservation.release()
+            self._claim.release()
             await _send_body(send, b"", more=True)
 
     async def _send_parts(self, send: Send, parts: Sequence[bytes], *, more: bool) -> None:
@@ -193,27 +193,19 @@ class _WatchResponse:
             await _send_body(send, piece, more=more or remaining > 0)
 
     async def _hold_next_page(self, wait_s: float) -> _Page:
-        """Return as much of the next page as the budget has room for. If it has none, wait and read the page again."""
-        if self._position is None and wait_s and not self._is_listing:  # "now" must not move in the meantime
-            self._position = (await self._feed.read(None, self._query.prefix)).position
-        start = self._position, self._is_listing, self._last_listed_key
-        while True:
-            page = await self._next_page(wait_s)
-            count = self._reservation.share(data for _, data in page.changes)
-            if count == len(page.changes):
-                return page
-            if count:
-                cursor, _ = page.changes[count - 1]
-                self._seek(cursor)
-                return _Page(page.changes[:count], cursor, more=True)
-            size, wait_s = len(page.changes[0][1]), 0
-            del page
-            self._position, self._is_listing, self._last_listed_key = start
-            await self._reservation.reserve(size, has_deadline=False)
+        """Return as much of the next page as fits into the memory budget, if the token is still valid.
 
-    async def _next_page(self, wait_s: float) -> _Page:
-        """Return the next page, if the token is still valid."""
+        Raises:
+            NoMemoryError: not even the first change fits.
+        """
         page = await (self._next_listing_page() if self._is_listing else self._next_change_page(wait_s))
+        count = self._claim.share(data for _, data in page.changes)
+        if count < len(page.changes):
+            if not count:
+                raise self._claim.budget.refuse()
+            cursor, _ = page.changes[count - 1]
+            self._seek(cursor)
+            page = _Page(page.changes[:count], cursor, more=True)
         now_s = asyncio.get_running_loop().time()
         if now_s - self._authorized_at >= _REAUTHORIZE_INTERVAL_S:
             (await self._authorizer.authorize(self._scope)).check("read", self._query.prefix)
@@ -256,20 +248,13 @@ class _WatchResponse:
         return _Page(changes, cursor, more=True)
 
     async def _read_listing(self) -> tuple[ScanPage, list[Entry | None]]:
-        """Return the next keys, and the entries of the first ones. Wait before reading values that have no room."""
-        reservation = self._reservation
-        while True:
-            async with self._feed.listing_semaphore:
-                page = await self._node.service.scan(self._query.prefix, after=self._last_listed_key, limit=self._limit)
-                max_bytes, needed_bytes = self._feed.page_bytes, 0
-                room_bytes = max(reservation.own_spare_bytes, reservation.budget.spare_bytes)
-                if self._query.values and page.items:
-                    max_bytes, needed_bytes = min(max_bytes, room_bytes), response_bytes(page.items[0].size_bytes)
-                if needed_bytes <= room_bytes:
-                    page = truncate_page(page, max_bytes, with_values=True)
-                    return page, await self._feed.entries([metadata.key for metadata in page.items])
-            del page
-            await reservation.reserve(needed_bytes + _PIECE_BYTES, has_deadline=False)  # with the key and the cursor
+        """Return the next keys, and the entries of as many of them as a page has space for."""
+        async with self._feed.listing_semaphore:
+            page = await self._node.service.scan(self._query.prefix, after=self._last_listed_key, limit=self._limit)
+            if self._query.values and page.items and not self._claim.fits(page.items[0].size_bytes):
+                raise self._claim.budget.refuse()  # do not read and encode values only to drop them
+            page = truncate_page(page, self._feed.page_bytes, with_values=True)
+            return page, await self._feed.entries([metadata.key for metadata in page.items])
 
     def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
         if entry.value is None:

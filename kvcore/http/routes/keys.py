@@ -22,7 +22,6 @@ from kvcore.http.responses import NO_CACHE
 from kvcore.model import JSON, Version, to_datetime
 from kvcore.node.listing.folders import FolderRequest
 from kvcore.node.listing.prefixes import DeletionPosition
-from kvcore.node.memory import get_reservation, response_bytes
 from kvcore.node.service import KeyValueService
 from kvcore.wire.keys import (
     DeletedCount,
@@ -157,7 +156,6 @@ def _build_item(metadata: KeyMetadata) -> ListedKey:
 async def _read_items_with_values(service: KeyValueService, listed: Sequence[KeyMetadata]) -> list[ListedKey]:
     """Return keys with their current values. Keys that were deleted since the scan are missing."""
     keys, size_bytes = [metadata.key for metadata in listed], sum(metadata.size_bytes for metadata in listed)
-    await get_reservation().reserve(response_bytes(size_bytes))
     items = []
     results = await service.read(keys, from_store=True, max_bytes=size_bytes + _MAX_GROWTH_BYTES)
     for key, result in zip(keys, results, strict=True):

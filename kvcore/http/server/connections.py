@@ -1,34 +1,34 @@
-"""How many connections there are, how much they buffer, and how long clients may keep the node waiting."""
+"""The limits on connections: how many there are, how much memory they hold, and how slow their clients may be."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import OrderedDict
-from collections.abc import Callable
-from operator import attrgetter
-from typing import Final, Literal
+from typing import Any, Final, Literal, cast
 
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.responses import Response
-from kvcore.http.server.fast_path import FastPath
+from kvcore.http.server.fast_path import FastPath, FastRequest
 from kvcore.http.server.system import limit_unsent_bytes, raise_file_limit, return_free_memory
-from kvcore.http.server.uvicorn_adapter import ServerState
-from kvcore.node.memory import MemoryBudget, MemoryReservation
+from kvcore.http.server.uvicorn_adapter import ServerState, UvicornProtocol
+from kvcore.node.memory import SMALL_BYTES, MemoryBudget, MemoryClaim
 from kvcore.node.metrics.families import Limit, Metrics
+from kvcore.node.requester import Requester
 
-__all__ = ("UNCOUNTED_BYTES", "ConnectionManager", "LimitedConnection", "WaitState")
+__all__ = ("NO_MEMORY", "TINY_BYTES", "ConnectionManager", "LimitedConnection", "WaitState")
 
 logger = logging.getLogger(__name__)
 
 WaitState = Literal["request", "head", "body", "response", "close"]
-"""What a client can keep the node waiting for: its next request, the rest of one, reading the response, closing."""
+"""What the node can wait for: the next request, the rest of its head or body, or the client to read or to close."""
 
-UNCOUNTED_BYTES: Final = 16 << 10
-"""Unread responses of up to this size are counted only once a second. Input of this size is never refused."""
+TINY_BYTES: Final = 16 << 10
+"""Input of up to this size is never refused. Unread responses of up to this size are counted only once a second."""
+NO_MEMORY: Final = problem_response(OverloadedError("too many bytes are being received: try again"))
 
 _TIMEOUT_LABELS: Final[dict[WaitState, Limit]] = {
     "head": "head-timeout",
@@ -36,105 +36,163 @@ _TIMEOUT_LABELS: Final[dict[WaitState, Limit]] = {
     "response": "send-timeout",
 }
 _EVICTION_GRACE_S: Final = 1.0
-"""For this time after a response, the client may be sending its next request."""
-_MIN_AGE_S: Final = 0.01
-"""Added to how long bytes are buffered, so that their number decides among those that have just arrived."""
-_CANDIDATES_PER_EVICTION: Final = 32
-"""One search may end one more connection for this many that it ranks. A search for each would take too long."""
+"""For this time after a response, a connection is not evicted, because the next request may be on its way."""
 
 
-class LimitedConnection(ABC):
-    """The limits of one connection. `HttpProtocol` derives from this class."""
+class LimitedConnection(UvicornProtocol):
+    """The timeouts of one connection, and the memory that it holds. `HttpProtocol` implements the abstract methods.
 
-    loop: asyncio.AbstractEventLoop
-    transport: asyncio.Transport
-    manager: ConnectionManager
-    is_new: bool
-    """It has had no response."""
-    received_bytes: int
-    """The memory of its requests that have no response."""
-    unread_bytes: int
-    """Bytes of responses that the client has not read."""
-    responses: MemoryReservation | None
-    """Their room, once there were any. The transport keeps all of a response until its last byte is sent."""
-    waiting_since: float
-    """When the client began to keep the node waiting.
-
-    Progress moves it forward. In seconds of the event loop's clock.
+    Attributes:
+        requester: Tells the writes of this connection whether the client has gone.
+        is_new: The connection has had no response yet.
+        input_bytes: The memory of its requests, as it is counted in the budget.
+        waiting_since: When the node began to wait for the client, in seconds of the event loop's clock. The timeouts
+            count from this time, and progress of the client moves it forward.
     """
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        # Keep a connection below 30 attributes, because CPython finds them more slowly in a larger object.
+        super().__init__(*args, **kwargs)
+        self.manager = cast("ConnectionManager", self.server_state)
+        self.requester = Requester()
+        self.is_new = True
+        self.input_bytes = 0
+        self.waiting_since = self.loop.time()
+        self._unread_bytes = 0  # the size of the transport's write buffer when it was last looked at
+        self._responses: MemoryClaim | None = None  # the memory of unread responses; most connections never have any
+
     @abstractmethod
-    def wait_state(self) -> WaitState | None:
-        """Return what the client keeps the node waiting for. None: the node works on a request."""
+    def serve_next(self) -> None:
+        """Serve the first request if it is ready."""
+
+    @abstractmethod
+    def send_response(self, request: FastRequest, parts: tuple[bytes, ...]) -> None:
+        """Write the whole response to the first request."""
 
     @abstractmethod
     def refuse(self, response: Response, limit: Limit | None = None) -> None:
-        """Respond to the incoming request, and close the connection."""
+        """Respond to the arriving request with a problem, and close. `limit` is counted in the metrics."""
 
     @abstractmethod
-    def has_pipelined(self) -> bool:
-        """Return True if requests wait behind the one that is being served."""
+    def wait_state(self) -> WaitState | None:
+        """Return what the node waits for from the client, or None if the node is working on a request."""
 
     @abstractmethod
-    def drop_pipelined(self) -> None:
-        """Drop these requests, and close after the current response. The client sends them again."""
+    def _disconnect_requests(self) -> None:
+        """Tell the request that is being served that its client is gone, and drop the others."""
 
-    @abstractmethod
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Begin to enforce the limits."""
+        super().connection_made(transport)
+        if (connection := transport.get_extra_info("socket")) is not None:
+            self.requester.fileno = connection.fileno()
+        self.transport.set_write_buffer_limits(TINY_BYTES, 0)
+        self.mark_active()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Free all that the connection holds."""
+        super().connection_lost(exc)
+        self.manager.by_activity.pop(self, None)
+        self.requester.is_gone = True
+        self._disconnect_requests()
+        if self._responses is not None:
+            self._responses.close()
+
     def abort(self) -> None:
-        """Close the connection at once, and drop all that it holds."""
+        """Close the connection at once, and drop what the client has not read.
 
-    @property
-    def held_bytes(self) -> int:
-        """The memory of its unread responses."""
-        return 0 if self.responses is None else self.responses.size_bytes
+        Unread responses count until `connection_lost`, because the transport frees them only in the next iteration of
+        the event loop. Until then, other connections must not get that memory.
+        """
+        self.requester.is_gone = True
+        self._disconnect_requests()
+        self.transport.abort()
 
-    def set_unread(self, unread_bytes: int, held_bytes: int = 0) -> None:
-        """Set how many bytes the client has not read, and the size of the responses to which they belong."""
-        self.unread_bytes = unread_bytes
-        if unread_bytes:
-            responses = self._open_responses()
-            responses.add(max(0, max(unread_bytes, held_bytes) - responses.size_bytes))
-        elif self.responses is not None:
-            self.responses.release()
+    # --- memory -------------------------------------------------------------------------------------------------------
 
-    def _open_responses(self) -> MemoryReservation:
-        if self.responses is None:
-            limit_unsent_bytes(self.transport)  # so that a slow client does not look like a stuck one
-            self.responses = MemoryReservation(self.manager.memory)
-            self.responses.blocked = 1
-            self.responses.on_tick = lambda: self._observe_unread(self.loop.time())
-            self.responses.on_evict = self.evict_for_memory
-        return self.responses
+    def may_keep_input(self, size_bytes: int) -> bool:
+        """Return True if the connection may hold this much input now.
+
+        Even small input has a limit here. The number of requests in progress is limited, but thousands of connections
+        could each hold a request that is incomplete or pipelined.
+        """
+        memory = self.manager.memory
+        level_bytes = memory.max_bytes if size_bytes <= SMALL_BYTES else memory.full_bytes
+        return size_bytes <= TINY_BYTES or memory.used_bytes - self.input_bytes < level_bytes
 
     def write_counted(self, *parts: bytes) -> None:
-        """Write to the transport. Count a large response in full if the transport could not send all of it."""
-        if (size_bytes := sum(map(len, parts))) <= UNCOUNTED_BYTES:
+        """Write to the transport, and count a response that the kernel does not take at once.
+
+        The whole response counts until its last byte is sent, because the transport frees it only then.
+        """
+        if (size_bytes := sum(map(len, parts))) <= TINY_BYTES:
             self.transport.writelines(parts)
             return
-        self._open_responses()
-        held_bytes = self.held_bytes if self.transport.get_write_buffer_size() else 0
+        responses = self._get_responses()
+        earlier_bytes = responses.size_bytes if self.transport.get_write_buffer_size() else 0
         self.transport.writelines(parts)
         if unread_bytes := self.transport.get_write_buffer_size():
             self.waiting_since = self.loop.time()
-            self.set_unread(unread_bytes, held_bytes + size_bytes)
-            self.manager.make_room(self, self.waiting_since)
+            self._count_unread(unread_bytes, earlier_bytes + size_bytes)
 
-    def _observe_unread(self, now: float) -> None:
-        previous_bytes, unread_bytes = self.unread_bytes, self.transport.get_write_buffer_size()
-        self.set_unread(unread_bytes)
-        if unread_bytes > previous_bytes or (previous_bytes and not unread_bytes):
-            self.waiting_since = now  # the client has just begun to keep the node waiting, or has stopped
-        elif unread_bytes:
-            self.record_progress(previous_bytes - unread_bytes)
-            self._open_responses().record_progress(previous_bytes - unread_bytes)
+    def pause_writing(self) -> None:
+        """Stop serving requests, because the client does not read its responses as fast as it gets them."""
+        super().pause_writing()
+        self.waiting_since = self.loop.time()
+        self._count_unread(self.transport.get_write_buffer_size())
 
-    def record_progress(self, size: int) -> None:
-        """Extend the timeout by the time that `size` bytes take at the minimum rate. Credit does not accumulate."""
-        self.waiting_since = min(self.loop.time(), self.waiting_since + size / self.manager.min_bytes_per_s)
+    def resume_writing(self) -> None:
+        """Serve requests again, because the client has read everything."""
+        super().resume_writing()
+        self._count_unread(0)
+        self.serve_next()
+
+    def _count_unread(self, unread_bytes: int, held_bytes: int = 0) -> None:
+        """Record how many bytes the client has not read, and the size of the responses to which they belong.
+
+        If that needs more memory, and others have used up the whole budget, close the connection. Nothing else limits
+        the sum of small responses that thousands of clients do not read.
+        """
+        self._unread_bytes = unread_bytes
+        if not unread_bytes:
+            if self._responses is not None:
+                self._responses.release()
+            return
+        responses, memory = self._get_responses(), self.manager.memory
+        if (missing_bytes := max(unread_bytes, held_bytes) - responses.size_bytes) <= 0:
+            return
+        responses.add(missing_bytes)
+        if responses.others_bytes - self.input_bytes >= memory.max_bytes:
+            memory.count_limit_hit()
+            self.abort()
+
+    def _get_responses(self) -> MemoryClaim:
+        if self._responses is None:
+            limit_unsent_bytes(self.transport)  # so that `check` sees the progress of a slow client
+            self._responses = MemoryClaim(self.manager.memory)
+        return self._responses
+
+    # --- timeouts -----------------------------------------------------------------------------------------------------
+
+    def mark_active(self) -> None:
+        """Start the timeout again, and make this connection the last one to be evicted."""
+        self.waiting_since = self.loop.time()
+        by_activity = self.manager.by_activity
+        by_activity[self] = None
+        by_activity.move_to_end(self)
+
+    def record_progress(self, size_bytes: int) -> None:
+        """Extend the timeout by the time that these bytes take at the minimum rate, but not beyond its full length."""
+        self.waiting_since = min(self.loop.time(), self.waiting_since + size_bytes / self.manager.min_bytes_per_s)
 
     def check(self, now: float) -> None:
         """End the connection if the client has kept the node waiting for too long."""
-        self._observe_unread(now)
+        previous_bytes, unread_bytes = self._unread_bytes, self.transport.get_write_buffer_size()
+        self._count_unread(unread_bytes)
+        if unread_bytes > previous_bytes or (previous_bytes and not unread_bytes):
+            self.waiting_since = now  # the node has written more, or the client has read everything
+        elif unread_bytes:
+            self.record_progress(previous_bytes - unread_bytes)
         if (state := self.wait_state()) is None:
             self.waiting_since = now
         elif now - self.waiting_since >= self.manager.timeouts_s[state]:
@@ -142,22 +200,19 @@ class LimitedConnection(ABC):
             self._terminate(response, _TIMEOUT_LABELS.get(state))
 
     def is_evictable(self, now: float) -> bool:
-        """Return True if the client keeps the node waiting, and is not likely to be sending its next request."""
+        """Return True if the node waits for the client, and the client is not likely to be sending its next request."""
         state = self.wait_state()
         if state == "request" and not self.is_new:
             return now - self.waiting_since > _EVICTION_GRACE_S
         return state is not None
 
-    def evict(self, limit: Limit) -> None:
-        """Close the connection to free capacity for others."""
-        detail = "other clients needed the room, and this request took the longest to arrive: try again"
-        self._terminate(problem_response(OverloadedError(detail)), limit)
-
-    def evict_for_memory(self) -> None:
-        """Close the connection, because others need its memory."""
-        self.evict("buffered-bytes")
+    def evict(self) -> None:
+        """Close the connection, because a new connection needs its place."""
+        detail = "there are too many connections, and this request took the longest to arrive: try again"
+        self._terminate(problem_response(OverloadedError(detail)), "connections")
 
     def _terminate(self, response: Response, limit: Limit | None) -> None:
+        """End the connection. If a request is arriving, it gets the response."""
         if self.wait_state() in ("head", "body"):
             self.refuse(response, limit)
             return
@@ -167,7 +222,14 @@ class LimitedConnection(ABC):
 
 
 class ConnectionManager(ServerState):
-    """All connections of a server. uvicorn keeps them in `connections`, and gives this object to each of them."""
+    """What all connections of a server share. uvicorn passes this object to each of them.
+
+    Attributes:
+        is_draining: The server is stopping, so each connection ends with its next response.
+        fast_path: If it is None, the application gets all requests.
+        by_activity: The connections, beginning with the one whose last request began the longest ago.
+        handshakes: The connections whose TLS handshake is in progress, oldest first.
+    """
 
     def __init__(self, settings: Settings, metrics: Metrics, memory: MemoryBudget) -> None:
         super().__init__()
@@ -182,95 +244,45 @@ class ConnectionManager(ServerState):
             "response": http.send_timeout_s,
             "close": 1.0,
         }
-        self.is_draining = False  # each connection ends with its next response
-        self.fast_path: FastPath | None = None  # without it, the application gets all requests
+        self.is_draining = False
+        self.fast_path: FastPath | None = None
         self.memory = memory
         self._max_connections = raise_file_limit(settings.limits.connections)
-        self._by_activity: OrderedDict[LimitedConnection, None] = OrderedDict()
+        self.by_activity: OrderedDict[LimitedConnection, None] = OrderedDict()
+        self.handshakes: OrderedDict[LimitedConnection, None] = OrderedDict()
         self.metrics.connections.set_function(lambda: len(self.connections))
 
-    def mark_active(self, connection: LimitedConnection) -> None:
-        """Mark a connection as the most recently active."""
-        self._by_activity[connection] = None
-        self._by_activity.move_to_end(connection)
-
-    def remove(self, connection: LimitedConnection) -> None:
-        """Stop tracking a closed connection."""
-        self._by_activity.pop(connection, None)
-
-    def reserve_connection(self, now: float) -> bool:
+    def admit_connection(self, now: float) -> bool:
         """Return True if there may be one more connection.
 
-        If there are too many, evict the least recently active one. Return False if all are in use.
+        At the limit, evict the least recently active connection that is idle or slow. Otherwise a client could lock all
+        others out with silent connections. Return False if all connections are in use.
         """
         if len(self.connections) < self._max_connections:
             return True
-        connection = next((candidate for candidate in self._by_activity if candidate.is_evictable(now)), None)
+        connection = next((candidate for candidate in self.by_activity if candidate.is_evictable(now)), None)
         if connection is None:
             return False
-        self.remove(connection)
-        connection.evict("connections")
+        del self.by_activity[connection]
+        connection.evict()
         return True
-
-    def make_room(self, connection: LimitedConnection, now: float) -> bool:
-        """Return True if there is room for what a connection holds now.
-
-        Input and unread responses are in memory before they are counted. So if there is too much, this does not wait
-        for clients to stall: it evicts those that have held the most for the longest. It returns False if that is not
-        enough. There is always room for a single large request or response, even if the limit is lower.
-        """
-        memory = self.memory
-        while memory.input_bytes > memory.max_input_bytes:
-            if memory.input_bytes - connection.received_bytes <= memory.max_input_bytes // 2:
-                break
-            if not (largest := self._find_largest(attrgetter("received_bytes"), now)):
-                return False
-            for holder in largest:
-                if holder.has_pipelined():
-                    memory.count_limit_hit()
-                    holder.drop_pipelined()
-                else:
-                    holder.evict_for_memory()
-        while memory.used_bytes - connection.held_bytes > memory.max_bytes:
-            if not (largest := self._find_largest(attrgetter("held_bytes"), now)):
-                break
-            for holder in largest:
-                holder.evict_for_memory()
-        return True
-
-    def _find_largest(self, size_of: Callable[[LimitedConnection], int], now: float) -> list[LimitedConnection]:
-        """Return the connection that has held the most for the longest. Among many, add a few that come close.
-
-        A search for each single one would take seconds in a flood of thousands.
-        """
-        costs = {
-            candidate: size_of(candidate) * (now - candidate.waiting_since + _MIN_AGE_S)
-            for candidate in self._by_activity
-            if size_of(candidate) and (candidate.has_pipelined() or candidate.is_evictable(now))
-        }
-        ranked = sorted(costs, key=costs.__getitem__, reverse=True)
-        others = ranked[1 : 1 + len(ranked) // _CANDIDATES_PER_EVICTION]
-        return ranked[:1] + [other for other in others if 2 * costs[other] >= costs[ranked[0]]]
 
     async def enforce_timeouts(self) -> None:
-        """Check every connection once a second. One timer for all costs less than one for each request."""
+        """Check every connection once a second. One timer for all of them costs less than a timer for each request."""
         is_busy = False
         while True:
-            await asyncio.sleep(1)  # limits of time are accurate to a second
+            await asyncio.sleep(1)  # so the timeouts are accurate to a second
             self.check(asyncio.get_running_loop().time())
             was_busy, is_busy = is_busy, self.memory.used_bytes > self.memory.max_bytes // 4
             if is_busy or was_busy:
                 return_free_memory()
 
     def check(self, now: float) -> None:
-        """Check every connection.
-
-        A bug ends the connection that triggers it, so the timeouts of the others still work.
-        """
-        for connection in tuple(self._by_activity):
+        """Check every connection. A bug ends only the connection that triggers it."""
+        for connection in tuple(self.by_activity):
             try:
                 connection.check(now)
-            except Exception:  # logged; the other connections must still be checked
+            except Exception:  # it is logged, and the other connections must still be checked
                 logger.exception("checking a connection failed, so it is closed")
                 self._crashes.inc()
                 connection.transport.abort()

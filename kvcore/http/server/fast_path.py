@@ -62,14 +62,7 @@ from kvcore.http.writes import (
     check_raw_write_head,
 )
 from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version
-from kvcore.node.memory import (
-    SMALL_BYTES,
-    MemoryReservation,
-    NoRoomError,
-    acquire_room,
-    get_reservation,
-    response_bytes,
-)
+from kvcore.node.memory import SMALL_BYTES, MemoryClaim, get_claim, wait_for_memory
 from kvcore.node.requester import CURRENT_REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import ReadResult, TransactionRequest, Write, WriteResult
@@ -142,9 +135,6 @@ class ResponseWriter(Protocol):
 
     def send_response(self, request: FastRequest, parts: tuple[bytes, ...]) -> None:
         """Write the whole response to the oldest request."""
-
-    def drop_pipelined(self) -> None:
-        """Drop the requests that wait behind the oldest one."""
 
 
 _GroupKey = tuple[bytes, bytes, bytes, bool, bool, bytes | None, bytes | None, bytes, object]
@@ -337,7 +327,6 @@ class _RequestGroup:
         self._is_raw = self._form in _RAW_FORMS
         self._decode_key = percent_decode if self._form == b"/kv/" else decode_query_component
         self._operation = "none"
-        self._caller = ""
         self._tasks: list[asyncio.Task[None]] = []
 
     async def serve(self, requests: list[FastRequest]) -> None:
@@ -350,7 +339,7 @@ class _RequestGroup:
         grant = await self._middleware.authorizer.authorize(self._scope)
         if limiter.limits_tokens:
             requests = self._apply_token_limit(requests, grant)
-        self._operation, self._caller = _OPERATIONS[self._method, self._form], grant.name
+        self._operation = _OPERATIONS[self._method, self._form]
         if self._method == b"GET":
             await self._read(requests, grant)
         elif self._method == b"PUT":
@@ -362,32 +351,23 @@ class _RequestGroup:
             await self._patch(requests, grant)
         else:
             await self._run_batches(requests, grant)
-        for task in self._tasks:  # the group holds no values and no room meanwhile
+        for task in self._tasks:  # the group holds no values and no memory claim meanwhile
             await task
 
-    def _reserve_for(self, requests: Sequence[FastRequest]) -> MemoryReservation:
-        """Return an empty reservation. Only that of a single request waits for room."""
-        reservation = MemoryReservation(self._fast_path.memory, self._caller, requests=len(requests))
-        if len(requests) == 1:
-            reservation.on_refusal = requests[0].connection.drop_pipelined
-        return reservation
+    def _claim_for(self, requests: Sequence[FastRequest]) -> MemoryClaim:
+        """Return an empty memory claim for requests that are served together."""
+        return MemoryClaim(self._fast_path.memory, is_group=len(requests) > 1)
 
     def _serve_alone(
-        self,
-        request: FastRequest,
-        respond: Callable[[], Awaitable[Response]],
-        *,
-        held_bytes: int = 0,
-        needed_bytes: int = 0,
+        self, request: FastRequest, respond: Callable[[], Awaitable[Response]], *, held_bytes: int = 0
     ) -> None:
-        """Give a request its own task and reservation. It has `held_bytes` already, and waits for `needed_bytes`."""
-        reservation = self._reserve_for([request])
-        reservation.add(held_bytes)
+        """Give a request its own task and its own memory claim, which begins with `held_bytes`."""
+        claim = self._claim_for([request])
+        claim.add(held_bytes)
 
         async def serve() -> None:
             try:
-                with reservation, _request_context(request):
-                    await reservation.reserve(needed_bytes)
+                with claim, _request_context(request):
                     response = await respond()
             except Exception as error:  # noqa: BLE001 - it becomes the response
                 self.fail(request, error)
@@ -439,11 +419,11 @@ class _RequestGroup:
             for request in requests:
                 self._serve_alone(request, partial(self._read_one, request))
         elif requests:
-            with self._reserve_for(requests) as reservation:
+            with self._claim_for(requests) as claim:
                 async for results in service.iter_reads(
                     [request.key for request in requests], from_store=self._from_store
                 ):
-                    reservation.release()  # each request takes the room for its own value
+                    claim.release()  # each connection counts the response that its client has not read
                     requests = self._send_ready(requests, [results.get(request.key) for request in requests])
 
     async def _read_one(self, request: FastRequest) -> Response:
@@ -451,12 +431,9 @@ class _RequestGroup:
         (result,) = await service.read(
             [request.key], min_version=request.min_version, wait_s=request.wait_s, from_store=self._from_store
         )
-        return await self._build_in_turn(request, unwrap(result))
-
-    async def _build_in_turn(self, request: FastRequest, result: ReadResult) -> Response:
-        entry, headers = result.entry, request.read_headers
-        not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
-        return build_read_response(result, self._is_raw, int(time.time()), not_modified)
+        found, headers = unwrap(result), request.read_headers
+        not_modified = found.entry is not None and headers is not None and headers.has_version(found.entry.version)
+        return build_read_response(found, self._is_raw, int(time.time()), not_modified)
 
     def _send_ready(
         self, requests: list[FastRequest], results: Sequence[ReadResult | KvcoreError | None]
@@ -470,33 +447,25 @@ class _RequestGroup:
             if result is None:
                 remaining.append(request)
             elif not isinstance(result, ReadResult):
-                if isinstance(result, NoRoomError):
-                    self._serve_alone(request, partial(self._read_one, request), needed_bytes=result.size_bytes)
-                else:
-                    self.fail(request, result)
+                self.fail(request, result)
             else:
                 entry, headers = result.entry, request.read_headers
                 not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
-                if entry is not None and not not_modified and (size := len(entry.value or b"")) > LARGE_RESPONSE_BYTES:
-                    self._send_large(request, result, response_bytes(size))
+                is_large = entry is not None and not not_modified and len(entry.value or b"") > SMALL_BYTES
+                if is_large and (memory := self._fast_path.memory).used_bytes >= memory.full_bytes:
+                    self.fail(request, memory.refuse())
                     continue
                 try:
                     responses.append((request, build_read_response(result, self._is_raw, now_s, not_modified)))
                 except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the others
                     self.fail(request, error)
-                if len(responses) == _RESPONSE_CHUNK_SIZE:
+                # A large response is sent at once, so that its connection has counted it before the next is built.
+                if is_large or len(responses) == _RESPONSE_CHUNK_SIZE:
                     self._send(responses)
                     responses = []
         if responses:
             self._send(responses)
         return remaining
-
-    def _send_large(self, request: FastRequest, result: ReadResult, size_bytes: int) -> None:
-        """Keep a value until its turn. Without room, drop it, and read it again when there is some."""
-        if size_bytes <= self._fast_path.memory.spare_bytes:
-            self._serve_alone(request, partial(self._build_in_turn, request, result), held_bytes=size_bytes)
-        else:
-            self._serve_alone(request, partial(self._read_one, request), needed_bytes=size_bytes)
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
@@ -565,7 +534,7 @@ class _RequestGroup:
                 self.fail(request, error)
         requests = _filter_pending(requests)
         service = self._fast_path.service
-        with self._reserve_for(requests):
+        with self._claim_for(requests):
             await self._transact(requests, patches, partial(service.patch, caller=grant.name), build_patch_response)
 
     async def _run_batches(self, requests: list[FastRequest], grant: Grant) -> None:
@@ -573,12 +542,12 @@ class _RequestGroup:
         fast_path, query = self._fast_path, _parse_shared_query(self._query, WriteQuery)
         runner = BatchRunner(fast_path.service, fast_path.limits, fast_path.metrics, grant, query.ack)
         transactions: dict[FastRequest, TransactionRequest] = {}
-        with self._reserve_for(requests) as parsed:
+        with self._claim_for(requests) as parsed:
             for request in requests:
                 try:
                     headers, size_bytes = request.headers.items(), estimate_parsed_bytes(request.body, fast_path.limits)
                     idempotency_key = runner.check_head(headers)
-                    if size_bytes > max(SMALL_BYTES, fast_path.memory.spare_bytes):
+                    if size_bytes > SMALL_BYTES:  # it may have to wait for memory, which must not delay the group
                         self._serve_alone(
                             request, partial(self._run_batch, runner, request, idempotency_key, size_bytes)
                         )
@@ -612,7 +581,7 @@ class _RequestGroup:
     async def _run_batch(
         self, runner: BatchRunner, request: FastRequest, idempotency_key: bytes, size_bytes: int
     ) -> Response:
-        await acquire_room(size_bytes)
+        await wait_for_memory(size_bytes)
         operations, is_atomic = parse_batch(request.body, self._fast_path.limits, idempotency_key)
         return await runner.run(operations, is_atomic, idempotency_key, request.headers.items())
 
@@ -623,23 +592,12 @@ class _RequestGroup:
         run: Callable[..., Awaitable[Sequence[Result]]],
         build: Callable[[Item, Result], Response],
     ) -> None:
-        """Run the patches or transactions of requests in the current reservation, and respond.
-
-        Those that find no room for their values run again alone, where they can wait for it.
-        """
-        pending, reservation = dict(enumerate(requests)), get_reservation()
-
-        async def run_again(item: Item) -> Response:
-            (result,) = await run([item])
-            return build(item, result)
+        """Run the patches or transactions of requests in the current memory claim, and respond."""
+        pending = dict(enumerate(requests))
 
         def build_due(results: Iterable[tuple[int, Result]]) -> Iterator[tuple[FastRequest, Response]]:
             for position, result in results:
                 if (request := pending.pop(position, None)) is None or request.response_started:
-                    continue
-                if isinstance(result, NoRoomError) and result.outcome == "not-applied" and not reservation.may_wait:
-                    held_bytes = estimate_parsed_bytes(request.body, self._fast_path.limits)
-                    self._serve_alone(request, partial(run_again, items[position]), held_bytes=held_bytes)
                     continue
                 try:
                     yield request, build(items[position], result)
@@ -652,7 +610,7 @@ class _RequestGroup:
             for request in pending.values():
                 self.fail(request, error)
         else:
-            reservation.release()  # the connections count what their clients do not take
+            get_claim().release()  # the connections count what their clients do not take
             self._send_in_chunks(build_due(enumerate(results)))
 
     def _send_in_chunks(self, responses: Iterable[tuple[FastRequest, Response]]) -> None:

@@ -1,7 +1,12 @@
 """TLS for the port of a node or worker.
 
-The event loop's own TLS does not fit the limits of a node. It hides a connection until its handshake ends, keeps 256 KB
-for each one, and cannot close only one direction. It also does not tell a client why its handshake has failed.
+The event loop's own TLS would break the limits of a node:
+
+* Its buffers never shrink. An idle connection keeps as much memory as its largest response, which can be megabytes.
+* Its transport does not report a response that waits in the socket's transport, so neither the memory budget nor the
+  send timeout would see that response.
+* It closes the connection without an alert when a handshake fails. A client whose certificate is refused could then not
+  tell that from a crash, nor know that its write was not applied.
 """
 
 from __future__ import annotations
@@ -31,7 +36,7 @@ logger = logging.getLogger(__name__)
 _HANDSHAKE_RECORD: Final = b"\x16"
 """The first byte of a TLS connection (RFC 8446, section 5.1)."""
 _HANDSHAKE_BYTES: Final = 256 << 10
-"""The most memory of a handshake. OpenSSL allocates about 170 KiB as soon as a client announces a long message."""
+"""The memory of a handshake, at most. OpenSSL allocates about 170 KiB once a client announces a long message."""
 _PART_BYTES: Final = 8 << 10
 """Data passes through OpenSSL in parts of this size, because its buffers never shrink."""
 _PLAIN_HTTP: Final = problem("malformed-http", "this port takes TLS: begin the address with https://")
@@ -68,7 +73,7 @@ def _create_context(cert_file: str, key_file: str | None, client_ca_file: str | 
 
 
 class HttpsProtocol(HttpProtocol):
-    """One connection with TLS. It counts from the moment it is accepted, and its handshake is limited like a head."""
+    """One connection with TLS. All limits apply from the start, and the handshake has the timeout of a head."""
 
     scheme = "https"
 
@@ -83,21 +88,23 @@ class HttpsProtocol(HttpProtocol):
 
     def data_received(self, data: bytes) -> None:
         """Continue the handshake, or read the requests in what has arrived."""
-        if self._ignores_input or self._has_eof:
+        if self.reader.is_stopped or self._has_eof:
             return
         if self._tls is None:
             if not data.startswith(_HANDSHAKE_RECORD):
                 super().refuse(_PLAIN_HTTP)
                 return
             self.transport = self._tls = _TlsTransport(self.transport, self._contexts.content())
+            self._begin_handshake()
         try:
             plain = self._tls.decrypt(data)
         except ssl.SSLError as error:
-            logger.debug("TLS with %s has failed: %s", self.client, error)  # anybody could fill the log with this
+            # Any client can cause this, and could fill the log if the level were higher.
+            logger.debug("TLS with %s has failed: %s", self.client, error)
             self.close()
             return
-        if not plain and self._parse_state == "body":
-            self.record_progress(len(data))  # a slow client can need longer for one record than a body may pause
+        if not plain and self.reader.part == "body":
+            self.record_progress(len(data))  # a slow client may need longer for one record than the body's timeout
         super().data_received(plain)
         if self._tls.has_eof and not self.eof_received():
             self.transport.close()
@@ -106,7 +113,7 @@ class HttpsProtocol(HttpProtocol):
         """Respond with a problem, and close. Before the handshake has ended, the client could not read a response."""
         if self._is_established:
             super().refuse(response, limit)
-        elif not self._ignores_input:
+        elif not self.reader.is_stopped:
             if limit is not None:
                 self.manager.metrics.count_limit_hit(limit)
             self.abort()
@@ -116,16 +123,29 @@ class HttpsProtocol(HttpProtocol):
         state = super().wait_state()
         return "head" if state == "request" and not self._is_established else state
 
+    def may_keep_input(self, size_bytes: int) -> bool:
+        """Never refuse a handshake, because even the smallest request needs one. See `_begin_handshake`."""
+        return not self._is_established or super().may_keep_input(size_bytes)
+
+    def _begin_handshake(self) -> None:
+        """If handshakes hold a third of the memory budget, close the oldest one. An honest client is done quickly."""
+        handshakes, memory = self.manager.handshakes, self.manager.memory
+        if len(handshakes) >= max(1, memory.max_bytes // 3 // _HANDSHAKE_BYTES):
+            memory.count_limit_hit()
+            next(iter(handshakes)).abort()
+        handshakes[self] = None
+
     def _count_input(self) -> None:
-        if self._tls is None or self._tls.is_established or self._ignores_input:
+        if self._tls is None or self._tls.is_established or self.reader.is_stopped:
+            self.manager.handshakes.pop(self, None)
             super()._count_input()
         else:
-            self.manager.memory.input_bytes += _HANDSHAKE_BYTES - self.received_bytes
-            self.received_bytes = _HANDSHAKE_BYTES
+            self.manager.memory.add(_HANDSHAKE_BYTES - self.input_bytes)
+            self.input_bytes = _HANDSHAKE_BYTES
 
 
 class _TlsTransport(asyncio.Transport):
-    """Encrypts each write at once. So the socket's transport has all unread bytes, and the limits see them there."""
+    """Encrypts each write at once. So all unread bytes are in the socket's transport, where the limits see them."""
 
     def __init__(self, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
         self._transport = transport
@@ -190,7 +210,7 @@ class _TlsTransport(asyncio.Transport):
         self._transport.abort()
 
     def _end_tls(self) -> None:
-        """Tell the client that nothing was cut off. Do not wait for its reply."""
+        """Send `close_notify`, which tells the client that no data was cut off. Do not wait for its reply."""
         if self._ssl is not None and self.is_established:
             with suppress(ssl.SSLError):
                 self._ssl.unwrap()

@@ -59,7 +59,7 @@ from kvcore.node.history.rows import (
 )
 from kvcore.node.history.size import HistorySize
 from kvcore.node.history.store import HistoryStore
-from kvcore.node.memory import acquire_room
+from kvcore.node.memory import wait_for_memory
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.wire.idempotency import result_ttl_s
@@ -178,7 +178,7 @@ class Deletions:
         listed = listed.first(self._count_fitting(map(_listed_bytes, listed.items)))
         keys, page = [item.key for item in listed.items], PageName(deletion_id, self._clock.stamp())
         size_bytes = sum(map(_listed_bytes, listed.items))
-        await acquire_room(2 * size_bytes)
+        await wait_for_memory(2 * size_bytes)
 
         def decide(builder: CommitBuilder) -> ScanPage:
             record = builder.read(DELETIONS + deletion_id, DeletionRecord)
@@ -241,7 +241,7 @@ class Deletions:
         has_more, ids = page.after is not None or len(ids) > limit, ids[:limit]
         if not ids:
             return [], None
-        await acquire_room(2 * len(ids) * MAX_KEY_BYTES)  # a record is mostly its prefix
+        await wait_for_memory(2 * len(ids) * MAX_KEY_BYTES)  # a record is mostly its prefix
         stored = await self._store.read([DELETIONS + deletion_id for deletion_id in ids])
         records = [(deletion_id, stored.read(DELETIONS + deletion_id, DeletionRecord)) for deletion_id in ids]
         found = [(deletion_id, record) for deletion_id, record in records if record and record.keys]
@@ -266,7 +266,7 @@ class Deletions:
             await self.get(deletion_id)
             return KeptPage(None, [], {}, listed.after and PageName.parse(listed.after).stamp)
         page = PageName.parse(listed.items[0].key)
-        await acquire_room(3 * sum(row.size_bytes for row in listed.items if row.key in page.rows))
+        await wait_for_memory(3 * sum(row.size_bytes for row in listed.items if row.key in page.rows))
         stored = await self._store.read(page.rows)
         kept = read_page(stored, page)
         entries = {

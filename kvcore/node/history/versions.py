@@ -19,7 +19,7 @@ from kvcore.node.history.rows import (
     version_rows,
 )
 from kvcore.node.history.store import HistoryStore
-from kvcore.node.memory import acquire_room
+from kvcore.node.memory import wait_for_memory
 from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("Versions",)
@@ -67,7 +67,7 @@ class Versions:
         if record is not None and record.media_type is None:
             return Entry(record.version)
         if record is not None:
-            await acquire_room(record.size_bytes)
+            await wait_for_memory(record.size_bytes)
             if record.value_row is None:  # the current value, which only the key itself has
                 stored = await self._store.read([key])
                 entry = stored.snapshot.entries.get(key)

@@ -34,7 +34,7 @@ from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import Committer
 from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
-from kvcore.node.memory import RESERVATION
+from kvcore.node.memory import take_memory
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
@@ -129,15 +129,10 @@ class PrefixOperations:
             self._validator.check_key(prefix)
 
     async def _scan(self, key_range: KeyRange, limit: int) -> ScanPage:
-        """Return a page that counts in the reservation of the request. Without room, wait and read it again."""
-        reservation = RESERVATION.get()
-        while True:
-            page = await self._guarded_scan(key_range, limit)
-            size_bytes = sum(_ITEM_BYTES + getsizeof(item.key) + len(item.media_type) for item in page.items)
-            if reservation is None or reservation.take(size_bytes):
-                return page
-            del page
-            await reservation.reserve(size_bytes)
+        """Return a page, and count it in the memory of the request. Raise `NoMemoryError` if it does not fit."""
+        page = await self._guarded_scan(key_range, limit)
+        take_memory(sum(_ITEM_BYTES + getsizeof(item.key) + len(item.media_type) for item in page.items))
+        return page
 
     async def _scan_store(self, key_range: KeyRange, limit: int) -> ScanPage:
         return await require(self._store.backend, Capability.LISTING).scan(key_range.within(end=RESERVED_PREFIX), limit)

@@ -27,7 +27,7 @@ from kvcore.errors import (
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.rows import list_name
-from kvcore.node.memory import MemoryReservation, NoRoomError, response_bytes
+from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
 from kvcore.node.transactions.operations import (
@@ -82,19 +82,21 @@ class ResponseBudget:
     """How many bytes of values the requests that share one response may still return.
 
     Attributes:
-        reservation: Where the values count in the memory of the node.
+        claim: Where the values count in the memory of the node.
     """
 
-    def __init__(self, max_bytes: int | None, reservation: MemoryReservation | None) -> None:
-        self.reservation = reservation
+    def __init__(self, max_bytes: int | None, claim: MemoryClaim | None) -> None:
+        self.claim = claim
         self.remaining_bytes = _UNLIMITED_BYTES if max_bytes is None else max_bytes
 
     def charge(self, result: TransactionResult | Deferral) -> None:
         """Subtract the values of a result."""
         if isinstance(result, list) and (size_bytes := sum(map(_size_bytes, result))):
             self.remaining_bytes -= size_bytes
-            if size_bytes > _UNCOUNTED_BYTES and self.reservation is not None:
-                self.reservation.add(response_bytes(size_bytes))
+            if size_bytes > _UNCOUNTED_BYTES and self.claim is not None:
+                self.claim.add(response_bytes(size_bytes))
+        elif isinstance(result, NoMemoryError) and self.claim is not None:
+            self.claim.budget.count_limit_hit()
 
 
 class PendingTransaction:
@@ -259,7 +261,7 @@ class Evaluation:
         self._max_bytes = max_bytes
         self._request_bytes = 0  # of the values that the running request has read and updated
         self._max_parsed_bytes = max_parsed_bytes(validator.limits.max_value_bytes)
-        self._returned_bytes: dict[MemoryReservation, int] = {}
+        self._returned_bytes: dict[MemoryClaim, int] = {}
         self._all_returned_bytes = 0
 
     def version(self, key: str) -> Version:
@@ -303,35 +305,34 @@ class Evaluation:
             first_result = find_unreadable_result(saved) or decode_result(
                 saved, pending.request, pending.fingerprint, self._read_for_retry, is_batch=pending.is_batch
             )
-            return self._count_response(pending, first_result) or first_result
+            if overload := self._count_response(pending, first_result):
+                return overload.after(may_have_applied=True)  # the first attempt was committed
+            return first_result
         if pending.may_defer and (deferral := self._find_deferral(pending)):
             return deferral
         try:
             result = pending.refusal or self._run_request(pending)
         except (ClockSkewError, UnreadableValueError) as error:
             return error  # do not save this result, because a retry on another node may succeed
-        if pending.digest and not isinstance(result, NoRoomError):  # a retry may find enough memory
+        if pending.digest and not isinstance(result, NoMemoryError):  # a retry may find enough memory
             self.saved_results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
         return result
 
-    def _count_response(self, pending: PendingTransaction, result: TransactionResult) -> NoRoomError | None:
+    def _count_response(self, pending: PendingTransaction, result: TransactionResult) -> NoMemoryError | None:
         """Return an error if the values of a result do not fit into the memory budget.
 
         This thread must not change the budget, so the values are only added up here, and charged after the commit.
         """
-        reservation = pending.budget.reservation
-        if reservation is None or not (pending.value_keys and isinstance(result, list)):
+        claim = pending.budget.claim
+        if claim is None or not (pending.value_keys and isinstance(result, list)):
             return None
         if (value_bytes := sum(map(_size_bytes, result))) <= _UNCOUNTED_BYTES:
             return None
         size_bytes = response_bytes(value_bytes)
-        own_bytes = self._returned_bytes.get(reservation, 0) + size_bytes
-        if (
-            own_bytes > reservation.own_spare_bytes
-            and self._all_returned_bytes + size_bytes > reservation.budget.spare_bytes
-        ):
-            return NoRoomError(size_bytes)
-        self._returned_bytes[reservation] = own_bytes
+        own_bytes = 0 if claim.is_group else self._returned_bytes.get(claim, 0)
+        if not claim.fits(own_bytes + size_bytes, uncounted_bytes=self._all_returned_bytes - own_bytes):
+            return NoMemoryError()
+        self._returned_bytes[claim] = own_bytes + size_bytes
         self._all_returned_bytes += size_bytes
         return None
 

@@ -32,7 +32,7 @@ from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import Committer
 from kvcore.node.history.rows import CommitBuilder
-from kvcore.node.memory import RESERVATION
+from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import bisect
@@ -165,7 +165,7 @@ class TransactionPath:
                 `OverloadedError`. None: there is no such limit.
             on_early_result: If some requests must run again, this gets each result as soon as it is known.
         """
-        budget = ResponseBudget(max_bytes, RESERVATION.get())
+        budget = ResponseBudget(max_bytes, CURRENT_CLAIM.get())
         deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
         traceparent = REQUEST_CONTEXT.get().traceparent
         call = _Call(deadline_at, on_early_result)

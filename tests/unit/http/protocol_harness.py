@@ -83,12 +83,6 @@ class FakeLoop:
     def time(self) -> float:
         return self.now_s
 
-    def call_soon(self, callback: Callable[[], None]) -> None:
-        asyncio.get_running_loop().call_soon(callback)
-
-    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
-        asyncio.get_running_loop().call_later(delay_s, callback)
-
     def create_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return asyncio.create_task(coroutine)
 

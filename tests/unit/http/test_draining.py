@@ -61,8 +61,8 @@ async def test_a_client_can_finish_sending_after_an_early_response(request_line:
     harness.connections.is_draining = is_draining
     protocol, transport = harness.connect()
     protocol.data_received(request_line + b"\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n" + b"x" * 100_000)
-    if protocol.last_request is not None:
-        protocol.last_request.more_body = False  # an application that does not read to the end
+    if protocol.reader.request is not None:
+        protocol.reader.request.more_body = False  # an application that does not read to the end
     await harness.finish_requests()
     assert transport.written.count(CLOSE) == 1
     assert transport.is_half_closed

@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 
 from kvcore.http.routes import batch
-from kvcore.node.memory import MemoryReservation, NoRoomError
+from kvcore.node.memory import MemoryClaim, NoMemoryError
 from kvcore.node.service import Write
 from tests.unit.http.nodes import serve_node
-from tests.unit.http.protocol_harness import CLOSE
 from tests.unit.http.test_fast_path import Server, open_server
 
 LARGE = json.dumps({"text": "x" * 300_000}).encode()
@@ -50,28 +49,50 @@ REQUESTS = {
 TRANSACTIONS = ("patch", "batch of patches", "transaction")
 
 
-async def fill(server: Server) -> MemoryReservation:
-    """Write a large value, and take all the room for large requests."""
+WAITING = ("write", "many operations")
+"""These know their size before they load anything."""
+
+
+async def fill(server: Server) -> MemoryClaim:
+    """Write a large value, and take all the memory for large requests."""
     await server.node.service.write([Write("large", LARGE)])
-    holder = MemoryReservation(server.node.memory)
-    assert holder.take(server.node.memory.spare_bytes)
+    holder = MemoryClaim(server.node.memory, is_group=True)
+    holder.add(server.node.memory.full_bytes)
     return holder
 
 
+def fill_half(server: Server) -> MemoryClaim:
+    """Take all the memory for bodies."""
+    holder = MemoryClaim(server.node.memory)
+    holder.add(server.node.memory.half_bytes)
+    return holder
+
+
+async def check_small_requests(server: Server) -> None:
+    """Check that small requests are served."""
+    increment = {"data": {"key": "small", "increment": 1}}
+    for small in (
+        encode("PUT /kv/medium", "x" * 25_000),
+        encode("GET /kv/medium"),
+        encode("PUT /kv/small", 1),
+        encode("PATCH /kv", increment),
+    ):
+        (transport,) = server.send(small)
+        while not transport.written:
+            await asyncio.sleep(0)
+        assert transport.count_responses(200) == 1
+
+
 @pytest.mark.parametrize("fast_path", [True, False])
-@pytest.mark.parametrize("name", [name for name in REQUESTS if name not in TRANSACTIONS])
-async def test_large_requests_wait_for_room(name: str, fast_path: bool) -> None:
-    """They hold no values meanwhile, and each takes effect once."""
+@pytest.mark.parametrize("name", WAITING)
+async def test_requests_of_a_known_size_wait_for_memory(name: str, fast_path: bool) -> None:
+    """They hold only their input meanwhile, and small requests are served."""
     async with open_server(fast_path=fast_path) as server:
-        holder = await fill(server)
+        holder = fill_half(server)
         transports = server.send(*[REQUESTS[name]] * 3)
-        for small in (encode("PUT /kv/small", 1), encode("PATCH /kv", {"data": {"key": "small", "increment": 1}})):
-            (transport,) = server.send(small)
-            while not transport.written:
-                await asyncio.sleep(0)
-            assert transport.count_responses(200) == 1
+        await check_small_requests(server)
         assert not any(transport.written for transport in transports)
-        assert server.node.memory.reserved_bytes - holder.size_bytes < len(LARGE)
+        assert server.node.memory.used_bytes - holder.size_bytes < 3 * 110_000
         holder.close()
         await server.wait_until_idle()
         assert [transport.count_responses(200) for transport in transports] == [1] * 3
@@ -79,18 +100,54 @@ async def test_large_requests_wait_for_room(name: str, fast_path: bool) -> None:
 
 
 @pytest.mark.parametrize("fast_path", [True, False])
-@pytest.mark.parametrize("name", [name for name in REQUESTS if name not in TRANSACTIONS])
-async def test_a_request_that_finds_no_room_is_refused(name: str, fast_path: bool) -> None:
-    """It has changed nothing, and the requests behind it do not wait as long again."""
+@pytest.mark.parametrize("name", WAITING)
+async def test_the_wait_for_memory_has_a_deadline(name: str, fast_path: bool) -> None:
+    """The request has changed nothing."""
     async with open_server(fast_path=fast_path, limits__read_deadline_s="0.05") as server:
-        holder = await fill(server)
-        before = dict(server.store.entries)
-        (transport,) = server.send(REQUESTS[name] * 2)
+        holder = fill_half(server)
+        (transport,) = server.send(REQUESTS[name])
         await server.wait_until_idle()
         holder.close()
-        assert transport.count_responses(503) == transport.written.count(b"HTTP/1.1 ") == 1
-        assert all(part in transport.written for part in (b"\r\nretry-after: 1\r\n", b'"not-applied"', CLOSE))
-        assert server.store.entries == before
+        assert transport.count_responses(503) == 1
+        assert all(part in transport.written for part in (b"\r\nretry-after: 1\r\n", b'"not-applied"'))
+        assert not server.store.entries
+
+
+@pytest.mark.parametrize("in_process", [True, False])
+@pytest.mark.parametrize("fast_path", [True, False])
+@pytest.mark.parametrize("name", [name for name in REQUESTS if name not in TRANSACTIONS + WAITING])
+async def test_a_read_whose_values_do_not_fit_is_refused(name: str, fast_path: bool, in_process: bool) -> None:
+    """It does not wait. Small requests are served, and the read succeeds once there is memory."""
+    async with open_server(fast_path=fast_path, in_process=in_process, limits__read_deadline_s="600") as server:
+        holder = await fill(server)
+        transports = server.send(*[REQUESTS[name]] * 3)
+        await server.wait_until_idle()
+        for transport in transports:
+            assert transport.count_responses(503) == 1
+            assert all(part in transport.written for part in (b"\r\nretry-after: 1\r\n", b'"not-applied"'))
+        await check_small_requests(server)
+        holder.close()
+        (retry,) = server.send(REQUESTS[name])
+        await server.wait_until_idle()
+        assert (retry.count_responses(200), len(retry.written) > len(LARGE)) == (1, True)
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+async def test_the_retry_of_a_committed_transaction_is_never_called_not_applied(fast_path: bool) -> None:
+    """Only its response does not fit. A client that believed `not-applied` would count a second time."""
+    request = REQUESTS["transaction"].replace(b"Host:", b"Idempotency-Key: first\r\nHost:")
+    async with open_server(fast_path=fast_path) as server:
+        (await fill(server)).close()
+        (first,) = server.send(request)
+        await server.wait_until_idle()
+        holder = MemoryClaim(server.node.memory, is_group=True)
+        holder.add(server.node.memory.full_bytes)
+        (retry,) = server.send(request)
+        await server.wait_until_idle()
+        holder.close()
+        assert (first.count_responses(200), retry.count_responses(503)) == (1, 1)
+        assert b'"outcome":"unknown"' in retry.written
+        assert server.store.entries["counter"].value == b"1"
 
 
 @pytest.mark.parametrize("fast_path", [True, False])
@@ -113,30 +170,16 @@ async def test_a_transaction_whose_response_does_not_fit_is_refused(name: str, f
         assert b'"status":503' not in retry.written
 
 
-async def test_a_group_parses_only_the_batches_that_have_room() -> None:
-    """Many requests together have more room than one, but their operations must not all get it in turn."""
-    async with open_server() as server:
-        holder = await fill(server)
-        transports = server.send(*[REQUESTS["many operations"]] * 20)
-        await server.harness.run()
-        assert server.node.memory.reserved_bytes == holder.size_bytes
-        holder.close()
-        await server.wait_until_idle()
-        assert all(transport.count_responses(200) for transport in transports)
-
-
 @pytest.mark.parametrize("path", ["/docs/assets/swagger-ui-bundle.js", "/docs/assets/swagger-ui.css"])
-async def test_a_large_response_that_was_not_reserved_needs_room_too(path: str) -> None:
+async def test_any_large_response_needs_memory(path: str) -> None:
     """This holds for any route, and under another server."""
     async with serve_node() as (node, client):
-        holders = [MemoryReservation(node.memory) for _ in range(2)]
-        for holder in holders:
-            holder.add(node.memory.max_reserved_bytes // 2)
+        node.memory.add(node.memory.full_bytes)
         response = await client.get(path)
         assert (response.status_code, response.headers["retry-after"]) == (503, "1")
-        holders[0].close()
+        node.memory.add(-node.memory.full_bytes)
         assert (await client.get(path)).status_code == 200
-        assert node.memory.used_bytes == holders[1].size_bytes
+        assert node.memory.used_bytes == 0
 
 
 async def test_a_list_of_ids_is_too_short_to_fill_the_memory() -> None:
@@ -148,6 +191,6 @@ async def test_a_list_of_ids_is_too_short_to_fill_the_memory() -> None:
 
 def test_a_batch_is_not_refused_as_a_whole_if_a_write_may_have_been_applied() -> None:
     """The refusal would say `not-applied`."""
-    error = NoRoomError(1)
-    assert batch._refuse_without_room([error, error]) is not None
-    assert batch._refuse_without_room([error, error.after(may_have_applied=True)]) is None
+    error = NoMemoryError()
+    assert batch._refuse_without_memory([error, error]) is not None
+    assert batch._refuse_without_memory([error, error.after(may_have_applied=True)]) is None

@@ -9,11 +9,11 @@ import asyncio
 import resource
 import tracemalloc
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 
-from kvcore.http.server.protocol import MAX_HEAD_BYTES
+from kvcore.http.server.reader import MAX_HEAD_BYTES
 from kvcore.http.server.system import raise_file_limit
 from tests.unit.http.protocol_harness import CHUNKED, CLOSE, GET, PUT, ProtocolHarness
 
@@ -112,7 +112,7 @@ async def test_a_client_that_reads_too_slowly_is_disconnected(bytes_per_s: int, 
 
 
 MEMORY_BYTES = 300_000
-"""A third of it is for input."""
+"""Large input is refused while others hold 225,000 bytes."""
 
 
 async def test_buffered_bytes_are_released_in_every_case() -> None:
@@ -161,17 +161,15 @@ async def test_pipelined_requests_count_with_their_real_memory(header_count: int
     await harness.finish_requests()
 
 
-async def test_pipelined_requests_are_dropped_for_room() -> None:
+async def test_pipelined_requests_that_do_not_fit_are_dropped() -> None:
     """The current request gets its response, which says that the connection ends."""
     harness = ProtocolHarness(paused=True, memory=MEMORY_BYTES)
-    transports = [harness.connect(GET * 20)[1]]
-    harness.clock.now_s += 1
-    transports.append(harness.connect(GET * 20)[1])
-    assert harness.memory.used_bytes <= MEMORY_BYTES // 3
+    transports = [harness.connect(GET * 70)[1] for _ in range(2)]
+    assert harness.memory.used_bytes <= MEMORY_BYTES
     await harness.finish_requests()
     assert [(transport.count_responses(), CLOSE in transport.written) for transport in transports] == [
+        (70, False),
         (1, True),
-        (20, False),
     ]
     assert harness.limit_hit_once("buffered-bytes")
 
@@ -188,12 +186,21 @@ async def test_a_response_counts_in_full_until_its_last_byte_is_sent() -> None:
 
 
 @pytest.mark.parametrize(
-    "payload", [PUT % 90_000 + b"x" * 20_000, GET[:-2] + b"X: %s\r\n\r\n" % (b"x" * 20_000)], ids=["body", "head"]
+    ("payload", "others_bytes"),
+    [
+        (PUT % 90_000 + b"x" * 70_000, 225_000),
+        (PUT % 70_000 + b"x" * 70_000, 225_000),
+        (GET[:-2] + b"X: %s\r\n\r\n" % (b"x" * 70_000), 225_000),
+        (GET[:-2] + b"X: " + b"x" * 70_000, 225_000),
+        (CHUNKED + b"0\r\nX: " + b"x" * 70_000, 225_000),
+        (PUT % 90_000 + b"x" * 20_000, MEMORY_BYTES),
+    ],
+    ids=["part of a body", "body", "head", "part of a head", "part of a trailer", "small, beyond the whole budget"],
 )
-async def test_a_request_over_the_buffer_limit_is_refused(payload: bytes) -> None:
+async def test_a_request_over_the_buffer_limit_is_refused(payload: bytes, others_bytes: int) -> None:
     """When all requests together are too large, the latest gets a 503, and its bytes are released. Small ones pass."""
     harness = ProtocolHarness(paused=True, memory=MEMORY_BYTES)
-    harness.connect(PUT % 98_000 + b"x" * 98_000)
+    harness.connect(PUT % others_bytes + b"x" * others_bytes)
     buffered_bytes = harness.memory.used_bytes
     second, transport = harness.connect(payload)
     assert transport.count_responses(503) == 1
@@ -234,71 +241,34 @@ async def test_a_single_large_body_is_always_accepted(parts: list[bytes]) -> Non
 async def test_an_upload_beside_a_very_large_body_is_refused_once(payload: bytes) -> None:
     """A second response, about the limit or a later request, would break the connection before the first is read."""
     harness = ProtocolHarness(paused=True, memory=MEMORY_BYTES)
-    harness.connect(PUT % 150_000 + bytes(150_000))
+    harness.connect(PUT % 350_000 + bytes(350_000))
     _, transport = harness.connect(payload)
     assert transport.count_responses(503) + transport.count_responses(400) == 1
     assert not transport.close_state
     await harness.finish_requests()
 
 
-async def test_the_client_with_the_most_unread_bytes_is_evicted() -> None:
-    """When connections hold too much, the one with the largest unread response is closed. No request is refused."""
+async def test_unread_responses_cannot_exceed_the_budget() -> None:
+    """Once it is used up, a further client that does not read is disconnected. Clients that read are served."""
     harness = ProtocolHarness(memory=MEMORY_BYTES)
     transports = []
-    for unread_bytes in (100_000, 120_000, 110_000, 20_000):
+    for _ in range(6):
         protocol, transport = harness.connect()
-        transport.unread_bytes = unread_bytes
+        transport.unread_bytes = 60_000
         protocol.pause_writing()
         transports.append(transport)
-    assert [other.close_state for other in transports] == ["", "aborted", "", ""]
+    assert [other.close_state for other in transports] == [""] * 5 + ["aborted"]
     assert harness.limit_hit_once("buffered-bytes")
     _, transport = harness.connect(PUT % 2 + b"ab")
     await harness.finish_requests()
     assert transport.count_responses(200) == 1
-    assert harness.memory.used_bytes == 230_000
-
-
-async def test_a_flood_of_pipelined_requests_is_not_parsed() -> None:
-    """Later connections get the responses to their first requests, and then end."""
-    harness = ProtocolHarness(memory=3 * 4_000_000, connections=100, paused=True)
-    transports = [harness.connect(GET * 100)[1] for _ in range(50)]
-    await harness.finish_requests()
-    assert [transport.count_responses(200) for transport in (transports[0], transports[-1])] == [100, 4]
-    assert CLOSE in transports[-1].written
-
-
-async def test_a_flood_of_connections_does_not_need_a_search_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each search looks at all connections. A small upload survives, although several are evicted at once."""
-    harness = ProtocolHarness(memory=3 * 300 * 40_000, connections=1000)
-    search = Mock(wraps=harness.connections._find_largest)
-    monkeypatch.setattr(harness.connections, "_find_largest", search)
-    honest, transport = harness.connect(PUT % 2 + b"a")
-    for _ in range(600):
-        harness.connect(b"GET / HTTP/1.1\r\nX: " + b"x" * 40_000)
-        assert harness.memory.input_bytes <= harness.memory.max_input_bytes
-    assert 0 < search.call_count < 50
-    honest.data_received(b"b")
-    await harness.finish_requests()
-    assert transport.count_responses(200) == 1
-
-
-@pytest.mark.parametrize(("bytes_per_tick", "is_evicted"), [(0, True), (100, True), (1000, False)])
-async def test_a_client_that_stalls_is_evicted_while_room_is_short(bytes_per_tick: int, is_evicted: bool) -> None:
-    """The minimum rate does not save it then. It must be fast enough to finish within 10 seconds."""
-    harness = ProtocolHarness(memory=MEMORY_BYTES)
-    (first, slow), (second, fast) = harness.connect(), harness.connect()
-    slow.unread_bytes = fast.unread_bytes = 100_000
-    first.pause_writing()
-    second.pause_writing()
-    for _ in range(20):
-        slow.unread_bytes -= bytes_per_tick
-        fast.unread_bytes -= 2000
-        harness.memory.tick()
-    assert (bool(slow.close_state), fast.close_state) == (is_evicted, "")
+    assert harness.memory.used_bytes == MEMORY_BYTES + 60_000  # the transport has not freed the response yet
+    protocol.connection_lost(None)
+    assert harness.memory.used_bytes == MEMORY_BYTES
 
 
 async def test_an_incomplete_head_counts_as_buffered() -> None:
-    """A head takes room like a body, also behind a completed request, until it is complete, refused or lost."""
+    """A head takes memory like a body, also behind a completed request, until it is complete, refused or lost."""
     harness = ProtocolHarness(memory=MEMORY_BYTES)
     protocol, _ = harness.connect(GET + b"GET /" + b"a" * 40_000)
     await harness.finish_requests()
@@ -306,7 +276,7 @@ async def test_an_incomplete_head_counts_as_buffered() -> None:
     protocol.data_received(b" HTTP/1.1\r\nHost: a\r\n\r\n")
     await harness.finish_requests()
     assert harness.memory.used_bytes == 0
-    others = [harness.connect(b"GET /" + b"a" * 40_000) for _ in range(3)]
+    others = [harness.connect(b"GET /" + b"a" * 120_000) for _ in range(3)]
     assert sum(transport.count_responses(503) for _, transport in others) == 1
     for other, _ in others:
         other.connection_lost(None)
@@ -318,7 +288,7 @@ async def test_an_idle_connection_keeps_nothing_of_its_last_request() -> None:
     harness = ProtocolHarness()
     protocol, _ = harness.connect(b"GET /kv/" + b"a" * 200_000 + b" HTTP/1.1\r\nHost: a\r\n\r\n")
     await harness.finish_requests()
-    assert not any((protocol.url, protocol.headers, protocol.last_request))
+    assert not any((protocol.reader.url, protocol.reader.headers, protocol.reader.request))
 
 
 @pytest.mark.parametrize(("close_state", "responses"), [("", 3), ("lost", 0), ("closed", 0)])
@@ -377,21 +347,6 @@ async def test_a_new_connection_is_refused_while_all_others_are_in_use() -> None
     assert refused.close_state == "closed"
     assert harness.limit_hit_once("connections")
     assert [transport.close_state for transport in transports] == ["", ""]
-
-
-async def test_slow_uploads_are_evicted_for_other_requests() -> None:
-    """The one that has held the most for the longest gets an error that says so, and another client is served."""
-    harness = ProtocolHarness(memory=MEMORY_BYTES)
-    transports = []
-    for size in (22_000, 47_000, 2000):
-        transports.append(harness.connect(PUT % 100_000 + b"x" * size)[1])
-        harness.clock.now_s += 1
-    _, transport = harness.connect(PUT % 20_000 + b"x" * 20_000)
-    await harness.run()
-    assert [other.count_responses(503) for other in transports] == [0, 1, 0]
-    assert b"not-applied" in transports[1].written
-    assert transport.count_responses(200) == 1
-    assert len(harness.connections.tasks) == 2
 
 
 @pytest.mark.parametrize(("files", "allowed"), [(64, 32), (1024, 512), (4096, 3072), (65_536, 4096)])
@@ -525,7 +480,7 @@ async def test_a_head_without_end_is_refused(payload: bytes) -> None:
 
 
 async def test_reading_stays_paused_after_a_long_read_that_the_application_has_not_taken() -> None:
-    """Otherwise a body could grow without a reservation."""
+    """Otherwise a body could grow without being counted in a claim."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await harness.may_respond.wait()
@@ -567,7 +522,7 @@ async def test_a_delete_that_has_started_is_not_refused(method: bytes, refusals:
     harness = ProtocolHarness(paused=True)
     protocol, transport = harness.connect(PUT.replace(b"PUT", method) % 5)
     await harness.run()
-    protocol.evict("connections")
+    protocol.evict()
     assert (transport.is_half_closed, transport.written.count(b"not-applied")) == (True, refusals)
     await harness.finish_requests()
 

@@ -1,35 +1,34 @@
-"""The memory budget: who gets room, who waits, and who is disconnected."""
+"""The memory budget: which requests get memory, which wait, and which are refused."""
 
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import Mock
 
 import pytest
 
 from kvcore.config import build_limits
 from kvcore.config.settings import LimitSettings
-from kvcore.node.memory import SMALL_BYTES, MemoryBudget, MemoryReservation, NoRoomError
+from kvcore.node.memory import SMALL_BYTES, MemoryBudget, MemoryClaim, NoMemoryError
 from kvcore.node.metrics.families import Metrics
 
-MB = 1_000_000
+MIB = 1 << 20
 
 
 def make_budget(wait_s: float = 60) -> MemoryBudget:
-    """Return a budget with 4 MB for large reservations."""
-    return MemoryBudget(LimitSettings(buffered_bytes=8 * MB, read_deadline_s=wait_s), Metrics())
+    """Return a budget whose levels are 4, 6 and 8 MiB, and whose queue has 8 places."""
+    return MemoryBudget(LimitSettings(buffered_bytes=8 * MIB, read_deadline_s=wait_s), Metrics())
 
 
-def hold(budget: MemoryBudget, size_bytes: int) -> MemoryReservation:
-    """Return a reservation that has taken room."""
-    reservation = MemoryReservation(budget)
-    assert reservation.take(size_bytes)
-    return reservation
+def hold(budget: MemoryBudget, size_bytes: int) -> MemoryClaim:
+    """Return a claim that has taken memory."""
+    claim = MemoryClaim(budget)
+    claim.take(size_bytes)
+    return claim
 
 
-async def start_waiting(reservation: MemoryReservation, size_bytes: int) -> asyncio.Task[None]:
-    """Return the task of a reservation that has joined the line."""
-    task = asyncio.create_task(reservation.reserve(size_bytes))
+async def start_waiting(claim: MemoryClaim, size_bytes: int) -> asyncio.Task[None]:
+    """Return the task of a claim that has joined the queue."""
+    task = asyncio.create_task(claim.wait_for(size_bytes))
     await asyncio.sleep(0)
     assert not task.done()
     return task
@@ -41,155 +40,103 @@ def test_the_default_follows_the_largest_value(value_mib: int, budget_mib: int) 
     assert build_limits({"max_value_bytes": value_mib << 20}).buffered_bytes == budget_mib << 20
 
 
-async def test_small_requests_pass_while_large_ones_wait_in_vain() -> None:
+async def test_small_requests_pass_while_large_ones_are_refused() -> None:
     """A refusal leaves nothing behind."""
     budget = make_budget(wait_s=0.01)
-    holder, late = hold(budget, 4 * MB), MemoryReservation(budget)
+    holders, late = [hold(budget, 4 * MIB), hold(budget, 4 * MIB)], MemoryClaim(budget)
     hold(budget, SMALL_BYTES).close()
-    late.on_refusal = on_refusal = Mock()
-    with pytest.raises(NoRoomError):
-        await late.reserve(MB)
-    on_refusal.assert_called_once()
-    holder.close()
-    assert (budget.used_bytes, budget.spare_bytes) == (0, 4 * MB)
-
-
-async def test_callers_take_turns() -> None:
-    """A flood of one token does not stand before the request of another, and nobody passes the line."""
-    budget = make_budget()
-    holder = hold(budget, 4 * MB)
-    waiters = [MemoryReservation(budget, caller) for caller in ("flood", "flood", "flood", "other")]
-    tasks = [await start_waiting(waiter, 1_900_000) for waiter in waiters]
-    holder.close()
-    assert [bool(waiter.size_bytes) for waiter in waiters] == [True, False, False, True]
-    assert not MemoryReservation(budget).take(100_000)
-    tasks[1].cancel()
-    await asyncio.wait([tasks[1]])
-    waiters[0].close()
-    await asyncio.gather(tasks[0], *tasks[2:])
-    assert budget.used_bytes == 2 * 1_900_000
-
-
-async def test_a_new_watcher_does_not_wait_for_all_stuck_ones() -> None:
-    """Watchers never leave the line by themselves. The oldest ones still get their turns."""
-    budget = make_budget()
-    holder, watchers = hold(budget, 4 * MB), [MemoryReservation(budget) for _ in range(5)]
-    tasks = [asyncio.create_task(watcher.reserve(2 * MB, has_deadline=False)) for watcher in watchers]
-    await asyncio.sleep(0)
-    holder.close()
-    assert [bool(watcher.size_bytes) for watcher in watchers] == [True, False, False, False, True]
-    for watcher in watchers:
-        watcher.close()
-    await asyncio.gather(*tasks)
-
-
-async def test_a_flood_in_line_leaves_places_for_others() -> None:
-    """Requests in line count as in progress, so the longest line loses its last one."""
-    budget = MemoryBudget(LimitSettings(buffered_bytes=8 * MB, concurrent_requests=4), Metrics())
-    holder = hold(budget, 4 * MB)
-    tasks = [await start_waiting(MemoryReservation(budget, caller), MB) for caller in (*["flood"] * 3, "other")]
-    with pytest.raises(NoRoomError):
-        await tasks.pop(2)
-    assert not any(task.done() for task in tasks)
-    holder.close()
-    await asyncio.gather(*tasks)
-
-
-async def test_responses_that_cannot_wait_do_not_starve_the_line() -> None:
-    """Clients without a token ask for a static file again and again, and never read it."""
-    budget = make_budget()
-    waiter = MemoryReservation(budget)
-
-    def flood(ticks: int) -> None:
-        for _ in range(ticks):
-            response = MemoryReservation(budget)
-            response.blocked, response.on_evict = 1, response.close
-            response.cover(400_000)
-            budget.tick()
-
-    flood(10)
-    task = await start_waiting(waiter, 3 * MB)
-    flood(50)
-    assert waiter.size_bytes == 3 * MB
-    await task
-
-
-async def test_a_request_beyond_the_budget_is_served_alone() -> None:
-    """It waits for other large ones, but not for small ones."""
-    budget = make_budget()
-    holder, huge = hold(budget, MB), MemoryReservation(budget)
-    hold(budget, 1000)
-    task = await start_waiting(huge, 100 * MB)
-    budget.tick()
-    assert not huge.size_bytes
-    holder.close()
-    await task
-    assert huge.take(100 * MB)
-    assert not MemoryReservation(budget).take(MB)
-
-
-async def test_requests_that_need_more_do_not_block_each_other() -> None:
-    """The one that holds the most goes first."""
-    budget = make_budget()
-    first, second = hold(budget, MB), hold(budget, 3 * MB)
-    tasks = [await start_waiting(reservation, MB) for reservation in (first, second)]
-    await tasks[1]
-    assert not tasks[0].done()
-    second.close()
-    await tasks[0]
-
-
-async def test_only_a_client_that_stalls_loses_its_room() -> None:
-    """Neither a client that reads nor a request that the node works on is evicted."""
-    budget = make_budget()
-    stuck, reading, working = reservations = [hold(budget, MB) for _ in range(3)]
-    for reservation in reservations:
-        reservation.on_evict = reservation.close
-    stuck.blocked = reading.blocked = 1
-    task = await start_waiting(MemoryReservation(budget), 2 * MB)
-    for _ in range(20):
-        reading.record_progress(10_000)
-        budget.tick()
-    await task
-    assert (stuck.is_closed, reading.is_closed, working.is_closed) == (True, False, False)
-
-
-async def test_the_room_of_an_evicted_request_returns_when_it_ends() -> None:
-    """Until then it has its memory. Meanwhile, no further clients are evicted for the same waiter."""
-    budget, on_evict = make_budget(), Mock()
-    holders = [hold(budget, size_bytes) for size_bytes in (2 * MB, MB, MB)]
+    with MemoryClaim(budget) as small:
+        await small.wait_for(SMALL_BYTES)
+    with pytest.raises(NoMemoryError):
+        late.take(SMALL_BYTES + 1)
+    with pytest.raises(NoMemoryError):
+        await late.wait_for(SMALL_BYTES + 1)
     for holder in holders:
-        holder.blocked, holder.on_evict = 1, on_evict
-    waiter = MemoryReservation(budget)
-    task = await start_waiting(waiter, MB)
-    for _ in range(20):
-        budget.tick()
-    assert (on_evict.call_count, waiter.size_bytes) == (1, 0)
-    holders[0].close()
+        holder.close()
+    assert budget.used_bytes == 0
+
+
+async def test_the_queue_is_served_in_order_of_arrival() -> None:
+    """A smaller request does not overtake a larger one, and a request that leaves gives up its place."""
+    budget = make_budget()
+    holder, claims = hold(budget, 4 * MIB), [MemoryClaim(budget) for _ in range(3)]
+    sizes = (MIB, 4 * MIB, 100_000)
+    left, large, last = [await start_waiting(claim, size) for claim, size in zip(claims, sizes, strict=True)]
+    left.cancel()
+    await asyncio.wait([left])
+    holder.close()
+    await large
+    assert [claim.size_bytes for claim in claims] == [0, 4 * MIB, 0]
+    claims[1].close()
+    await last
+
+
+async def test_a_queue_of_uploads_leaves_memory_for_reads() -> None:
+    """Reads cannot wait. A request that finds the queue full is refused at once."""
+    budget = make_budget()
+    hold(budget, 4 * MIB)
+    tasks = [await start_waiting(MemoryClaim(budget), MIB) for _ in range(8)]
+    with pytest.raises(NoMemoryError):
+        await asyncio.wait_for(MemoryClaim(budget).wait_for(MIB), timeout=1)
+    hold(budget, MIB)
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+
+
+async def test_a_request_beyond_the_budget_is_served_on_an_idle_node() -> None:
+    """It can go on growing, and it leaves memory for others to read."""
+    budget = make_budget()
+    hold(budget, 1000)
+    huge = MemoryClaim(budget)
+    await huge.wait_for(20 * MIB)
+    await huge.wait_for(20 * MIB)
+    huge.take(20 * MIB)
+    hold(budget, MIB).close()
+    huge.close()
+    assert budget.used_bytes == 1000
+
+
+async def test_requests_that_need_more_do_not_wait_behind_the_queue() -> None:
+    """The queue waits for the memory that they hold."""
+    budget = make_budget()
+    first, second = hold(budget, 2 * MIB), hold(budget, 2 * MIB)
+    task = await start_waiting(MemoryClaim(budget), MIB)
+    for claim in (first, second):
+        await asyncio.wait_for(claim.wait_for(MIB), timeout=1)
+    first.close()
     await task
 
 
-async def test_shared_objects_count_once() -> None:
-    """So any number of watchers can keep up. Others get the first changes that fit, and always a small page."""
-    budget, page = make_budget(), [bytes(MB), bytes(MB)]
-    watchers = [MemoryReservation(budget) for _ in range(100)]
-    assert {watcher.share(page) for watcher in watchers} == {2}
-    others = [MemoryReservation(budget) for _ in range(3)]
-    pages = [[bytes(MB) for _ in range(3)], [bytes(MB)], [bytes(1000)]]
-    assert [other.share(other_page) for other, other_page in zip(others, pages, strict=True)] == [2, 0, 1]
-    for other in others:
-        other.release()
-    for watcher in watchers:
-        assert budget.used_bytes == 2 * MB
-        watcher.release()
+def test_a_group_is_judged_request_by_request() -> None:
+    """Its large values stop at the level, and its small ones still fit."""
+    budget = make_budget()
+    group = MemoryClaim(budget, is_group=True)
+    for _ in range(6):
+        group.take(MIB)
+    assert (group.fits(MIB), group.fits(SMALL_BYTES)) == (False, True)
+
+
+def test_a_shared_page_counts_once() -> None:
+    """A page that is counted already fits for every watcher. Another page gets shorter, or does not fit."""
+    budget, page = make_budget(), [bytes(2 * MIB), bytes(2 * MIB)]
+    watchers = [MemoryClaim(budget) for _ in range(100)]
+    assert {watcher.share(page) for watcher in watchers[:50]} == {2}
+    assert budget.used_bytes == 4 * MIB
+    others = [MemoryClaim(budget) for _ in range(3)]
+    other_pages = ([bytes(2 * MIB), bytes(MIB)], [bytes(MIB)], [bytes(100), bytes(MIB)])
+    assert [other.share(objects) for other, objects in zip(others, other_pages, strict=True)] == [1, 0, 1]
+    assert {watcher.share(page) for watcher in watchers[50:]} == {2}
+    for claim in watchers + others:
+        claim.close()
     assert budget.used_bytes == 0
 
 
 def test_work_that_outlives_its_request_is_not_counted() -> None:
-    """A commit can end after its deadline. Nothing would return that room."""
+    """A commit can end after its deadline. Nothing would free that memory."""
     budget = make_budget()
-    with MemoryReservation(budget) as reservation:
-        reservation.add(1000)
-    reservation.add(MB)
-    assert reservation.take(MB)
+    with MemoryClaim(budget) as claim:
+        claim.add(MIB)
+    claim.add(MIB)
+    claim.share([bytes(MIB)])
     assert budget.used_bytes == 0
