@@ -1,4 +1,4 @@
-"""Large bodies and responses, handled so that other requests do not wait for them."""
+"""The sizes above which bodies and responses count as large, and the parsing of large bodies in a thread."""
 
 from __future__ import annotations
 
@@ -19,16 +19,17 @@ LARGE_BODY_BYTES: Final = 32 * 1024
 
 
 class BodyParser:
-    """Parses bodies: short ones at once, long ones in a thread, one at a time for each function.
+    """Parses a short body at once, and a long body in a thread, so that the event loop can serve other requests.
 
-    Those with the size of a large value take seconds, so others do not wait for them.
+    Parsing needs many times the memory of the body, so each function parses only one long body at a time. A body with
+    the size of a large value can take seconds. Such bodies have their own lock, so that the others do not wait.
     """
 
     def __init__(self) -> None:
         self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def __call__(self, parse: Callable[[bytes, *Args], Result], body: bytes, *args: *Args) -> Result:
-        """Return `parse(body, *args)`. `parse` must be a function of a module, because its lock is kept."""
+        """Return `parse(body, *args)`. Do not pass a new closure each time, because its lock is kept forever."""
         if len(body) < LARGE_BODY_BYTES:
             return parse(body, *args)
         async with self._locks[parse, len(body) > LARGE_VALUE_BYTES]:

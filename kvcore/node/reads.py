@@ -1,11 +1,13 @@
 """The read path: the cache, then the store, from which the cache is filled.
 
-A node that misses a key in the cache asks there for the lease on filling it. The holder reads the store and fills the
-cache; the others wait for that for a moment. So however many readers miss a key at once, the store is asked once.
+A reader that misses a key in the cache asks the cache for a lease on that key. The reader that gets the lease reads the
+store and fills the cache, and the others wait a moment for that fill. So however many readers miss a key at once, the
+store is asked once.
 
-Expiry is decided by the time *before* a server is asked. A key may be renewed while a slow reply is on its way. By the
-time after the reply, its old entry would have expired, although the key has existed at every moment. The cache
-learns of a renewal after the store, so a cached value that has just expired is checked with the store.
+An expiry is compared with the time *before* a server is asked. Suppose that a key expires at second 10, a read begins
+at 9, a client renews the key at 9.5, and the slow reply with the old entry arrives at 11. By the time of the reply the
+key would look expired, although it has existed at every moment. The cache also learns of a renewal later than the
+store. So if a cached value has just expired, the store is asked whether it has a newer version.
 """
 
 from __future__ import annotations
@@ -53,11 +55,19 @@ logger = logging.getLogger(__name__)
 _MIN_POLL_DELAY_S: Final = 0.002
 _MAX_POLL_DELAY_S: Final = 0.2
 _MAX_POLLS_PER_S: Final = 2500
-"""How often all waiting requests together ask the store for a version."""
+"""All requests that wait for a version together ask the store at most this often."""
 _FILL_WAIT_S: Final = 0.2
-"""How long a reader waits for another reader's fill. Then it asks the store itself."""
+"""How long a reader waits for another reader's fill. After that, the reader asks the store itself."""
 
 CacheStatus = Literal["hit", "miss", "stale", "bypass", "unconfirmed"]
+"""How a read has used the cache.
+
+* hit: The cache had the answer.
+* miss: The cache did not have the key.
+* stale: The cached entry was too old or was not trusted, so the store was asked.
+* bypass: The cache was skipped, or did not respond.
+* unconfirmed: The cached entry was not trusted, but was served because the store is down.
+"""
 
 
 class ReadResult(msgspec.Struct, frozen=True, gc=False):
@@ -140,7 +150,10 @@ class ReadPath:
     async def read_hits(
         self, keys: Sequence[str], min_versions: Sequence[Version], on_entry: EntryCallback | None = None
     ) -> list[ReadResult | None]:
-        """Return the results that the cache alone can give. See `KeyValueService.read_hits`."""
+        """Return the results that the cache alone can give. See `KeyValueService.read_hits`.
+
+        `on_entry` is called with each hit. If it raises an error, the result for that key is None.
+        """
         if not (keys and self._cache.exists and self._invalidator.trusts_cache()) or self._validator.invalid_keys(keys):
             return [None] * len(keys)
         now_ms = self._clock.now_ms()
@@ -148,7 +161,8 @@ class ReadPath:
             entries = await self._cache.read_all(keys)
         except UnavailableError:
             return [None] * len(keys)
-        if min_versions.count(ZERO) < len(keys):  # `read` refuses those that are in the future
+        if min_versions.count(ZERO) < len(keys):
+            # A `min_version` with a timestamp in the future must not be a hit, because `read` has to refuse it.
             future = self._clock.future_version()
             entries = [
                 entry if version < future and version[24:] < future else None
@@ -164,7 +178,7 @@ class ReadPath:
         now_ms: int,
         on_entry: EntryCallback | None = None,
     ) -> list[ReadResult | None]:
-        """Return the result for each reply of a trusted cache, and count it. None: it is not a hit."""
+        """Return the result for each reply of a trusted cache, or None if it is no hit. Count hits in the metrics."""
         hits: list[ReadResult | None] = []
         versions: list[Version] = []
         reads = self._reads
@@ -184,7 +198,7 @@ class ReadPath:
         return hits
 
     def _may_be_renewed(self, entry: Entry, now_ms: int) -> bool:
-        """Return True if a value has expired so recently that the cache may not show a timely renewal yet."""
+        """Return True if a value has expired so recently that the cache may not know of its renewal yet."""
         return entry.value is not None and now_ms - (entry.expires_at_ms or 0) < self._max_staleness_ms
 
     async def iter_reads(
@@ -197,7 +211,11 @@ class ReadPath:
         on_entry: EntryCallback | None,
         inline: bool = False,
     ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
-        """Yield results by key: first those from the cache, then those from the store. For `inline`, see `Batcher`."""
+        """Yield results by key: first the results from the cache, then the results from the store.
+
+        `on_entry` is called with each entry that arrives, and may stop the read by raising an error. For that and for
+        `inline`, see `Batcher.iter_results`.
+        """
         if invalid := self._validator.invalid_keys(keys):
             yield invalid
             keys = [key for key in keys if key not in invalid]
@@ -210,16 +228,17 @@ class ReadPath:
         elif self._invalidator.trusts_cache():
             async for chunk in self._cache.read(keys, on_entry, inline=inline):
                 yield self._collect_hits(list(chunk), min_version, now_ms, remaining, expired)
-                del chunk  # it may have an outdated value, and the wait for a newer one may be long
+                del chunk  # free outdated values now, because the wait for newer ones may be long
             if expired:
                 yield await self._revalidate(expired, min_version, now_ms, remaining)
         else:
-            # The values add up while the store is asked, so they count even if the caller would hold none.
+            # The cached values stay in memory until the store has confirmed their versions. So they are counted here,
+            # even for a caller that sends each value at once and therefore passes no `on_entry`.
             count = on_entry or _ValueCounter(math.inf, min_version).count
             cached = {key: entry async for chunk in self._cache.read(keys, count) for key, entry in chunk}
             yield await self._revalidate(cached, min_version, now_ms, remaining)
             del cached
-            # Another reader's fill could be stale too, so do not wait for one.
+            # A key that another reader fills would not be trusted either, so read missing keys from the store.
             remaining = {
                 key: "bypass" if cache_status == "miss" else cache_status for key, cache_status in remaining.items()
             }
@@ -235,7 +254,7 @@ class ReadPath:
         now_ms: int,
         on_entry: EntryCallback | None,
     ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
-        """Yield the results that the cache could not give. `remaining` has the reason for each key."""
+        """Yield the results that the cache could not give. `remaining` says why, for each key."""
         deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
         miss_reads = self._read_through([key for key in remaining if remaining[key] == "miss"], deadline_at, on_entry)
         bypass_reads = self._from_store([key for key in remaining if remaining[key] != "miss"], deadline_at, on_entry)
@@ -258,7 +277,8 @@ class ReadPath:
     ) -> dict[str, ReadResult | KvcoreError]:
         """Return the results that the cache has.
 
-        Add values that have just expired to `expired`, and the other keys to `remaining`, with the reason.
+        Keys whose values have just expired are added to `expired`, because they may have been renewed. All other keys
+        without a result are added to `remaining`, with the reason.
         """
         results: dict[str, ReadResult | KvcoreError] = {}
         hits = self._find_hits([entry for _, entry in cached], repeat(min_version), now_ms)
@@ -268,7 +288,7 @@ class ReadPath:
             elif isinstance(entry, (ResponseTooLargeError, NoMemoryError)):
                 results[key] = entry
             elif isinstance(entry, Entry) and entry.version >= min_version:
-                expired[key] = Entry(entry.version)  # its value is of no use
+                expired[key] = Entry(entry.version)  # only the version is compared with the store
             elif isinstance(entry, KvcoreError):
                 remaining[key] = "bypass"
                 self._reads["bypass" if isinstance(entry, CircuitOpenError) else "error"].value += 1
@@ -285,10 +305,10 @@ class ReadPath:
         now_ms: int,
         remaining: dict[str, CacheStatus],
     ) -> dict[str, ReadResult | KvcoreError]:
-        """Do what `_collect_hits` does, for entries that are not trusted.
+        """Return the results for cached entries that are not trusted, and add the other keys to `remaining`.
 
-        An entry is served only if the store has no newer one, or is down. Reading only the store would miss accepted
-        writes.
+        A cached entry is served only if the store has no newer version, or if the store is down. The cache cannot
+        simply be skipped, because only the cache has the accepted writes that are still in the queue.
         """
         entries = {
             key: entry for key, entry in cached.items() if isinstance(entry, Entry) and entry.version >= min_version
@@ -314,7 +334,7 @@ class ReadPath:
     def _build_results(
         self, entries: Mapping[str, Entry | KvcoreError], cache_statuses: Mapping[str, CacheStatus], now_ms: int
     ) -> dict[str, ReadResult | KvcoreError]:
-        """Return the results for entries from the store."""
+        """Turn entries into results. An entry that is deleted or has expired becomes a missing key."""
         self._clock.observe_all([entry.version for entry in entries.values() if isinstance(entry, Entry)])
         results: dict[str, ReadResult | KvcoreError] = {}
         for key, entry in entries.items():
@@ -334,7 +354,7 @@ class ReadPath:
         wait_s: float,
         on_entry: EntryCallback | None,
     ) -> dict[str, ReadResult | KvcoreError]:
-        """Wait for the entries that are older than `min_version`, and read them again."""
+        """For entries older than `min_version`, wait until the store has that version, and read them again."""
         outdated = {
             key: min_version
             for key, entry in entries.items()
@@ -354,7 +374,7 @@ class ReadPath:
     async def wait_for_versions(self, min_versions: Mapping[str, Version], wait_s: float) -> set[str]:
         """Wait until the store has these versions, or newer ones.
 
-        Return the keys for which it does not have them in time.
+        Return the keys that have not reached their versions after `wait_s` seconds.
 
         Raises:
             OverloadedError: too many requests wait for a version.
@@ -371,7 +391,7 @@ class ReadPath:
         self._version_waiters += 1
         try:
             while missing and loop.time() < deadline_at:
-                # A store does not tell when a version arrives.
+                # A store does not announce new versions, so poll it. With more waiters, each polls less often.
                 await asyncio.sleep(
                     min(max(next(delays), self._version_waiters / _MAX_POLLS_PER_S), deadline_at - loop.time())
                 )
@@ -381,6 +401,7 @@ class ReadPath:
         return set(missing)
 
     async def _missing_versions(self, min_versions: Mapping[str, Version]) -> dict[str, Version]:
+        """Return the items of `min_versions` that the store has not reached yet."""
         with read_only_call():
             versions = await self.versions(list(min_versions))
         return {key: min_versions[key] for key, version in versions.items() if version < min_versions[key]}
@@ -388,12 +409,12 @@ class ReadPath:
     async def _from_store(
         self, keys: Sequence[str], deadline_at: float, on_entry: EntryCallback | None = None
     ) -> AsyncIterator[dict[str, Entry | KvcoreError]]:
-        """Yield what the store has, without the use of the cache. `deadline_at` is a time of the event loop."""
+        """Yield what the store has, without using the cache. `deadline_at` is a time of the event loop."""
         async for chunk in self._store_batcher.iter_results(keys, deadline_at, on_entry):
             yield dict(chunk)
 
     async def versions(self, keys: Sequence[str], deadline_at: float | None = None) -> dict[str, Version]:
-        """Return the versions that the store has, or its horizon for a key without a row.
+        """Return the versions that the store has, or its purge horizon for a key without a row.
 
         Raises:
             UnavailableError: the store does not respond.
@@ -418,7 +439,7 @@ class ReadPath:
                 yield by_key
             if not keys:
                 return
-            await asyncio.sleep(next(delays))  # another node's fill cannot be awaited
+            await asyncio.sleep(next(delays))  # the reader with the lease may be on another node, so poll the cache
             async for chunk in self._cache.read(keys, on_entry):
                 by_key = {key: entry for key, entry in chunk if isinstance(entry, Entry)}
                 keys = [key for key in keys if key not in by_key]
@@ -427,6 +448,7 @@ class ReadPath:
             yield by_key
 
     async def _load(self, keys: Sequence[str]) -> list[Entry | KvcoreError]:
+        """Make one call to the store. It may return entries for the first keys only."""
         pairs = zip(keys, await self._store_get(keys), strict=False)
         return [Entry(ZERO) if entry is None else find_unreadable(key, entry) or entry for key, entry in pairs]
 
@@ -481,7 +503,7 @@ def _accepts(on_entry: EntryCallback, entry: Entry) -> bool:
 async def _merge_chunks(
     chunks: AsyncIterator[dict[str, Entry | KvcoreError]], min_version: Version
 ) -> dict[str, Entry | KvcoreError]:
-    """Return all entries. Those that are older than `min_version` lose their values."""
+    """Return all entries. Entries that are older than `min_version` lose their values, to free memory."""
     return {
         key: Entry(entry.version) if isinstance(entry, Entry) and entry.version < min_version else entry
         async for chunk in chunks

@@ -25,7 +25,7 @@ from kvcore.node.auth.tokens import new_token
 from tests.api.calls import JSON, make_client, metric
 from tests.api.test_auth import format_token_entry
 
-SMALL_BUDGET = {"profile": "memory", "limits.buffered_bytes": str(64 << 20), "http.send_timeout_s": "3"}
+SMALL_BUDGET = {"profile": "memory", "limits.buffered_bytes": str(32 << 20), "http.send_timeout_s": "3"}
 STREAM = {"Accept": "text/event-stream"}
 RAW_STREAM = b"GET /changes?after=beginning&values=true HTTP/%s\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n"
 

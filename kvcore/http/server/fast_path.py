@@ -276,7 +276,7 @@ class FastPath:
         return len(length) < 10 and int(length) <= max_bytes
 
     def add(self, request: FastRequest) -> None:
-        """Serve a complete request. Its connection gets exactly one response, in a later turn of the event loop."""
+        """Serve a complete request. It gets exactly one response, in a later iteration of the event loop."""
         group = self._open_groups.get(request.group_key)
         if group is None:
             group = self._open_groups[request.group_key] = _RequestGroup(self, request)
@@ -307,7 +307,7 @@ class FastPath:
             for request in requests:
                 group.fail(request, error)
         finally:
-            self._tasks.discard(group.task)  # a callback would need another turn of the event loop
+            self._tasks.discard(group.task)  # a callback would need another iteration of the event loop
 
 
 class _RequestGroup:

@@ -37,14 +37,15 @@ from kvcore.system.signals import signal_handler
 __all__ = ("run_node", "run_worker")
 
 _GC_THRESHOLD: Final = 10_000
-"""New objects that start a garbage collection. With the default, each batch would start several that free nothing."""
+"""This many new objects start a garbage collection. With the default, each batch would start several in vain."""
 _NEXT_REQUEST_GRACE_S: Final = 0.05
-"""Time for a busy client to send its next request, whose response says that the connection ends."""
+"""During shutdown, the time for a busy client to send one more request and learn that the connection ends."""
 _FIRST_REQUEST_GRACE_S: Final = 1.0
 """Time for a new connection to send its first request during shutdown."""
 _CLOSE_TIMEOUT_S: Final = 10.0
 """Time for the plugins and the backends to close."""
 _EXIT_TIMEOUT_S: Final = 3.0
+"""Time for the interpreter to exit after everything is closed."""
 
 
 def run_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
@@ -69,7 +70,7 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
 
 
 def _run(coroutine: Coroutine[Any, Any, None], plugins: PluginRegistry) -> None:
-    """Run a process. SIGHUP reloads its files. SIGTERM cancels its start; later, the server handles that signal."""
+    """Run a node or worker. SIGHUP reloads its files. SIGTERM cancels the start, until the server handles it."""
     use_one_heap()
     has_lifespans = plugins.implements("kvcore_lifespan")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -90,7 +91,7 @@ def _run(coroutine: Coroutine[Any, Any, None], plugins: PluginRegistry) -> None:
             signal_handler("SIGTERM", cancel_start),
         ):
             try:
-                runner.run(wait())  # it turns a cancellation by Ctrl-C into KeyboardInterrupt
+                runner.run(wait())  # the runner turns a cancellation by Ctrl-C into KeyboardInterrupt
             except asyncio.CancelledError:
                 announce(f"stopped during the start, process {os.getpid()}")
             finally:
@@ -134,7 +135,7 @@ async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> No
 
 async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     settings = resolved.settings.worker
-    tls = load_tls(resolved.settings.http)  # tokens reach this port too
+    tls = load_tls(resolved.settings.http)  # clients send tokens to the port of a worker too
     with bind_socket("worker", settings.host, settings.port) as listener:
         async with open_worker(resolved, plugins) as instance:
             set_node_name(instance.tag)
@@ -175,7 +176,8 @@ class InstanceServer(UvicornServer):
         health = await self._instance.health()
         await super().startup(sockets)
         self._timeout_task = asyncio.create_task(self.connections.enforce_timeouts(), name="connections")
-        # Objects that live until the end need no collection: a full one would block all requests for some 40 ms.
+        # The objects that exist now live until the end, so hide them from the garbage collector. Otherwise each full
+        # collection would block all requests for some 40 ms.
         gc.collect()
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
@@ -208,11 +210,11 @@ class InstanceServer(UvicornServer):
         await super().shutdown(sockets)
 
     async def drain(self, listeners: list[socket.socket]) -> None:
-        """Do what must be done before the port is closed."""
+        """Finish the work that must end before the port is closed. Subclasses implement this."""
 
 
 class NodeServer(InstanceServer):
-    """Serves a node. With `http.drain_s` above 0, it serves the requests of all clients that could connect."""
+    """Serves a node. If `http.drain_s` is above 0, a shutdown serves every client that has managed to connect."""
 
     pages = (("console", "/"), ("docs", "/docs"), *InstanceServer.pages)
 
@@ -241,9 +243,10 @@ class NodeServer(InstanceServer):
             await asyncio.sleep(0.05)  # how soon a second signal takes effect
 
     async def _close_port(self, listener: socket.socket) -> None:
-        """Close the port right after accepting all connections that wait.
+        """Close the port without losing a connection.
 
-        The kernel resets the others, with their requests.
+        When a port closes, the kernel resets the connections that it has completed and the node has not accepted yet.
+        So first keep new connections out, and then accept all that wait.
         """
         ignore_new_connections(listener)
         await asyncio.sleep(0.01)  # handshakes that have begun can finish
@@ -257,7 +260,7 @@ class NodeServer(InstanceServer):
 
 
 class WorkerServer(InstanceServer):
-    """Serves the health and the metrics of a worker for as long as that runs."""
+    """Serves the health and the metrics of a worker for as long as the worker runs."""
 
     title = "the worker"
 
@@ -277,7 +280,7 @@ class WorkerServer(InstanceServer):
         self.should_exit = True  # also if the worker crashes
 
     async def drain(self, listeners: list[socket.socket]) -> None:
-        """Let the worker finish what it has received. After a second signal, that is delivered again instead."""
+        """Let the worker finish what it has received. After a second signal, leave those writes in the queue."""
         self._task.cancel()
         while not self._task.done():
             if self.force_exit:

@@ -30,7 +30,7 @@ __all__ = (
 logger = logging.getLogger(__name__)
 
 _OTHER_FILES: Final = 1024
-"""Open files, at most, that are not connections of clients: databases, connections to servers."""
+"""At most this many open files are kept for other things than clients, such as databases and backend servers."""
 _MAX_UNSENT_BYTES: Final = 64 << 10
 _TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 """A Python that was built with old headers, such as conda-forge's, lacks the name. The number is from linux/tcp.h."""
@@ -91,12 +91,16 @@ def raise_file_limit(max_connections: int) -> int:
 
 
 def use_one_heap() -> None:
-    """Make glibc allocate for all threads in one heap. Otherwise each heap keeps as much as it has ever needed."""
+    """Make glibc allocate for all threads in one heap. With a heap for each thread, each would keep its peak size."""
     _call_libc("mallopt", _M_ARENA_MAX, 1)
 
 
 def return_free_memory() -> None:
-    """Make glibc return its free memory. Python could not use it for small objects, and would take more."""
+    """Make glibc return its free memory to the kernel.
+
+    Python keeps small objects in arenas of its own, so it cannot reuse what large values have left free in glibc's
+    heap. After a flood of large values, the process would otherwise grow further.
+    """
     _call_libc("malloc_trim", 0)
 
 
@@ -108,8 +112,8 @@ def _call_libc(name: str, *arguments: int) -> None:
 def limit_unsent_bytes(transport: asyncio.BaseTransport) -> None:
     """Make the kernel take more data as soon as the client has read a little: see TCP_NOTSENT_LOWAT in tcp(7).
 
-    Otherwise it waits until a third of a buffer of megabytes is free, and a slow client looks like one that does not
-    read.
+    By default the kernel's buffer can have megabytes, and takes more data only when a third of it is free. The node
+    would then see no progress for a long time, and a slow client would look like a client that does not read.
     """
     if _TCP_NOTSENT_LOWAT is not None and (connection := transport.get_extra_info("socket")) is not None:
         with suppress(OSError):  # the connection has just ended
@@ -129,7 +133,7 @@ def notify_ready() -> None:
 
 
 def ignore_new_connections(listener: socket.socket) -> None:
-    """On Linux, drop the first packet of each new connection. Its client sends it again a second later."""
+    """On Linux, drop the SYN packet of each new connection. The client tries again a second later."""
     if sys.platform == "linux":
         # Classic BPF, see socket(7): load the TCP flags; if SYN is set, drop the packet; otherwise keep it.
         instructions = ((0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, 0xFFFF_FFFF))

@@ -55,10 +55,11 @@ def load_tls(settings: HttpSettings) -> ReloadedFiles[ssl.SSLContext] | None:
 
 
 def _create_context(cert_file: str, key_file: str | None, client_ca_file: str | None) -> ssl.SSLContext:
-    # A new context cannot resume the sessions of an earlier one. So no client gets in with a CA that was removed.
+    # A resumed session skips the check of the client's certificate. A new context cannot resume the sessions of an
+    # earlier context, so a client whose CA was removed from the file cannot get in that way.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would escape the limits of the first
+    context.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would not be counted in the memory budget
     context.set_alpn_protocols(["http/1.1"])
     settings = "http.tls_cert_file, http.tls_key_file"
     try:
@@ -150,7 +151,7 @@ class _TlsTransport(asyncio.Transport):
     def __init__(self, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
         self._transport = transport
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        # None once the node has ended its side.
+        # This becomes None when the node ends its side of the connection.
         self._ssl: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.is_established = False
         self.has_eof = False  # the client has ended its side

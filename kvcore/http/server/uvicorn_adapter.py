@@ -41,7 +41,7 @@ class UvicornServer(uvicorn.Server):
         _UVICORN_LOG.setLevel(logging.ERROR)
         config = uvicorn.Config(
             app,
-            http=cast("type[asyncio.Protocol]", protocol),  # uvicorn only calls it
+            http=cast("type[asyncio.Protocol]", protocol),  # uvicorn only calls it, so any factory works
             ws="none",
             lifespan="off",  # the node is opened before the server, and closed after it
             interface="asgi3",
@@ -182,7 +182,7 @@ class AsgiRequest(RequestResponseCycle):
             logger=_UVICORN_LOG,
             access_logger=_UVICORN_LOG,
             access_log=False,
-            default_headers=[],  # uvicorn's Date is up to a second old: older than the Last-Modified of a new value
+            default_headers=[],  # uvicorn's Date lags, and could be before the Last-Modified of a new value
             message_event=asyncio.Event(),
             expect_100_continue=expects_continue,
             keep_alive=keep_alive,
@@ -213,8 +213,9 @@ class AsgiRequest(RequestResponseCycle):
 class _ResponseTransport:
     """The transport to which uvicorn writes one response.
 
-    The head waits for the body. So a node that is killed leaves no partial response, and a proxy can ask another node.
-    The head of a stream does not wait, because its first chunk may take long.
+    uvicorn writes the head and the body separately. This class holds the head back, and writes it with the body. So if
+    the node is killed between the two, a proxy has seen no response and can ask another node. The head of a stream is
+    written at once, because the first chunk may take long.
     """
 
     def __init__(self, connection: UvicornProtocol, scope: dict[str, Any]) -> None:
@@ -225,7 +226,7 @@ class _ResponseTransport:
         self._has_body = scope["method"] != "HEAD"
         self._is_http_10 = scope["http_version"] == "1.0"
         self._strips_chunks = False
-        self._head: bytes | None = None
+        self._head: bytes | None = None  # None until uvicorn writes the head, and empty once the head is sent
 
     def write(self, data: bytes) -> None:
         if self._head is None:
@@ -239,13 +240,14 @@ class _ResponseTransport:
         self._head = b""
 
     def _write_head(self, head: bytes) -> None:
-        # uvicorn always streams in chunks. HTTP/1.0 has none: a stream ends with the connection.
+        # uvicorn always streams in chunks, but HTTP/1.0 has no chunks. There, a stream ends with the connection.
         is_stream = _CHUNKED in head
         if self._is_http_10 and is_stream:
             head, self._strips_chunks = head.replace(_CHUNKED, b"\r\n"), True
         if is_stream:
             self._head = b""
-            self._transport.set_write_buffer_limits(0)  # thousands of streams may be stuck: buffer one chunk each
+            # Thousands of streams may be stuck, so each may buffer only one chunk.
+            self._transport.set_write_buffer_limits(0)
             self._transport.write(head)
         elif self._has_body and not head.startswith(b"HTTP/1.1 100 "):
             self._head = head

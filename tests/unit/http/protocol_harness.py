@@ -132,7 +132,7 @@ class ProtocolHarness:
         return protocol, transport
 
     async def run(self) -> None:
-        """Let all requests go as far as they can. They do no I/O, so a few turns of the event loop are enough."""
+        """Let all requests go as far as they can. They do no I/O, so a few iterations of the event loop are enough."""
         for _ in range(10):
             await asyncio.sleep(0)
 

@@ -251,19 +251,17 @@ async def test_an_upload_beside_a_very_large_body_is_refused_once(payload: bytes
 async def test_unread_responses_cannot_exceed_the_budget() -> None:
     """Once it is used up, a further client that does not read is disconnected. Clients that read are served."""
     harness = ProtocolHarness(memory=MEMORY_BYTES)
-    transports = []
-    for _ in range(6):
-        protocol, transport = harness.connect()
+    connections = [harness.connect() for _ in range(6)]
+    for protocol, transport in connections:
         transport.unread_bytes = 60_000
         protocol.pause_writing()
-        transports.append(transport)
-    assert [other.close_state for other in transports] == [""] * 5 + ["aborted"]
+    assert [transport.close_state for _, transport in connections] == [""] * 5 + ["aborted"]
     assert harness.limit_hit_once("buffered-bytes")
     _, transport = harness.connect(PUT % 2 + b"ab")
     await harness.finish_requests()
     assert transport.count_responses(200) == 1
     assert harness.memory.used_bytes == MEMORY_BYTES + 60_000  # the transport has not freed the response yet
-    protocol.connection_lost(None)
+    connections[-1][0].connection_lost(None)
     assert harness.memory.used_bytes == MEMORY_BYTES
 
 
