@@ -173,7 +173,8 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         traceparent: The trace of the write, or nothing. See `kvcore.backends.tracer`.
         restored: The entry has an old version, from an export or a dead letter. It never replaces an entry that was
             written later, even if that has a lower base. Fences and the horizon do not stop it.
-        lease_id: The writer's lease in the cache, if it has one. A worker that is faster than the writer fills it.
+        lease_id: The writer's lease in the cache, if it has one. If a worker stores the write before the writer has
+            cached it, the worker fills the slot with this lease.
     """
 
     key: str

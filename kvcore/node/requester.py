@@ -1,11 +1,14 @@
 """Whether the client of a write still waits for the response. If not, the write is *abandoned*, and the node drops it.
 
-A client that gives up sends the write again, and then its next one. If the first attempt got a version after that, it
-would undo them. So a writer reads the clock, calls `poll_requesters`, and stamps with the time that it has read. The
-version is then from before the client left, wherever the process pauses, and loses against the client's later writes.
+The race: a client sends `x = 1` to a node that is paused. The client times out, closes the connection, and writes
+`x = 2` through another node. When the first node resumes, it would give `x = 1` a newer version, and so undo `x = 2`.
 
-A task that serves one request has its client in `CURRENT_REQUESTER`. A group of the fast path shares one task, so each
-of its writes names its own.
+To prevent this, a writer first reads the clock, then checks with `poll_requesters` that the client is still connected,
+and then stamps the write with the time that it has read. Wherever the process pauses, either the check sees that the
+client has gone, or the version is from before the client left, and loses against `x = 2`.
+
+A task that serves one request has its client in `CURRENT_REQUESTER`. The requests in a group of the fast path share one
+task, so each of their writes names its client in `Write.requester`.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ __all__ = ("CURRENT_REQUESTER", "Requester", "abandoned_error", "check_requester
 _HANG_UP: Final = 0x2000 if sys.platform == "linux" else 0x10
 """POLLRDHUP of poll(2), which reports a FIN even behind bytes that were not read. Elsewhere, POLLHUP.
 
-Some builds of Python lack the first name. Windows lacks both, and kvctl imports this module there.
+These are numbers, because some builds of Python lack `select.POLLRDHUP`. Windows lacks both names, and kvctl imports
+this module there.
 """
 
 
@@ -44,7 +48,7 @@ class Requester(msgspec.Struct, eq=False, gc=False):
 _NOBODY: Final = Requester()
 
 CURRENT_REQUESTER: Final[ContextVar[Callable[[], Requester | None]]] = ContextVar("requester", default=lambda: None)
-"""Returns the client of the current request. None once it has its response: a task can outlive its request."""
+"""Returns the client of the current request, or None after the response, because a task can outlive its request."""
 
 
 def get_requester() -> Requester:
@@ -55,7 +59,8 @@ def get_requester() -> Requester:
 def poll_requesters(requesters: Sequence[Requester]) -> None:
     """Update `is_gone` with one system call. Any thread may call this.
 
-    The event loop learns of a closed connection too late after a pause, and not at all while it does not read.
+    The event loop cannot tell this in time. After a pause it may run the write before it looks at the socket again, and
+    it does not notice a close at all while reading from the socket is paused.
     """
     poller = select.poll()
     for requester in requesters:

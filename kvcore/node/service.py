@@ -3,11 +3,13 @@
 Every operation takes many keys and returns a result or an error for each. A request for one key is a call with one key.
 Concurrent calls are joined into bulk calls to each backend (see `kvcore.node.tiers.batcher`).
 
-A read asks the cache, then the store, and fills the cache under a lease. There are two ways to write:
+A read asks the cache, then the store, and fills the cache (`kvcore.node.reads`). There are two ways to write:
 
-* An unconditional write gets a version, and goes to the queue ("accepted") or the store ("stored"). The newest wins.
-* Everything that depends on what a key has is a transaction: atomic batches, patches and conditional writes. These
-  never use the queue, where they could succeed after they were refused. So is each write of a key with a history.
+* An unconditional write gets a version, and goes to the queue ("accepted") or the store ("stored"). The write with the
+  highest version wins. See `kvcore.node.writes`.
+* A request that depends on what a key has is a transaction: an atomic batch, a patch or a conditional write. The store
+  must decide it before the client gets a response, so it never uses the queue. A write of a key with a history is a
+  transaction too, because it also updates the list of versions. See `kvcore.node.transactions`.
 """
 
 from __future__ import annotations
@@ -80,14 +82,14 @@ class KeyValueService:
     Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
     the whole call is raised. Writes to the same key in one call count as concurrent writes.
 
-    `caller` names who writes, usually a token. It owns the idempotency keys, and the `checks` of plugins see it. A
-    write that they refuse gets `RefusedByPluginError`, which is a `RequestError`.
+    `caller` is the name of the writer, usually that of a token. Idempotency keys are unique for each caller, and the
+    write checks of plugins see the name. A write that a check refuses gets `RefusedByPluginError`.
 
-    A write whose client has gone gets `UnavailableError`: see `kvcore.node.requester`.
+    A write whose client has closed the connection gets `UnavailableError`: see `kvcore.node.requester`.
 
     Attributes:
-        store: The open store, for a plugin that looks after its own wrapper. Calls to it have no deadline, and bypass
-            the cache, the queue and all checks.
+        store: The open store, for a plugin that must reach its own store wrapper, for example to encrypt old values
+            again. Calls to the store have no deadline, and bypass the cache, the queue and all checks.
         versions: Reads the versions of keys.
         deletions: Lists the deletions that `undo` can restore.
         eraser: Erases versions and deletions.
@@ -110,7 +112,7 @@ class KeyValueService:
             Limits(max_key_bytes=settings.limits.max_key_bytes, max_value_bytes=settings.limits.max_value_bytes),
             lambda: store.backend.limits,
         )
-        # "accepted" must not promise less than the store itself would.
+        # A queue that loses writes in a crash is not used in front of a store that would have kept them.
         self.can_queue_writes = queue is not None and (
             Capability.DURABLE in queue.backend.capabilities or Capability.DURABLE not in store.backend.capabilities
         )
@@ -214,8 +216,8 @@ class KeyValueService:
     def read_hits(self, keys: Sequence[str], min_versions: Sequence[Version]) -> Awaitable[list[ReadResult | None]]:
         """Return the results of `read` that the cache alone can give. Each key has its own `min_version`, or `ZERO`.
 
-        None: call `read` for this key. It has not been counted in the metrics. With `cache_is_in_process`, this never
-        waits.
+        The result is None for a key that needs the store. Call `read` for such a key, which also counts it in the
+        metrics. If `cache_is_in_process` is true, awaiting the results does not suspend the task.
         """
         return self._read_path.read_hits(keys, min_versions)
 
@@ -230,8 +232,8 @@ class KeyValueService:
     ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
         """Yield the results of `read` by key as soon as they are known, so that cached keys do not wait for the store.
 
-        A key that is requested twice may come twice. This is for keys of requests that were collected already: if the
-        cache is idle, they do not wait for others.
+        A key that is requested twice may be yielded twice. Use this for a group of requests that is complete, because
+        an idle cache is asked at once, without waiting for the keys of other requests.
         """
         return self._read_path.iter_reads(
             keys, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=on_entry, inline=True
@@ -242,7 +244,7 @@ class KeyValueService:
     ) -> ScanPage:
         """List keys as the store has them (see `kvcore.backends.Listing`), without writes that only the queue has.
 
-        `key_range` narrows the listing and sets its direction. `after` is that of the previous page.
+        `key_range` narrows the listing and sets its direction. To get the next page, pass the previous page's `after`.
 
         Raises:
             RequestError: the prefix is not a valid beginning of a key.
@@ -254,7 +256,7 @@ class KeyValueService:
     async def scan_folder(self, request: FolderRequest) -> FolderPage:
         """List the keys and folders directly below a prefix.
 
-        It sees the same keys as `scan`, and raises the same errors.
+        This method sees the same keys as `scan`, and raises the same errors.
         """
         return await self._prefixes.scan_folder(request)
 
@@ -268,9 +270,9 @@ class KeyValueService:
     ) -> list[WriteResult | KvcoreError]:
         """Write and delete keys. Deleting a key that does not exist succeeds.
 
-        `ack` is the least that a result may mean; None: `default_ack`. A write with a condition or a history is a
-        transaction, and so is always stored. If some writes need more time, `on_early_result` may first get the results
-        of the others.
+        `ack` says when a write counts as done, and defaults to `default_ack`. A write may be stored although `ack` is
+        "accepted", for example if it has a condition or its key has a history. If some writes need more time, the
+        finished ones may be passed to `on_early_result` first. They are in the returned list too.
 
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was
         changed), `UnavailableError` (`outcome` says whether the write may have happened).
@@ -319,7 +321,8 @@ class KeyValueService:
     ) -> list[TransactionResult]:
         """Run independent transactions. Return for each what `transact` would return or raise.
 
-        If some must wait for accepted writes, `on_early_result` first gets the position and the result of the others.
+        If some transactions must wait until accepted writes are stored, `on_early_result` is called with the position
+        and the result of each finished transaction first.
         """
         return await self._transactions.run(requests, is_batch=True, on_early_result=on_early_result)
 
@@ -333,8 +336,8 @@ class KeyValueService:
     ) -> list[Entry | KvcoreError]:
         """Update keys, each in its own transaction. Return the new entry of each, or an error of `transact`.
 
-        Once the new values exceed `max_bytes` together, no further commit starts. The other patches get
-        `OverloadedError`. `on_early_result` is as in `transact_many`. See `TransactionResult` for the entry of a retry.
+        When the new values together exceed `max_bytes`, the patches that have not started get `OverloadedError`.
+        `on_early_result` works as in `transact_many`. `TransactionResult` describes the entry that a retry gets.
         """
         return await self._transact_each(patches, caller, _to_entry, on_early_result, max_bytes)
 
@@ -369,8 +372,11 @@ class KeyValueService:
     ) -> WriteResult | KvcoreError:
         """Write a version of a key again, with the same TTL from now. Return the result, or an error of `transact`.
 
-        The write can push that version out of the history. A retry with the same `idempotency_key` still gets the first
-        result. Otherwise a version that is not kept gets `NotInHistoryError`. Raises the other errors of `versions`.
+        If the history does not have the version, the result is `NotInHistoryError`. But the revert itself can push its
+        version out of the history, so a retry with the same `idempotency_key` gets the saved result instead.
+
+        Raises:
+            KvcoreError: any other error of `Versions.read`.
         """
         write, refusal = Write(key), None
         try:
@@ -398,7 +404,7 @@ class KeyValueService:
         undo: bool = True,
         idempotency_key: bytes = b"",
     ) -> DeletedKeys:
-        """Delete a page of the keys that begin with a prefix. `after` is that of the previous page.
+        """Delete a page of the keys that begin with a prefix. To go on, pass the previous page's `after`.
 
         Together, the pages cover every write that was acknowledged before the first one began. With `undo`, the store
         keeps the values for `history.undo_s`, and `ack` does not matter. A retry of the first page continues the same
@@ -429,20 +435,21 @@ class KeyValueService:
     async def undo(
         self, deletion_id: str, *, after: str | None = None, dry_run: bool = False, caller: str = ""
     ) -> UndoResult:
-        """Restore a page of a deletion by prefix. `after` is that of the previous page. Repeating a call is safe.
+        """Bring back a page of the keys of a deletion by prefix. To go on, pass the previous page's `after`.
 
-        Keys that were written since, have expired, or are refused by a plugin or a limit, are skipped.
+        A key is skipped if it was written since, has expired, or is refused by a plugin or a limit. So repeating a call
+        is safe.
 
         Raises:
             NotInHistoryError: the deletion is not kept.
-            UnavailableError: a tier does not respond. `outcome` says whether the keys may have been restored.
+            UnavailableError: a tier does not respond. `outcome` says whether keys may have come back.
         """
         return await self._prefixes.undo(deletion_id, after=after, dry_run=dry_run, caller=caller)
 
     async def restore(self, entries: Mapping[str, Entry], *, caller: str = "") -> list[RestoreStatus | KvcoreError]:
         """Write entries with the versions and expiry times that they had, unless the store has newer ones.
 
-        A restored entry is stored. Restoring it again is safe. The cache gets no entry that it did not have.
+        The entries go straight to the store, and are not added to the cache. Restoring an entry again is safe.
 
         Errors of single keys: `RequestError` (the entry can never be restored), `UnavailableError` (`outcome` says
         whether it may have been restored).

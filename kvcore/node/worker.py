@@ -1,8 +1,13 @@
 """The worker: takes writes from the queue, applies them to the store, and refreshes the cache.
 
-It acknowledges a write after both steps, so a crash leads to a redelivery, which is safe. While the store is down, the
-worker keeps what it has received and tries again. If it cannot reach the cache, it leaves the refreshes to other
-processes: to their invalidators, or through the durable channel "refreshes". Any number of workers can run at once.
+The worker acknowledges a write only after both steps. If the worker crashes before that, the queue delivers the write
+again, which does no harm because the store compares versions. For the same reason, any number of workers can run at
+once. While the store is down, a worker keeps the writes that it has received, and tries again.
+
+If the worker cannot reach the cache, other processes must refresh it. Their invalidators do so for applied writes,
+which are in the store's change log. Superseded and rejected writes are not in that log, although the cache may still
+show them. So the worker publishes their keys to a second channel of the queue, "refreshes", which all nodes and workers
+consume.
 """
 
 from __future__ import annotations
@@ -45,7 +50,7 @@ DeliveryHandler = Callable[[Delivery], Awaitable[None]]
 
 
 class _Backoff:
-    """Waits between the attempts of one operation. Logs a failure once, and when it is over."""
+    """Waits between the attempts of one operation. Logs each new error once, and logs the recovery."""
 
     def __init__(self, description: str, counter: Counter) -> None:
         self._description = description
@@ -73,9 +78,9 @@ class _Backoff:
 
 
 class Worker:
-    """Consumes both channels until it is cancelled.
+    """Consumes the channels "writes" and "refreshes" until it is cancelled.
 
-    Then it finishes its current deliveries, within `worker.shutdown_s`.
+    A cancelled worker finishes its current deliveries, for at most `worker.shutdown_s`.
     """
 
     def __init__(
@@ -113,7 +118,7 @@ class Worker:
         self._force_stop.set()
 
     async def run(self) -> None:
-        """Consume both channels."""
+        """Consume both channels, and keep the metrics of the queue up to date."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._consume("writes", self._handle_writes))
             if self._cache.exists:
@@ -162,7 +167,7 @@ class Worker:
             await handle(delivery)
 
     async def _run_shielded(self, work: Awaitable[None]) -> None:
-        """Wait for the end of a delivery, also if this worker is cancelled, but then not for long."""
+        """Handle a delivery to its end. If the worker is cancelled meanwhile, the delivery gets a grace period."""
         task = asyncio.ensure_future(work)
         try:
             await asyncio.shield(task)
@@ -238,7 +243,8 @@ class Worker:
     async def _refresh_or_defer(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
         """Refresh the cache or, if it is down, publish the refreshes.
 
-        Each attempt starts with the cache, since the queue may be full.
+        If publishing fails too, the caller repeats both steps. A full queue takes no refreshes, and drains only when
+        this delivery ends, so the cache must get another chance each time.
         """
         if missed := await self._cache.refresh_queued(mutations, results):
             await self._publish_refresh([Mutation(key, Entry(version)) for key, version in missed.items()])
@@ -254,12 +260,12 @@ class Worker:
         await self._settle(delivery, [ApplyResult(ApplyStatus.APPLIED, version) for _, version in stored])
 
     async def _wait_for_cache(self) -> None:
-        """Wait without holding refreshes, which another process may be able to deliver."""
+        """Wait until the cache responds. Meanwhile the queue gives the refreshes to other processes."""
         probe = partial(self._cache.invalidate, [(PROBE.key, PROBE.version)])
         await self._retry_until_available(probe, "refreshing the cache", "late-refresh")
 
     async def _settle(self, delivery: Delivery, results: Sequence[ApplyResult]) -> None:
-        """Acknowledge a delivery. After the deadline, the queue delivers it again."""
+        """Acknowledge a delivery, and make its rejected writes dead letters. If that fails, it is delivered again."""
         deadline_s = self._settings.deadline_s
         try:
             async with asyncio.timeout(deadline_s):

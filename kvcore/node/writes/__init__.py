@@ -1,4 +1,7 @@
 """Unconditional writes. `unconditional` gives them versions, and sends them through `queued` or `direct`.
 
-`requests` defines a write and its condition. `backlog` stores accepted writes that a transaction or a deletion needs.
+* `requests` defines a write, its condition and its results.
+* `checks` asks the plugins whether they allow a write.
+* `apply` sends mutations to the store, for nodes and for workers.
+* `backlog` stores accepted writes early if a transaction or a deletion by prefix must see them.
 """

@@ -1,4 +1,9 @@
-"""Accepted writes that the workers have not stored yet. Transactions and deletions by prefix must see them."""
+"""Accepted writes that the workers have not stored yet.
+
+Transactions and deletions by prefix read the store, but they must also see every write that was acknowledged. The cache
+has the accepted writes, so the node copies them from the cache to the store first. When a worker applies the same write
+later, the store already has its version, and nothing changes.
+"""
 
 from __future__ import annotations
 
@@ -47,21 +52,20 @@ class Backlog:
         return {key: entry.version async for chunk in chunks for key, entry in chunk if isinstance(entry, Entry)}
 
     async def store_keys(self, keys: Sequence[str]) -> None:
-        """Store the accepted writes of keys. Raises the errors of `store`."""
+        """Store the accepted writes that the cache has for these keys. Raises the same errors as `store`."""
         if cached := await self.peek(keys):
             await self.store(cached, asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s)
 
     async def store(self, cached: Mapping[str, Version], deadline_at: float) -> dict[str, Version]:
-        """Store the cached entries that are newer than the stored ones, given their versions.
+        """Store the cached entries that are newer than the stored ones. Return the versions that the store has then.
 
-        Return the stored versions.
-
-        This does not depend on the workers. `deadline_at` is a time of the event loop.
+        `cached` has the version in the cache for each key. `deadline_at` is a time of the event loop.
 
         Raises:
             UnavailableError: the cache or the store does not respond.
         """
-        with read_only_call():  # these writes belong to other requests
+        # These writes belong to other requests. If they fail, the current request has still changed nothing.
+        with read_only_call():
             stored = await self._read_path.versions(list(cached), deadline_at)
             keys = [key for key, version in cached.items() if version > stored[key]]
             while keys:
@@ -76,7 +80,10 @@ class Backlog:
     async def catch_up(
         self, cached: Mapping[str, Version], expected: Mapping[str, Version], deadline_at: float
     ) -> None:
-        """Store the cached entries. Then give the workers a moment for `expected` versions that the cache has lost.
+        """Store the cached entries, and wait a moment for the versions that conditions name.
+
+        A client can name a version in `If-Match` that is still queued and that the cache has lost. Only a worker can
+        store such a version. `expected` has these versions by key. If they do not arrive, the conditions fail.
 
         Raises:
             UnavailableError: the cache or the store does not respond, or too many requests wait for a version.

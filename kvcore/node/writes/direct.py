@@ -40,7 +40,8 @@ class DirectWriter:
         self._batcher: Batcher[Mutation, ApplyResult] = store.batcher(
             partial(self._apply_batch, isolated_apply(store)), item_size=attrgetter("size_bytes"), observe=observe
         )
-        # Large values wait apart and go one by one, so that other writes find room and do not wait behind them.
+        # A large value can take seconds. So large values have their own batcher, which sends them one by one, and other
+        # writes do not wait behind them. Each counts as one full batch, or two of them would exceed the waiting limit.
         self._large_batcher: Batcher[Mutation, ApplyResult] = store.batcher(
             partial(self._apply_batch, isolated_apply(store.without_breaker(), deadline_s=limits.write_deadline_s)),
             item_size=lambda write: min(write.size_bytes, store.tuning.batch_bytes),
@@ -63,7 +64,7 @@ class DirectWriter:
     async def _apply_batch(
         self, apply: ApplyFunction, writes: Sequence[Mutation]
     ) -> Sequence[ApplyResult | KvcoreError]:
-        """Apply a batch. On a full disk, its puts must not fail the deletes that would make room."""
+        """Apply a batch. If the disk is full, apply its deletes alone, because they free space."""
         try:
             return await self._apply_and_refresh(apply, writes)
         except DiskFullError as error:

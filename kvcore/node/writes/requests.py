@@ -48,8 +48,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """A put, or a delete if `value` is None.
 
     `ttl_s` is in whole seconds. With a `condition`, the write is a transaction of one operation, and may have an
-    `idempotency_key`: see `TransactionRequest`. `traceparent` and `requester` are its trace and its client, if those
-    are not the current task's.
+    `idempotency_key`: see `TransactionRequest`. `traceparent` and `requester` are the trace and the client of the
+    write. They default to those of the current task, so only a task that serves several requests must set them.
     """
 
     key: str
@@ -63,7 +63,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of a write: its version, and whether the store has it. If not, a queue will bring it there."""
+    """The result of a write: its version, and whether the store has it. If not, the write is in the queue."""
 
     version: Version
     stored: bool
@@ -77,7 +77,7 @@ class RestoreStatus(msgspec.Struct, frozen=True, gc=False):
 
 
 EarlyResultCallback = Callable[[int, WriteResult | KvcoreError], None]
-"""Called with the position and the result of a write, while others of the same call need more time."""
+"""Called with the position and the result of a finished write, while other writes of the same call need more time."""
 
 
 def check_write(write: Write, validator: EntryValidator) -> None:

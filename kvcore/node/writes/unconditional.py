@@ -116,7 +116,7 @@ class WritePath:
                     if on_early_result is not None and isinstance(pending.result, WriteResult):
                         on_early_result(pending.position, pending.result)
                 self._metrics.retries.inc(len(remaining))
-                await asyncio.sleep(next(delays))  # other writers need time to finish
+                await asyncio.sleep(next(delays))  # the writer with the higher version may still be busy
         return [
             pending.result if isinstance(pending.result, WriteResult) else _build_error(pending)
             for pending in pending_writes
@@ -125,14 +125,17 @@ class WritePath:
     async def restore(
         self, entries: Mapping[str, Entry], caller: str, apply: _Apply | None = None
     ) -> list[RestoreStatus | KvcoreError]:
-        """Store entries with their original versions, or let `apply` do so. See `KeyValueService.restore`."""
+        """Store entries with their original versions. See `KeyValueService.restore`.
+
+        `apply` replaces the plain write to the store, for keys whose history must record the entry.
+        """
         results: dict[str, RestoreStatus | KvcoreError] = {}
         mutations: list[Mutation] = []
         for key, entry in entries.items():
             try:
                 self._validator.check_key(key)
                 self._validator.check_restored(entry, self._clock.now_ms())
-                self._clock.observe(entry.version)  # later writes to the key are newer
+                self._clock.observe(entry.version)  # so that later writes of this node replace the entry
             except (RequestError, ClockSkewError) as error:
                 results[key] = error
                 continue
@@ -271,7 +274,7 @@ def _build_error(pending: _PendingWrite) -> KvcoreError:
     error = pending.result
     if not isinstance(error, KvcoreError):
         error = UnavailableError("the write did not succeed in time: try again", outcome="not-applied")
-    if not isinstance(error, UnavailableError):
-        return error
     error = error.after(may_have_applied=pending.may_be_queued)
-    return error.with_message(f"{error}; sending it again is safe") if error.outcome == "unknown" else error
+    if isinstance(error, UnavailableError) and error.outcome == "unknown":
+        return error.with_message(f"{error}; sending it again is safe")
+    return error

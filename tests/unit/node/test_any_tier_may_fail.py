@@ -117,8 +117,9 @@ async def test_a_queued_write_is_not_accepted_if_the_node_sees_the_store_reject_
     cluster = FakeCluster()
     cluster.store.rejected_values.add(b"poison")
     cluster.fail(cache="before")
-    with pytest.raises(RejectedByStoreError, match="poison"):
+    with pytest.raises(RejectedByStoreError, match="poison") as caught:
         await cluster.service.put("key", b"poison")
+    assert caught.value.outcome == "unknown"  # a worker tries the queued copy too
 
 
 async def test_a_queued_write_is_not_accepted_if_the_node_sees_that_it_is_below_the_purge_horizon() -> None:
