@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import logging
 import math
 import platform
@@ -19,7 +18,7 @@ from prometheus_client.process_collector import ProcessCollector
 from kvcore import __version__
 from kvcore.backends import Capability, Channel, Kind, QueueStats, Status, require
 from kvcore.errors import ConditionFailedError, RequestError
-from kvcore.model import ApplyResult, ApplyStatus, Version, version_ms
+from kvcore.model import ApplyStatus, Version, version_ms
 from kvcore.node.metrics.types import Counter, MetricFamilies, MetricInfo
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import CallOutcome, Tier
@@ -212,12 +211,13 @@ class WriteMetrics:
             "kvcore_write_retries_total",
             "Writes that were sent again with a higher version, because the store had a newer one.",
         ).labels()
-        self._mutations = families.counter(
+        mutations = families.counter(
             "kvcore_mutations_total",
             "Writes that this process applied to the store, by result. superseded: the store had a newer version;"
             " rejected: the store refused it (a dead letter, if it came from the queue).",
             apply_status=tuple(ApplyStatus),
-        ).initialize_labels()
+        )
+        self.by_status = {status: mutations.labels(status.value) for status in ApplyStatus}
         self._transactions = families.counter(
             "kvcore_transactions_total",
             "Transactions, patches and conditional writes, by result. conflict: a condition failed; refused:"
@@ -234,11 +234,6 @@ class WriteMetrics:
                 self._transactions.labels("conflict").inc()
             else:
                 self._transactions.labels("refused" if isinstance(error, RequestError) else "unavailable").inc()
-
-    def count(self, results: Iterable[ApplyResult]) -> None:
-        """Count the results of mutations."""
-        for status, count in collections.Counter([result.status for result in results]).items():
-            self._mutations.labels(status.value).inc(count)
 
 
 class ChangeMetrics:

@@ -99,16 +99,16 @@ class WriteObserver:
     """
 
     def __init__(self, metrics: WriteMetrics, on_write: Callable[[], None], *, log_mutations: bool) -> None:
-        self._metrics = metrics
+        self._counters = metrics.by_status
         self._on_write = on_write
         self._log_mutations = log_mutations
 
     def add(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
         """Count and log mutations, given their results."""
-        pairs = list(zip(mutations, results, strict=True))
-        self._metrics.count([result for mutation, result in pairs if not mutation.is_probe])
-        if self._log_mutations:
-            for mutation, result in pairs:
+        for mutation, result in zip(mutations, results, strict=True):
+            if not mutation.is_probe:
+                self._counters[result.status].inc()
+            if self._log_mutations:
                 status = result.status.value
                 logger.info("a mutation was %s", status, extra=mutation_log_fields(mutation, apply_status=status))
         self._on_write()
