@@ -321,7 +321,13 @@ class TierSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The cache. With the backend "none", every read goes to the store."""
 
-    deadline_s: Annotated[Seconds, Meta(description="Deadline of a call to the backend.")] = 0.1
+    deadline_s: Annotated[
+        Seconds,
+        Meta(
+            description="Deadline of a call to the backend. When the cache stalls, requests"
+            " [wait longer](../understand/guarantees.md#when-a-server-is-down)."
+        ),
+    ] = 0.1
     ttl_s: Annotated[Seconds, Meta(description="TTL of an entry in the cache.")] = 3600.0
     max_staleness_s: Annotated[
         Seconds,
