@@ -1,14 +1,16 @@
 """The HTTP API of a node.
 
-A request passes these modules:
+`server/` accepts connections and reads requests. A request then takes one of two ways.
 
-1. `server/` accepts connections and reads requests: `protocol` is where bytes arrive.
-2. `middleware` gives each request an id, measures and logs it. `app` puts it in front of Litestar with all handlers.
-3. `routing` finds the handler. `auth` and `rate_limit` decide whether the request is allowed.
-4. `routes/` has the controllers. `endpoint` and `dependencies` supply their arguments, and they call
-   `kvcore.node.service`.
-5. `responses` and `problems` are what they return. `exceptions` converts what they raise.
+Most reads, writes and deletes take the fast path, `server/fast_path/`, which serves many requests at once without ASGI.
 
-Most reads and writes go to `server/fast_path`, which takes the same steps for many requests at once. `writes` has the
-steps that it shares with the controllers.
+Every other request passes these modules, which `app` puts together:
+
+1. `middleware` finds its handler with `routing`. `auth` and `rate_limit` decide whether the request is allowed.
+2. Litestar calls the handler in `routes/`. `endpoint` and `dependencies` supply the arguments.
+3. The handler calls `kvcore.node.service`, and returns something from `responses` or `problems`. If it raises an error,
+   `exceptions` turns that into a response.
+4. `monitor` measures and logs the request.
+
+The fast path uses `auth`, `rate_limit` and `monitor` too. `writes` has the steps that it shares with the handlers.
 """

@@ -11,8 +11,7 @@ from litestar.exceptions import HTTPException, ImproperlyConfiguredException
 
 from kvcore.errors import KvcoreError
 from kvcore.http.auth import get_request_key
-from kvcore.http.middleware import internal_error
-from kvcore.http.problems import MEDIA_TYPE, problem_response
+from kvcore.http.problems import MEDIA_TYPE, internal_error, problem_response
 from kvcore.http.requests import AnyRequest
 from kvcore.wire.problems import PROBLEMS
 

@@ -1,14 +1,16 @@
-"""What happens to every request around its handler: ids and traces, authorization, limits, metrics, the log."""
+"""What happens around Litestar to every request that the fast path does not take.
+
+1. The request gets an id, a trace and a memory claim.
+2. `_admit` checks the limits and the token. It responds itself to a request that is refused or has no handler.
+3. Litestar calls the handler, and sends its response.
+4. The request is counted in the metrics, and logged.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-import logging
-import re
 import time
 from collections.abc import Iterable, Mapping
-from functools import cache
 from typing import Any, Final
 
 from litestar.handlers import BaseRouteHandler
@@ -18,57 +20,34 @@ from kvcore.backends.tracer import (
     REQUEST_CONTEXT,
     RequestContext,
     Span,
-    Tracer,
     new_traceparent,
     parse_traceparent,
     should_sample,
 )
-from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.errors import KvcoreError
 from kvcore.http.auth import RequestAuthorizer, get_request_key
 from kvcore.http.cors import Cors
 from kvcore.http.dependencies import DEPENDENCIES
-from kvcore.http.headers import http_date
 from kvcore.http.metering import meter_receive, meter_send
-from kvcore.http.problems import problem, problem_response
+from kvcore.http.monitor import RequestMonitor, is_request_id
+from kvcore.http.problems import internal_error, problem_response, shutdown_response
 from kvcore.http.rate_limit import Limiter
-from kvcore.http.responses import Response, asgi_headers
-from kvcore.http.routing import MAX_PATH_CHARS, WAITS_FOR_EVENTS, RouteTable, hide_key
+from kvcore.http.responses import Response, asgi_headers, build_common_headers
+from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key
+from kvcore.http.scope import LONG_LIVED, ORIGINAL_METHOD, REQUESTER, SAMPLED
 from kvcore.http.sse import adapt_for_event_source
-from kvcore.node.logs import log_fields
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Instance
 
-__all__ = (
-    "LONG_LIVED",
-    "ORIGINAL_METHOD",
-    "REQUESTER",
-    "SAMPLED",
-    "Middleware",
-    "build_common_headers",
-    "internal_error",
-    "shutdown_response",
-)
+__all__ = ("Middleware",)
 
-logger = logging.getLogger(__name__)
-
-REQUESTER: Final = "kvcore.requester"
-"""In the scope: the `Requester`, which tells whether the client has gone."""
-SAMPLED: Final = "kvcore.sampled"
-"""In the scope: whether the request gets spans, if the fast path has decided that already."""
-LONG_LIVED: Final = "kvcore.long_lived"
-"""In the scope: True if a response may wait for events. The server may then close its connection."""
-ORIGINAL_METHOD: Final = "kvcore.original_method"
-"""In the scope of a HEAD request that the handler of GET serves. The server leaves out the body."""
 _CLIENT_CLOSED: Final = 499
-"""For logs and metrics, as in NGINX: the client disconnected before the response."""
-_REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}")
-_SECURITY_HEADERS: Final = b"cross-origin-resource-policy: same-origin\r\nx-content-type-options: nosniff\r\n"
-"""No page of another site can load a response without CORS, and a browser does not guess its type."""
+"""The status in logs and metrics if the client has disconnected before the response, as in NGINX."""
 
 
 class Middleware:
-    """The outermost application. `kvcore.http.server.fast_path` shares its authorizer, limits, ids, metrics and log."""
+    """The outermost ASGI application. The fast path shares its `authorizer`, `limiter`, `cors` and `monitor`."""
 
     def __init__(
         self,
@@ -80,156 +59,103 @@ class Middleware:
         routes: RouteTable,
         dependencies: Mapping[str, object],
     ) -> None:
-        self._app = app
         self.authorizer = authorizer
         self.limiter = limiter
-        self.memory = instance.memory
         self.cors = Cors(instance.settings.http.cors_origins)
+        self.monitor = RequestMonitor(instance, limiter.caller)
+        self._app = app
         self._routes = routes
         self._dependencies = dependencies
-        self._ids = map((instance.tag.encode() + b"-%x").__mod__, itertools.count(1))
-        self.durations = cache(lambda operation, status: instance.metrics.http.requests.labels(operation, str(status)))
-        self._in_progress = self._pending_uploads = 0
-        instance.metrics.http.in_progress.set_function(lambda: self.in_progress)
+        self._memory = instance.memory
         self._tracer = instance.tracer
-        self.logs_requests = instance.settings.log.requests
 
-    def begin_requests(self, count: int) -> None:
-        """Count requests as in progress, until `end_requests`."""
-        self._in_progress += count
-
-    def end_requests(self, count: int) -> None:
-        """Stop counting requests as in progress."""
-        self._in_progress -= count
-
-    @property
-    def in_progress(self) -> int:
-        """The number of requests in progress."""
-        return self._in_progress
-
-    @property
-    def active_requests(self) -> int:
-        """The number of requests in progress, without those that wait for their bodies."""
-        return self._in_progress - self._pending_uploads
-
-    def request_id(self, header: bytes | None) -> bytes:
-        """Return the id that the client has sent if it is valid, or else a new one."""
-        return header if header and _REQUEST_ID.fullmatch(header) else next(self._ids)
-
-    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        """Serve one request. The server has no other scopes."""
-        with MemoryClaim(self.memory) as claim:
-            await self._serve(scope, receive, send, claim)
-
-    async def _serve(self, scope: Any, receive: Receive, send: Send, claim: MemoryClaim) -> None:
+    async def __call__(self, server_scope: Any, receive: Receive, send: Send) -> None:
+        """Serve one HTTP request. kvcore supports no other type of scope."""
         started_at = time.perf_counter()
-        method = scope["method"]
-        request_id, traceparent = self._get_request_ids(scope)
-        span, traceparent = (None, traceparent) if self._tracer is None else _trace(self._tracer, scope, traceparent)
-        REQUEST_CONTEXT.set(RequestContext(request_id.decode(), (traceparent,) if traceparent else ()))
+        scope = self._prepare_scope(server_scope)
+        request_id, span = self._begin_trace(server_scope)
         status, waited_s, requester = 0, 0.0, scope.get(REQUESTER)
+        # A plugin's background task may write after the response. Its client cannot abandon that write any more.
         CURRENT_REQUESTER.set(lambda: None if status else requester)
 
-        async def send_with_id(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
-                message["headers"] = _add_headers(message.get("headers", ()), self._build_headers(scope, request_id))
+                common_headers = build_common_headers() % request_id + self.cors.get_headers(scope)
+                message["headers"] = _add_headers(message.get("headers", ()), common_headers)
             await send(message)
 
-        server_scope = scope
-        scope["path"] = hide_key(scope["path"])
-        scope = self._route_head(scope) if method == "HEAD" else scope
-        scope[DEPENDENCIES] = self._dependencies
-        self.begin_requests(1)
+        self.monitor.in_progress += 1
         try:
-            handler = self._routes.find_handler(scope["method"], scope["path"])
-            if refusal := await self._admit(scope, handler):
-                await refusal(scope, receive, send_with_id)
-            elif handler and handler.opt.get(WAITS_FOR_EVENTS):
-                waited_s = await self._wait_for_events(scope, receive, send_with_id)
-                status = status or _CLIENT_CLOSED
-            else:
-                tracked_receive = self._track_receive(meter_receive(claim, scope, receive), scope["path"])
-                metered_send = meter_send(claim, scope, send_with_id)
-                await _run_app(self._app, scope, tracked_receive, metered_send, server_scope=server_scope)
-        except asyncio.CancelledError:  # the node stops at once
+            with MemoryClaim(self._memory) as claim:
+                handler = self._routes.find_handler(scope["method"], scope["path"])
+                if response := await self._admit(scope, handler):
+                    await response(scope, receive, send_with_headers)
+                elif handler and handler.opt.get(WAITS_FOR_EVENTS):
+                    waited_s = await self._wait_for_events(scope, receive, send_with_headers)
+                    status = status or _CLIENT_CLOSED
+                else:
+                    metered_receive = self._track_upload(meter_receive(claim, scope, receive), scope["path"])
+                    metered_send = meter_send(claim, scope, send_with_headers)
+                    await self._run_litestar(scope, metered_receive, metered_send, server_scope=server_scope)
+        except asyncio.CancelledError:  # the node stops without waiting for its requests
             if not status:
-                await shutdown_response()(scope, receive, send_with_id)
+                await shutdown_response()(scope, receive, send_with_headers)
         finally:
-            self.end_requests(1)
-            status = status or 500
-            operation = _get_operation_id(scope.get("route_handler"))
-            seconds = time.perf_counter() - started_at
-            self.durations(operation, status).observe(seconds - waited_s)
-            if self.logs_requests:
-                self.log(scope, get_request_key(scope), operation, status, seconds)
-            if span is not None:
-                failure = str(status) if status >= 500 else ""
-                span.end({"http.response.status_code": status, "kvcore.operation": operation}, failure)
+            self.monitor.in_progress -= 1
+            self._record(scope, span, status or 500, time.perf_counter() - started_at, waited_s)
 
-    def _build_headers(self, scope: HTTPScope, request_id: bytes) -> bytes:
-        """Return the headers that any response to a request has."""
-        return build_common_headers() % request_id + self.cors.get_headers(scope)
+    def _prepare_scope(self, scope: Any) -> Any:
+        """Return the scope for Litestar.
 
-    def _route_head(self, scope: Any) -> Any:
-        """Return the scope of a HEAD request as that of a GET, unless its path has a handler for HEAD."""
-        handlers = self._routes.find(scope["path"])
-        uses_get = "GET" in handlers and "HEAD" not in handlers
-        return scope | {"method": "GET", ORIGINAL_METHOD: "HEAD"} if uses_get else scope
+        HEAD becomes GET, unless the path has a handler for HEAD. The server still needs to see HEAD in its own scope
+        to leave out the body, so this case makes a copy.
+        """
+        scope["path"], scope[DEPENDENCIES] = hide_key(scope["path"]), self._dependencies
+        if scope["method"] == "HEAD":
+            handlers = self._routes.find(scope["path"])
+            if "GET" in handlers and "HEAD" not in handlers:
+                return scope | {"method": "GET", ORIGINAL_METHOD: "HEAD"}
+        return scope
 
-    async def _wait_for_events(self, scope: Any, receive: Receive, send: Send) -> float:
-        """Serve a long poll or an event stream while its client is connected. Return how many seconds that took."""
-
-        async def cancel_on_disconnect() -> None:
-            while (await receive())["type"] != "http.disconnect":
-                pass
-            response_task.cancel()
-
-        started_at = time.perf_counter()
-        self.end_requests(1)
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                response_task = tasks.create_task(_run_app(self._app, scope, receive, send, server_scope=scope))
-                disconnect_task = tasks.create_task(cancel_on_disconnect())
-                response_task.add_done_callback(lambda _: disconnect_task.cancel())
-        finally:
-            self.begin_requests(1)
-        return time.perf_counter() - started_at
-
-    def _get_request_ids(self, scope: HTTPScope) -> tuple[bytes, str]:
-        """Return the id of a request, a new one if the client sends no valid one, and its traceparent, or ""."""
-        ids = [value for name, value in scope["headers"] if name == b"x-request-id" and _REQUEST_ID.fullmatch(value)]
+    def _begin_trace(self, scope: Any) -> tuple[bytes, Span | None]:
+        """Put the id and the trace of a request into `REQUEST_CONTEXT`. Return the id, and a span if it is sampled."""
+        ids = (value for name, value in scope["headers"] if name == b"x-request-id" and is_request_id(value))
+        request_id = self.monitor.request_id(next(ids, None))
         traceparents = [value for name, value in scope["headers"] if name == b"traceparent"]
-        return (
-            ids[0] if ids else next(self._ids),
-            parse_traceparent(traceparents[0]) if len(traceparents) == 1 else "",
-        )
+        traceparent = parse_traceparent(traceparents[0]) if len(traceparents) == 1 else ""
+        span = None
+        if self._tracer is not None:
+            if scope[SAMPLED] if SAMPLED in scope else should_sample(self._tracer, traceparent):
+                method, parents = scope["method"], (traceparent,) if traceparent else ()
+                span = self._tracer.begin(method, "server", parents, {"http.request.method": method})
+                traceparent = span.traceparent
+            else:
+                traceparent = traceparent or new_traceparent()  # the log lines of the request still get a trace id
+        REQUEST_CONTEXT.set(RequestContext(request_id.decode(), (traceparent,) if traceparent else ()))
+        return request_id, span
 
     async def _admit(self, scope: HTTPScope, handler: BaseRouteHandler | None) -> Response | None:
         """Check the limits and the token of a request. Return None if Litestar may serve it, or else its response."""
-        path = scope["path"]
-        # Before the limits: a page can read the error of its request, but not that of the preflight.
+        # A preflight skips the limits, because a web page can read the error of its request, but not of the preflight.
         if scope["method"] == "OPTIONS" and (preflight := self.cors.get_preflight_response(scope)):
             return preflight
         try:
-            self.limiter.check_concurrency(path, self.active_requests)
+            self.limiter.check_concurrency(scope["path"], self.monitor.active_requests)
             self.limiter.check_address(scope)
-            grant = await self.authorizer.authorize(scope)
-            self.limiter.check_token(grant)
+            self.limiter.check_token(await self.authorizer.authorize(scope))
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
         except Exception as error:  # noqa: BLE001 - it is logged
-            return internal_error(get_request_key(scope), error)
-        if handler is None:
-            handlers = self._routes.find(path)
-            return _method_not_allowed(scope["method"], handlers) if handlers else _not_found(path)
-        return None
+            return internal_error("", error)
+        return None if handler else self._routes.respond_without_handler(scope["method"], scope["path"])
 
-    def _track_receive(self, receive: Receive, path: str) -> Receive:
-        """Return a `receive` that counts the request as served only when its body is complete.
+    def _track_upload(self, receive: Receive, path: str) -> Receive:
+        """Return a `receive` that counts the request in `awaiting_body` while it waits.
 
-        Otherwise a few clients that send only a head would keep all others out.
+        Such a request does not count for the concurrency limit, so the limit is checked again when its body is
+        complete. `receive` then raises `OverloadedError` if too many requests are being served.
         """
         more_body = True
 
@@ -237,108 +163,85 @@ class Middleware:
             nonlocal more_body
             if not more_body:
                 return await receive()  # waits for the client to disconnect
-            self._pending_uploads += 1
+            self.monitor.awaiting_body += 1
             try:
                 event = await receive()
             finally:
-                self._pending_uploads -= 1
+                self.monitor.awaiting_body -= 1
             more_body = bool(event.get("more_body"))
             if not more_body and event["type"] == "http.request":
-                self.limiter.check_concurrency(path, self.active_requests)
+                self.limiter.check_concurrency(path, self.monitor.active_requests)
             return event
 
         return receive_body
 
-    def log(self, scope: HTTPScope, key: str, operation: str, status: int, seconds: float) -> None:
-        """Write a line of the access log."""
-        client, duration_ms = self.limiter.caller(scope), round(seconds * 1000, 3)
-        extra = log_fields(key=key, operation=operation, status=status, duration_ms=duration_ms, client=client)
-        logger.info("%s returned %d", operation, status, extra=extra)
+    async def _run_litestar(self, scope: Any, receive: Receive, send: Send, *, server_scope: Any) -> None:
+        """Let Litestar serve a request, and turn the errors that it does not catch into a response.
 
+        The route of a plugin may respond with a stream that is silent or endless. The stream must end when nobody reads
+        it, or it would count as a request in progress until the node stops. So a stream is marked as `LONG_LIVED`, and
+        its response to HEAD ends right after the headers.
+        """
+        has_started = drops_body = False
 
-def _trace(tracer: Tracer, scope: Any, traceparent: str) -> tuple[Span | None, str]:
-    """Return the span of a request if it is sampled, and the parent of its work."""
-    if not (scope[SAMPLED] if SAMPLED in scope else should_sample(tracer, traceparent)):
-        return None, traceparent or new_traceparent()
-    method = scope["method"]
-    span = tracer.begin(method, "server", (traceparent,) if traceparent else (), {"http.request.method": method})
-    return span, span.traceparent
+        async def send_and_watch(message: Message) -> None:
+            nonlocal has_started, drops_body
+            if drops_body:
+                return
+            has_started = True
+            await send(message)
+            if message["type"] == "http.response.start" and _is_stream(message):
+                server_scope[LONG_LIVED] = True
+                if drops_body := server_scope["method"] == "HEAD":
+                    await send({"type": "http.response.body", "body": b"", "more_body": False})
 
+        try:
+            await self._app(scope, receive, send_and_watch)
+        except (Exception, SystemExit) as error:  # in a task, SystemExit would stop the event loop
+            if has_started:  # only the server can break off a response
+                raise RuntimeError("a route failed after its response had begun") from error
+            await internal_error(get_request_key(scope), error)(scope, receive, send)
 
-def build_common_headers() -> bytes:
-    """Return the headers that all responses have now, with `%s` for the request id."""
-    return b"date: %s\r\n%sx-request-id: %%s\r\n" % (http_date(int(time.time())), _SECURITY_HEADERS)
+    async def _wait_for_events(self, scope: Any, receive: Receive, send: Send) -> float:
+        """Serve a route with `WAITS_FOR_EVENTS` while its client is connected. Return how many seconds that took."""
+
+        async def cancel_on_disconnect() -> None:
+            while (await receive())["type"] != "http.disconnect":
+                pass
+            response_task.cancel()
+
+        started_at = time.perf_counter()
+        self.monitor.in_progress -= 1
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                response_task = tasks.create_task(self._run_litestar(scope, receive, send, server_scope=scope))
+                disconnect_task = tasks.create_task(cancel_on_disconnect())
+                response_task.add_done_callback(lambda _: disconnect_task.cancel())
+        finally:
+            self.monitor.in_progress += 1
+        return time.perf_counter() - started_at
+
+    def _record(self, scope: Any, span: Span | None, status: int, seconds: float, waited_s: float) -> None:
+        """Measure and log a request that has ended. The metric leaves out the time that it has waited for events."""
+        operation = getattr(scope.get("route_handler"), "operation_id", None)
+        if not isinstance(operation, str):  # it was refused, or a plugin's handler has no name
+            operation = "none"
+        self.monitor.durations(operation, status).observe(seconds - waited_s)
+        if self.monitor.logs_requests:
+            self.monitor.log(scope, get_request_key(scope), operation, status, seconds)
+        if span is not None:
+            failure = str(status) if status >= 500 else ""
+            span.end({"http.response.status_code": status, "kvcore.operation": operation}, failure)
 
 
 def _add_headers(headers: Iterable[tuple[bytes, bytes]], common: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the headers of a response, and the common ones that it has not set itself."""
+    """Return the headers of a response, and the common headers that the response has not set itself."""
     headers = list(headers)
-    names = {name.lower() for name, _ in headers} - {b"vary"}  # a list, which both can add to
+    names = {name.lower() for name, _ in headers} - {b"vary"}  # `Vary` is a list, so it may appear twice
     return headers + [header for header in asgi_headers(common) if header[0] not in names]
 
 
-async def _run_app(app: ASGIApp, scope: Any, receive: Receive, send: Send, *, server_scope: Any) -> None:
-    """Run an application that may belong to a plugin.
-
-    Its stream may be silent or endless, so it must end when nobody reads it. It would otherwise count as a request in
-    progress until the node stops.
-    """
-    has_started = drops_body = False
-
-    async def send_and_watch(message: Message) -> None:
-        nonlocal has_started, drops_body
-        if drops_body:
-            return
-        has_started = True
-        await send(message)
-        if message["type"] == "http.response.start" and _is_stream(message):
-            server_scope[LONG_LIVED] = True
-            if drops_body := server_scope["method"] == "HEAD":
-                await send({"type": "http.response.body", "body": b"", "more_body": False})
-
-    try:
-        await app(scope, receive, send_and_watch)
-    except (Exception, SystemExit) as error:  # in a task, SystemExit would stop the event loop
-        if has_started:  # only the server can break off a response
-            raise RuntimeError("a route failed after its response had begun") from error
-        await internal_error(get_request_key(scope), error)(scope, receive, send)
-
-
 def _is_stream(start: Any) -> bool:
-    """Return True if a response has a body of unknown length."""
+    """Return True if the first message of a response announces a body of unknown length."""
     has_length = any(name.lower() == b"content-length" for name, _ in start.get("headers", ()))
     return not has_length and start["status"] not in (204, 304)
-
-
-def shutdown_response() -> Response:
-    """Return the response to a request that is cancelled because the node stops."""
-    return problem_response(UnavailableError("this node stopped before the request was done"))
-
-
-def _get_operation_id(handler: Any) -> str:
-    """Return the name of a handler in the OpenAPI document, or "none"."""
-    operation = getattr(handler, "operation_id", None)
-    return operation if isinstance(operation, str) else "none"
-
-
-def _not_found(path: str) -> Response:
-    if len(path) > MAX_PATH_CHARS:
-        return problem("no-such-resource", f"no path here has more than {MAX_PATH_CHARS} characters")
-    return problem("no-such-resource", "there is nothing at this path; /docs of a node lists all paths")
-
-
-def _method_not_allowed(method: str, supported: Iterable[str]) -> Response:
-    """Return the response to OPTIONS, or to a method that a path does not support, given its methods."""
-    methods = {*supported, "OPTIONS"} | ({"HEAD"} if "GET" in supported else set())
-    allow = ", ".join(sorted(methods))
-    headers = b"allow: %s\r\n" % allow.encode()
-    if method == "OPTIONS":
-        return Response(204, headers)
-    return problem("method-not-allowed", f"this path supports {allow}", headers)
-
-
-def internal_error(key: str, error: BaseException) -> Response:
-    """Log an unexpected error, and return the response."""
-    request_id = REQUEST_CONTEXT.get().request_id
-    logger.error("a request caused an unexpected error", exc_info=error, extra=log_fields(key=key))
-    return problem("internal", f"an internal error; the log has it under the request id {request_id}")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import textwrap
 from typing import Any, Final
 
 import msgspec
 
+from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.errors import (
     ConditionFailedError,
     HistoryFullError,
@@ -18,6 +20,7 @@ from kvcore.errors import (
     ValueTooLargeError,
 )
 from kvcore.http.responses import CLOSE, Response, make_response
+from kvcore.node.logs import log_fields
 from kvcore.system.secret import redact
 from kvcore.wire.problems import PROBLEMS, ProblemName, get_problem_name
 from kvcore.wire.validation.errors import InvalidRequestError
@@ -27,10 +30,14 @@ __all__ = (
     "BodyTooLargeError",
     "ProgramUnauthenticatedError",
     "explain",
+    "internal_error",
     "problem",
     "problem_body",
     "problem_response",
+    "shutdown_response",
 )
+
+logger = logging.getLogger(__name__)
 
 KEY_NOT_FOUND: Final = "Key not found"
 """Clients look for this text in `detail`."""
@@ -98,3 +105,15 @@ def problem_response(error: KvcoreError) -> Response:
         members["version"] = error.version  # a batch has no ETag for each operation
         headers = b'etag: "%s"\r\n' % error.version.encode()
     return problem(name, detail, headers, **members)
+
+
+def internal_error(key: str, error: BaseException) -> Response:
+    """Log an unexpected error of the current request, and return the response. `key` is the request's key, or ""."""
+    request_id = REQUEST_CONTEXT.get().request_id
+    logger.error("a request caused an unexpected error", exc_info=error, extra=log_fields(key=key))
+    return problem("internal", f"an internal error; the log has it under the request id {request_id}")
+
+
+def shutdown_response() -> Response:
+    """Return the response to a request that is cancelled because the node stops."""
+    return problem_response(UnavailableError("this node stopped before the request was done"))

@@ -2,21 +2,34 @@
 
 from __future__ import annotations
 
+import time
 from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
 from litestar.types import Receive, Scope, Send
 
+from kvcore.http.headers import http_date
 from kvcore.http.large_bodies import LARGE_RESPONSE_BYTES
 
-__all__ = ("CLOSE", "NO_CACHE", "NO_STORE", "Response", "asgi_headers", "json_response", "make_response")
+__all__ = (
+    "CLOSE",
+    "NO_CACHE",
+    "NO_STORE",
+    "Response",
+    "asgi_headers",
+    "build_common_headers",
+    "json_response",
+    "make_response",
+)
 
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
 CLOSE: Final = b"connection: close\r\n"
 NO_CACHE: Final = b"cache-control: no-cache\r\n"
 """Caches may keep the response, but must ask the node before they use it."""
 NO_STORE: Final = b"cache-control: no-store\r\n"
+_SECURITY_HEADERS: Final = b"cross-origin-resource-policy: same-origin\r\nx-content-type-options: nosniff\r\n"
+"""With these, no page of another site can load a response without CORS, and a browser does not guess its type."""
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -57,6 +70,11 @@ def make_response(body: bytes, media_type: bytes, headers: bytes = b"", *, statu
 def json_response(body: msgspec.Struct, headers: bytes, *, status: int = 200) -> Response:
     """Return a Struct as a JSON response. `headers` are lines such as `NO_CACHE`."""
     return make_response(_encode(body), b"application/json", headers, status=status)
+
+
+def build_common_headers() -> bytes:
+    """Return the header lines that every response gets now, with `%s` in place of the request id."""
+    return b"date: %s\r\n%sx-request-id: %%s\r\n" % (http_date(int(time.time())), _SECURITY_HEADERS)
 
 
 def asgi_headers(headers: bytes) -> list[tuple[bytes, bytes]]:

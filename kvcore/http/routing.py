@@ -16,9 +16,11 @@ from litestar.exceptions import MethodNotAllowedException, NotFoundException
 from litestar.handlers import BaseRouteHandler
 from litestar.utils.path import normalize_path
 
+from kvcore.http.problems import problem
 from kvcore.http.requests import RAW_PREFIX
+from kvcore.http.responses import Response
 
-__all__ = ("KEY_PATH", "MAX_PATH_CHARS", "WAITS_FOR_EVENTS", "RouteTable", "hide_key")
+__all__ = ("KEY_PATH", "WAITS_FOR_EVENTS", "RouteTable", "hide_key")
 
 _ANY_METHOD: Final = "*"
 """Stands for the method of an ASGI handler, which takes every method."""
@@ -28,7 +30,7 @@ WAITS_FOR_EVENTS: Final = "kvcore.waits_for_events"
 Such a request does not count as in progress, and is cancelled when its client disconnects. Its handler must limit the
 number of these requests, and count their memory.
 """
-MAX_PATH_CHARS: Final = 1024
+_MAX_PATH_CHARS: Final = 1024
 """A longer path gets 404 without a search, because the routers keep the last thousand paths in memory."""
 KEY_PATH: Final = RAW_PREFIX + "key"
 """The only path under which Litestar knows the handlers of `/kv/{key}`.
@@ -61,18 +63,31 @@ class RouteTable:
 
     def find(self, path: str) -> Mapping[str, BaseRouteHandler]:
         """Return the handlers of a path by method. The result is empty if the path is unknown."""
-        return self._search_cached(path) if len(path) <= MAX_PATH_CHARS else {}
+        return self._search_cached(path) if len(path) <= _MAX_PATH_CHARS else {}
 
     def find_handler(self, method: str, path: str) -> BaseRouteHandler | None:
         """Return the handler that serves a request, or None if there is none."""
         handlers = self.find(path)
         return handlers.get(method) or handlers.get(_ANY_METHOD)
 
+    def respond_without_handler(self, method: str, path: str) -> Response:
+        """Return the response to a request that has no handler: 404, 405, or the methods of the path for OPTIONS."""
+        if len(path) > _MAX_PATH_CHARS:
+            return problem("no-such-resource", f"no path here has more than {_MAX_PATH_CHARS} characters")
+        if not (handlers := self.find(path)):
+            return problem("no-such-resource", "there is nothing at this path; /docs of a node lists all paths")
+        allow = ", ".join(sorted({*handlers, "OPTIONS"} | ({"HEAD"} if "GET" in handlers else set())))
+        headers = b"allow: %s\r\n" % allow.encode()
+        if method == "OPTIONS":
+            return Response(204, headers)
+        return problem("method-not-allowed", f"this path supports {allow}", headers)
+
     def is_of_plugin(self, handler: BaseRouteHandler) -> bool:
         """Return True if a plugin has added this handler."""
         return handler not in self._own_handlers
 
     def _search(self, path: str) -> dict[str, BaseRouteHandler]:
+        # The router cannot list the methods of a path. But if it refuses a method, its error names all the others.
         try:
             return {_ANY_METHOD: self._get_handler(path, _ANY_METHOD)}
         except NotFoundException:

@@ -16,12 +16,12 @@ from kvcore.backends.wrapper import find_unreadable, strip_labels
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
-from kvcore.http.middleware import LONG_LIVED, ORIGINAL_METHOD, internal_error
-from kvcore.http.problems import problem, problem_response
+from kvcore.http.problems import internal_error, problem, problem_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_STORE, asgi_headers
 from kvcore.http.routes.keys import decode_cursor, encode_cursor, truncate_page
+from kvcore.http.scope import LONG_LIVED, ORIGINAL_METHOD
 from kvcore.http.sse import (
     STREAM_HEADERS,
     accepts_events,

@@ -27,7 +27,6 @@ from kvcore.http.headers import (
     split_if_match,
 )
 from kvcore.http.large_bodies import BodyParser
-from kvcore.http.middleware import ORIGINAL_METHOD
 from kvcore.http.problems import KEY_NOT_FOUND, problem
 from kvcore.http.ranges import select_range
 from kvcore.http.requests import (
@@ -38,6 +37,7 @@ from kvcore.http.requests import (
     parse_put,
 )
 from kvcore.http.responses import NO_CACHE, Response, make_response
+from kvcore.http.scope import ORIGINAL_METHOD
 from kvcore.http.writes import (
     build_delete,
     build_json_write,

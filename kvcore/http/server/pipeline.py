@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from kvcore.http.middleware import LONG_LIVED
+from kvcore.http.scope import LONG_LIVED
 from kvcore.http.server.fast_path import FastRequest
 from kvcore.http.server.uvicorn_adapter import AsgiRequest
 

@@ -8,10 +8,10 @@ from urllib.parse import unquote
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser, parse_url
 
 from kvcore.http.metering import ABORT
-from kvcore.http.middleware import REQUESTER, SAMPLED
 from kvcore.http.problems import problem
 from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
+from kvcore.http.scope import REQUESTER, SAMPLED
 from kvcore.http.server.connections import NO_MEMORY, TINY_BYTES, LimitedConnection
 from kvcore.http.server.fast_path import FastRequest
 from kvcore.http.server.pipeline import Pipeline, Request, request_bytes

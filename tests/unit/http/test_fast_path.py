@@ -64,7 +64,7 @@ class Server(NamedTuple):
     store: FakeStore
 
     def send(self, *requests: bytes) -> list[FakeTransport]:
-        """Send each request on a new connection, all in one turn of the event loop."""
+        """Send each request on a new connection, all in one iteration of the event loop."""
         return [self.harness.connect(payload)[1] for payload in requests]
 
     async def wait_until_idle(self) -> None:
@@ -113,7 +113,7 @@ async def open_server(
         await harness.run()  # the first purge would use up a planned fault
         yield server
         await server.wait_until_idle()
-        assert (app.in_progress, harness.memory.used_bytes) == (0, 0)
+        assert (app.monitor.in_progress, harness.memory.used_bytes) == (0, 0)
 
 
 def fake_tracer(*decisions: bool) -> Mock:
@@ -313,7 +313,7 @@ async def run_scripts(
                 protocol.eof_received()
             elif script.end == "lost":
                 for _ in range(script.parts - 1):
-                    await asyncio.sleep(0)  # its first request gets further with each turn
+                    await asyncio.sleep(0)  # its first request gets further with each iteration
                 protocol.connection_lost(None)
         await asyncio.sleep(10)  # virtual time: longer than all deadlines
         results: list[Any] = []
@@ -656,14 +656,14 @@ async def test_conditional_reads_are_grouped(in_process: bool) -> None:
     [request("GET /kv/a"), request("POST /batch", batch_body(("a", b'"get"'), atomic=False), (HOST, TOKEN, JSON_TYPE))],
     ids=["read", "batch"],
 )
-async def test_a_hit_in_the_process_takes_one_turn_of_the_event_loop(payload: bytes) -> None:
-    """Also with a token. A client that pipelines gets one response in each turn, so it cannot keep others waiting."""
+async def test_a_hit_in_the_process_takes_one_iteration_of_the_event_loop(payload: bytes) -> None:
+    """Also with a token. A client that pipelines gets one response in each iteration, so it cannot delay others."""
     async with open_server(in_process=True, auth__tokens=TOKENS) as server:
         fill(server, "a")
         server.cache.faults.call = AsyncMock(return_value=[server.cache.slot("a")])  # type: ignore[method-assign]  # it never waits
         (transport,) = server.send(payload * 3)
-        for turn in range(4):
-            assert transport.count_responses(200) == turn
+        for iteration in range(4):
+            assert transport.count_responses(200) == iteration
             await asyncio.sleep(0)
 
 

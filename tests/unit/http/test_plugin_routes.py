@@ -253,4 +253,4 @@ async def test_a_silent_stream_ends_when_nobody_reads_it(case: str) -> None:
         if transport.is_closing() or (case == "leaves late" and not protocol.eof_received()):
             protocol.connection_lost(None)
         await harness.finish_requests()
-        assert app.in_progress == 0
+        assert app.monitor.in_progress == 0

@@ -1,0 +1,59 @@
+"""The ids, the count, the durations and the log of requests, which the middleware and the fast path share."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import re
+from collections.abc import Callable
+from functools import cache
+from typing import Final
+
+from litestar.types import HTTPScope
+
+from kvcore.node.logs import log_fields
+from kvcore.node.runtime import Instance
+
+__all__ = ("RequestMonitor", "is_request_id")
+
+logger = logging.getLogger(__name__)
+
+is_request_id: Final = re.compile(rb"[!-~]{1,128}").fullmatch
+
+
+class RequestMonitor:
+    """Observes the requests of a node or worker. `get_caller` returns the address of a client for the log.
+
+    Attributes:
+        in_progress: The number of requests in progress. Whoever serves a request adds it, and subtracts it at the end.
+        awaiting_body: How many of these requests wait for their client to send the body.
+        durations: Returns the histogram of the durations of an operation with a status.
+        logs_requests: The setting `log.requests`. Call `log` only if it is true.
+    """
+
+    def __init__(self, instance: Instance, get_caller: Callable[[HTTPScope], str]) -> None:
+        self.in_progress = self.awaiting_body = 0
+        self.durations = cache(lambda operation, status: instance.metrics.http.requests.labels(operation, str(status)))
+        self.logs_requests = instance.settings.log.requests
+        self._get_caller = get_caller
+        self._ids = map((instance.tag.encode() + b"-%x").__mod__, itertools.count(1))
+        instance.metrics.http.in_progress.set_function(lambda: self.in_progress)
+
+    @property
+    def active_requests(self) -> int:
+        """The number of requests that count for `limits.concurrent_requests`.
+
+        Requests that wait for their bodies are left out. Otherwise a few clients could keep all others out by sending
+        only the heads of requests.
+        """
+        return self.in_progress - self.awaiting_body
+
+    def request_id(self, header: bytes | None) -> bytes:
+        """Return the `X-Request-Id` that the client has sent if it is valid, or else a new id."""
+        return header if header and is_request_id(header) else next(self._ids)
+
+    def log(self, scope: HTTPScope, key: str, operation: str, status: int, seconds: float) -> None:
+        """Write a line of the access log."""
+        client, duration_ms = self._get_caller(scope), round(seconds * 1000, 3)
+        extra = log_fields(key=key, operation=operation, status=status, duration_ms=duration_ms, client=client)
+        logger.info("%s returned %d", operation, status, extra=extra)

@@ -1,0 +1,162 @@
+"""What all kinds of group do: check the limits of each request, and send each request exactly one response."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from kvcore.backends.authenticator import Grant
+from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext
+from kvcore.errors import KvcoreError
+from kvcore.http.middleware import Middleware
+from kvcore.http.problems import internal_error, problem_response, shutdown_response
+from kvcore.http.requests import decode_query_component, percent_decode
+from kvcore.http.responses import Response, build_common_headers
+from kvcore.http.server.fast_path.matching import FastRequest
+from kvcore.node.memory import MemoryClaim
+from kvcore.node.requester import CURRENT_REQUESTER
+from kvcore.node.runtime import Node
+
+__all__ = ("RESPONSE_CHUNK_SIZE", "RequestGroup", "filter_pending", "request_context")
+
+RESPONSE_CHUNK_SIZE: Final = 64
+"""At most this many responses with values are built before they are sent, which limits their memory."""
+
+
+class RequestGroup:
+    """Requests with the same `GroupKey`.
+
+    A request must not suffer from the others of its group. So an error that concerns one request goes to `fail`, and a
+    request that may take long goes to `serve_alone`.
+
+    Attributes:
+        key: What the requests have in common.
+        requests: All requests of the group, with or without a response.
+        node: The node that serves them.
+        scope: The scope of the first request, by which the whole group is authorized.
+        decode_key: Decodes the `raw_key` of a request. Raises `InvalidRequestError`.
+        operation: The name of the route in metrics and logs. As in the handlers, it is "none" until authorized.
+        task: The task that serves the group.
+        tasks_of_requests: The tasks that `serve_alone` has started.
+    """
+
+    task: asyncio.Task[None]
+
+    def __init__(
+        self, first: FastRequest, middleware: Middleware, node: Node, server_tasks: set[asyncio.Task[None]]
+    ) -> None:
+        self.key = first.group_key
+        self.requests: list[FastRequest] = []
+        self.node = node
+        self.scope = first.scope()
+        self.decode_key = percent_decode if self.key.form == b"/kv/" else decode_query_component
+        self.operation = "none"
+        self.tasks_of_requests: list[asyncio.Task[None]] = []
+        self._middleware = middleware
+        self._server_tasks = server_tasks
+        self._cors_headers = middleware.cors.get_headers(self.scope)
+
+    def apply_request_limits(self, requests: list[FastRequest]) -> list[FastRequest]:
+        """Refuse the requests that exceed the concurrency limit or the rate of their address. Return the others."""
+        limiter = self._middleware.limiter
+        other_requests = self._middleware.monitor.active_requests - len(requests)
+        allowed: list[FastRequest] = []
+        for request in requests:
+            try:
+                limiter.check_concurrency("/kv", other_requests + len(allowed) + 1)
+                limiter.check_address(request.scope())
+                allowed.append(request)
+            except KvcoreError as error:
+                self.fail(request, error)
+        return allowed
+
+    def apply_token_limit(self, requests: list[FastRequest], grant: Grant) -> list[FastRequest]:
+        """Refuse the requests that exceed the rate of their token. Return the others."""
+        for request in requests:
+            try:
+                self._middleware.limiter.check_token(grant)
+            except KvcoreError as error:
+                self.fail(request, error)
+        return filter_pending(requests)
+
+    def claim_for(self, requests: Sequence[FastRequest]) -> MemoryClaim:
+        """Return an empty memory claim for requests that are served together."""
+        return MemoryClaim(self.node.memory, is_group=len(requests) > 1)
+
+    def serve_alone(
+        self, request: FastRequest, respond: Callable[[], Awaitable[Response]], *, held_bytes: int = 0
+    ) -> None:
+        """Give a request its own task and its own memory claim, which begins with `held_bytes`."""
+        claim = self.claim_for([request])
+        claim.add(held_bytes)
+
+        async def serve() -> None:
+            try:
+                with claim, request_context(request):
+                    response = await respond()
+            except Exception as error:  # noqa: BLE001 - it becomes the response
+                self.fail(request, error)
+            else:
+                if not request.response_started:  # if the group has failed meanwhile, the request has its response
+                    self.send([(request, response)])
+
+        task = asyncio.create_task(serve())
+        self.tasks_of_requests.append(task)
+        self._server_tasks.add(task)
+        task.add_done_callback(self._server_tasks.discard)
+
+    def fail(self, request: FastRequest, error: BaseException) -> None:
+        """Respond to a request with an error, unless the request has its response already."""
+        if request.response_started:
+            return
+        if isinstance(error, KvcoreError):
+            response = problem_response(error)
+        elif isinstance(error, Exception):
+            with request_context(request):
+                response = internal_error(request.key, error)
+        else:
+            response = shutdown_response()
+        self.send([(request, response)])
+
+    def send(self, responses: list[tuple[FastRequest, Response]]) -> None:
+        """Send responses, and then measure and log their requests."""
+        monitor, common_headers, cors_headers = self._middleware.monitor, build_common_headers(), self._cors_headers
+        # All responses are encoded first, and then written without a pause. That wakes a proxy less often.
+        payloads = [
+            (request, response.encode(common_headers % request.id + cors_headers, request.keep_alive))
+            for request, response in responses
+        ]
+        for request, parts in payloads:
+            request.response_started = True
+            monitor.in_progress -= 1
+            request.connection.send_response(request, parts)
+        now_s = time.perf_counter()
+        status, durations = 0, None
+        for request, response in responses:
+            if durations is None or response.status != status:
+                status, durations = response.status, monitor.durations(self.operation, response.status)
+            durations.observe(now_s - request.started_at)
+            if monitor.logs_requests:
+                with request_context(request):
+                    monitor.log(request.scope(), request.key, self.operation, status, now_s - request.started_at)
+
+
+def filter_pending(requests: list[FastRequest]) -> list[FastRequest]:
+    """Return the requests that have no response yet."""
+    return [request for request in requests if not request.response_started]
+
+
+@contextmanager
+def request_context(request: FastRequest) -> Iterator[None]:
+    """Make a request the current one: log lines get its id and its trace, and writes get its client."""
+    traceparent = request.traceparent()
+    token = REQUEST_CONTEXT.set(RequestContext(request.id.decode(), (traceparent,) if traceparent else ()))
+    requester_token = CURRENT_REQUESTER.set(lambda: None if request.response_started else request.connection.requester)
+    try:
+        yield
+    finally:
+        CURRENT_REQUESTER.reset(requester_token)
+        REQUEST_CONTEXT.reset(token)
