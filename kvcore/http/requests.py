@@ -61,6 +61,7 @@ AnyRequest = Request[Any, Any, Any]
 
 _ERROR_PARAMETER: Final = re.compile(r" - at `\$\.(\w+)`$")
 _PERCENT: Final = ord("%")  # `in` finds a number several times faster than bytes
+_PLUS: Final = ord("+")
 _BROKEN_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
@@ -141,7 +142,9 @@ def parse_path_suffix(raw_path: bytes, prefix: bytes) -> str:
 
 def decode_query_component(raw: bytes) -> str:
     """Decode a name or a value of a query, like `percent_decode`. A plus is a space."""
-    return percent_decode(raw.replace(b"+", b" "), "query")
+    if _PERCENT in raw or _PLUS in raw or not raw.isascii():
+        return percent_decode(raw.replace(b"+", b" "), "query")
+    return raw.decode()
 
 
 def percent_decode(raw: bytes, component: str = "path") -> str:

@@ -15,7 +15,7 @@ from kvcore.backends.authenticator import Grant
 from kvcore.errors import KvcoreError
 from kvcore.http.headers import WriteHeaders
 from kvcore.http.problems import problem_response
-from kvcore.http.responses import Response, json_response, make_response
+from kvcore.http.responses import Response, json_response
 from kvcore.model import JSON, Ack, Entry, to_datetime
 from kvcore.node.requester import Requester
 from kvcore.node.service import Condition, Patch, Write, WriteResult
@@ -107,7 +107,8 @@ def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Res
         version,
         b"stored" if result.stored else b"queued",
     )
-    return make_response(body, b"application/json", b'etag: "%s"\r\n' % version, status=write_status(write, result))
+    headers = b'etag: "%s"\r\ncontent-type: application/json\r\ncontent-length: %d\r\n' % (version, len(body))
+    return Response(write_status(write, result), headers, body)
 
 
 def write_status(write: Write, result: WriteResult) -> Literal[200, 201, 202]:

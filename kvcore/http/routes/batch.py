@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import collections
 from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
 from itertools import chain
@@ -203,9 +202,10 @@ class BatchRunner(msgspec.Struct, frozen=True):
             self.grant.check("write", operation.key)
 
     def _respond(self, operations: Sequence[Operation], results: Sequence[BatchResult]) -> Response:
-        counts = collections.Counter(
-            zip(map(_get_name, operations), (result.status for result in results), strict=True)
-        )
+        counts: dict[tuple[str, int], int] = {}  # creating a Counter would take longer than counting a small batch
+        for operation, result in zip(operations, results, strict=True):
+            labels = _get_name(operation), result.status
+            counts[labels] = counts.get(labels, 0) + 1
         for (name, status), count in counts.items():
             self.metrics.http.batch_operations.labels(name, str(status)).inc(count)
         return json_response(BatchResults(results), NO_CACHE)

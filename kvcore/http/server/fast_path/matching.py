@@ -238,12 +238,11 @@ class RequestMatcher:
 
     def _is_small_body(self, method: bytes, length: bytes) -> bool:
         """Return True if a body is short enough to wait for it, and to parse it in the event loop."""
-        if len(length) >= 10:
+        if len(length) >= 10 or (size_bytes := int(length)) > LARGE_BODY_BYTES:
             return False
         if method in (b"GET", b"DELETE"):  # their handlers respond without waiting for a body
-            return int(length) == 0
-        limit = self._max_batch_bytes if method == b"POST" else self._validator.limits.max_value_bytes
-        return int(length) <= min(LARGE_BODY_BYTES, limit)
+            return size_bytes == 0
+        return size_bytes <= (self._max_batch_bytes if method == b"POST" else self._validator.limits.max_value_bytes)
 
 
 # The functions below raise InvalidRequestError. Many requests have the same parameters, so the results are cached.
