@@ -217,7 +217,8 @@ class BatchRunner(msgspec.Struct, frozen=True):
 def _refuse_without_memory(results: Collection[object]) -> Response | None:
     """Return 503 for the whole batch if there was no memory for any operation. Only that response has `Retry-After`.
 
-    A repeated write can have been applied, and lack only the memory for its result. It must keep its own outcome.
+    A retried write may have been applied before, and lack only the memory for its result. The batch is then not
+    refused as a whole, because that would say "not-applied".
     """
     first = next(iter(results), None)
     is_refused = isinstance(first, NoMemoryError) and all(

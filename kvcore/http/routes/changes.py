@@ -139,7 +139,8 @@ class _WatchResponse:
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Send a page, or a stream. The last event of a stream is a problem that says why it ends."""
         response = _DRAINING
-        CURRENT_CLAIM.set(None)  # the feed makes few reads at once, and the finished pages count
+        # Watchers share the reads of the feed, and only a few run at once. So only the finished pages are counted.
+        CURRENT_CLAIM.set(None)
         try:
             with self._limiter.track_watcher(get_grant(self._scope)):
                 if self._is_stream:
