@@ -15,7 +15,7 @@ from litestar.types import ControllerRouterHandler
 from kvcore.config import ResolvedSettings
 from kvcore.errors import PluginError
 from kvcore.http.auth import AccessRule, build_authorizer
-from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers
+from kvcore.http.dependencies import build_plugin_providers
 from kvcore.http.exceptions import handle_exception
 from kvcore.http.large_bodies import BodyParser
 from kvcore.http.middleware import Middleware
@@ -141,7 +141,7 @@ def _build_node_litestar(plugin_handlers: Sequence[ControllerRouterHandler]) -> 
 def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAPIConfig | None) -> Litestar:
     app = Litestar(
         handlers,
-        dependencies=build_providers(PUBLIC_DEPENDENCIES),
+        dependencies=build_plugin_providers(),
         exception_handlers={Exception: handle_exception},
         openapi_config=openapi,
         logging_config=None,

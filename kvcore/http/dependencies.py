@@ -5,7 +5,7 @@ The values travel in the scope of each request. So a Litestar application holds 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any, Final
 
 from litestar.di import Provide
@@ -13,12 +13,10 @@ from litestar.types import Scope
 
 from kvcore.http.auth import get_grant
 
-__all__ = ("DEPENDENCIES", "PUBLIC_DEPENDENCIES", "build_providers", "get_dependency")
+__all__ = ("DEPENDENCIES", "build_plugin_providers", "get_dependency", "provide_together")
 
 DEPENDENCIES: Final = "kvcore.dependencies"
 """In the scope: the dependencies of the node by name. `kvcore.http.app` lists them."""
-PUBLIC_DEPENDENCIES: Final = frozenset(("service", "grant"))
-"""The routes of plugins get only these dependencies, so plugins can use all other names for their own parameters."""
 
 
 def get_dependency(scope: Any, name: str) -> Any:
@@ -26,13 +24,30 @@ def get_dependency(scope: Any, name: str) -> Any:
     return get_grant(scope) if name == "grant" else scope[DEPENDENCIES][name]
 
 
-def build_providers(names: Iterable[str]) -> dict[str, Provide]:
-    """Return the `dependencies` of a Litestar application or handler."""
-    return {name: _build_provider(name) for name in names}
+def provide_together(names: Sequence[str]) -> Provide:
+    """Return one provider for all dependencies of a handler. It provides them as a dictionary.
 
+    If a handler has several providers, Litestar runs each in a task. The handler would then begin to wait for its body
+    some iterations of the event loop later. Until then the request counts for `limits.concurrent_requests`, so a burst
+    of uploads that send no body could get other requests refused.
+    """
 
-def _build_provider(name: str) -> Provide:
     def provide(scope: Scope) -> Any:
-        return get_dependency(scope, name)
+        return {name: get_dependency(scope, name) for name in names}
 
     return Provide(provide, sync_to_thread=False)
+
+
+def build_plugin_providers() -> dict[str, Provide]:
+    """Return the dependencies of the routes of plugins. Plugins can use all other names for their own parameters."""
+
+    def provide_service(scope: Scope) -> Any:
+        return get_dependency(scope, "service")
+
+    def provide_grant(scope: Scope) -> Any:
+        return get_grant(scope)
+
+    return {
+        "service": Provide(provide_service, sync_to_thread=False),
+        "grant": Provide(provide_grant, sync_to_thread=False),
+    }

@@ -14,10 +14,9 @@ Every other parameter is a dependency (`kvcore.http.dependencies`).
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from types import UnionType
-from typing import Any, Final, Generic, TypeAlias, TypeVar, get_args, get_type_hints
+from typing import Any, Final, Generic, TypeVar, cast, get_args, get_type_hints
 
 import msgspec
 from litestar.di import NamedDependency
@@ -26,7 +25,7 @@ from litestar.types import ASGIApp, Method
 
 from kvcore.config.settings import LimitSettings
 from kvcore.http.auth import AccessRule, OpenSetting
-from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers, get_dependency
+from kvcore.http.dependencies import get_dependency, provide_together
 from kvcore.http.large_bodies import BodyParser
 from kvcore.http.openapi import describe_operation
 from kvcore.http.requests import (
@@ -50,7 +49,6 @@ __all__ = ("Body", "endpoint")
 T = TypeVar("T")
 Item = TypeVar("Item")
 Handler = Callable[..., Awaitable[Any]]
-_Dependency: TypeAlias = NamedDependency[Any]
 
 _NOT_DEPENDENCIES: Final = frozenset(("path", "query", "data", "body", "request", "return"))
 _MAX_DATA_BYTES: Final = 512 << 10
@@ -131,14 +129,13 @@ def endpoint(
             body=_get_body_type(types),
         )
         handler = _wrap(function, path, types, cache_control)
-        _set_signature(handler, function, dependencies)
         return HTTPRouteHandler(
             hide_key(path),
             http_method=method,
             status_code=200,
             operation_id=operation_id,
             operation_class=operation,
-            dependencies=build_providers(set(dependencies) - PUBLIC_DEPENDENCIES),
+            dependencies={"dependencies": provide_together(dependencies)},
             opt={"access": access, "open_if": open_if, WAITS_FOR_EVENTS: waits_for_events},
         )(handler)
 
@@ -154,8 +151,8 @@ def _wrap(function: Handler, path: str, types: Mapping[str, Any], cache_control:
     prefix = path.partition("{")[0].encode()
     query_type, body_type = types.get("query", NoQuery), _get_body_type(types)
 
-    async def handle(self: object, request: AnyRequest, **arguments: Any) -> Any:
-        scope = request.scope
+    async def handle(self: object, request: AnyRequest, dependencies: NamedDependency[Any]) -> ASGIApp:
+        scope, arguments = request.scope, dependencies
         if "path" in types:
             arguments["path"] = types["path"](parse_path_suffix(scope["raw_path"], prefix))
         query = parse_query(scope["query_string"], query_type)
@@ -168,18 +165,10 @@ def _wrap(function: Handler, path: str, types: Mapping[str, Any], cache_control:
         elif "data" in types:
             arguments["data"] = await Body(request, body_type).parse(get_dependency(scope, "limits"))
         result = await function(self, **arguments)
-        return result if callable(result) else json_response(result, cache_control)
+        return cast("ASGIApp", result) if callable(result) else json_response(result, cache_control)
 
-    return handle
-
-
-def _set_signature(handler: Any, function: Handler, dependencies: tuple[str, ...]) -> None:
-    """Show Litestar the name and docstring of the function, and only the parameters that Litestar supplies."""
+    # Litestar takes the description of the route from these. `functools.wraps` would also show it the parameters.
     for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
-        setattr(handler, attribute, getattr(function, attribute))
-    parameters: dict[str, Any] = {"request": AnyRequest, **dict.fromkeys(dependencies, _Dependency)}
-    handler.__annotations__ = parameters | {"return": ASGIApp}
-    handler.__signature__ = inspect.Signature(
-        [inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in ("self", *parameters)],
-        return_annotation=ASGIApp,
-    )
+        setattr(handle, attribute, getattr(function, attribute))
+    handle.__annotations__ = get_type_hints(handle, include_extras=True)  # the function's module lacks these names
+    return handle

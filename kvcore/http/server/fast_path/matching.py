@@ -64,7 +64,7 @@ _SPECIAL_HEADERS: Final = {
 _PLAIN_WRITE: Final = WriteHeaders(condition=None, idempotency_key=b"", content_type=b"")
 
 
-class Connection(Protocol):
+class ResponseWriter(Protocol):
     """What the fast path needs of the connection of a request."""
 
     client: tuple[str, int] | None
@@ -114,7 +114,7 @@ class FastRequest(msgspec.Struct, eq=False):
     `body` and `head_bytes` mean the same as there.
     """
 
-    connection: Connection
+    connection: ResponseWriter
     group_key: GroupKey
     headers: dict[bytes, bytes]
     raw_key: bytes
@@ -171,7 +171,7 @@ class RequestMatcher:
 
     def match(
         self,
-        connection: Connection,
+        connection: ResponseWriter,
         method: bytes,
         target: bytes,
         header_list: list[tuple[bytes, bytes]],
