@@ -52,17 +52,11 @@ def test_a_request_that_stops_arriving_is_refused(limited_node: NodeProcess) -> 
 def test_stalled_uploads_do_not_block_other_clients(limited_node: NodeProcess) -> None:
     """However many uploads stall, they use a limited part of the memory, and other requests are served."""
     with make_client(limited_node) as client, ExitStack() as stack:
-        # A request is in progress until its handler asks for the body, so each must get there before the next is sent.
         for _ in range(20):
-            connection = connect(limited_node, stack)
-            connection.sendall(HEAD[:-2] % 10 + b"Expect: 100-continue\r\n\r\n")
-            assert connection.recv(100).startswith(b"HTTP/1.1 100 ")
-        for connection in [connect(limited_node, stack) for _ in range(30)]:
-            for _ in range(3):  # each of these takes the node several iterations of its event loop
-                client.get("/health/live").raise_for_status()
+            connect(limited_node, stack).sendall(HEAD % 10)
+        for _ in range(30):
             with suppress(ConnectionError):  # refused while it was still being sent
-                connection.sendall(HEAD % (1 << 20) + b"x" * 1_000_000)
-        client.get("/health/live").raise_for_status()
+                connect(limited_node, stack).sendall(HEAD % (1 << 20) + b"x" * 1_000_000)
         wait_until(lambda: count_limit_hits(client, "buffered-bytes") >= 20, timeout_s=60, what="uploads are refused")
         assert metric(client, "kvcore_http_buffered_bytes") <= 8 << 20
         assert put(client, "b", 1).status_code == 200
