@@ -6,18 +6,18 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Final, get_args
+from typing import Any, Final, cast, get_args
 
 from litestar import Controller, Litestar
+from litestar.di import Provide
 from litestar.openapi.config import OpenAPIConfig
-from litestar.types import ControllerRouterHandler
+from litestar.types import ControllerRouterHandler, Scope
 
 from kvcore.config import ResolvedSettings
 from kvcore.errors import PluginError
-from kvcore.http.auth import AccessRule, build_authorizer
-from kvcore.http.dependencies import build_plugin_providers
+from kvcore.http.auth import AccessRule, build_authorizer, get_grant
+from kvcore.http.bodies import BodyParser
 from kvcore.http.exceptions import handle_exception
-from kvcore.http.large_bodies import BodyParser
 from kvcore.http.middleware import Middleware
 from kvcore.http.openapi import openapi_config
 from kvcore.http.rate_limit import Limiter
@@ -37,6 +37,7 @@ from kvcore.http.routes.keys import KeysController
 from kvcore.http.routes.kv import JsonValueController, RawValueController
 from kvcore.http.routes.pages import OpenApiJson, SwaggerUi, explain_problem, page_handlers
 from kvcore.http.routing import KEY_PATH, RouteTable
+from kvcore.http.scope import DEPENDENCIES
 from kvcore.node.runtime import Instance, Node, WorkerInstance
 from kvcore.registry import PluginRegistry
 
@@ -141,7 +142,10 @@ def _build_node_litestar(plugin_handlers: Sequence[ControllerRouterHandler]) -> 
 def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAPIConfig | None) -> Litestar:
     app = Litestar(
         handlers,
-        dependencies=build_plugin_providers(),
+        dependencies={  # for the routes of plugins, which can use all other names for their own parameters
+            "service": Provide(_provide_service, sync_to_thread=False),
+            "grant": Provide(_provide_grant, sync_to_thread=False),
+        },
         exception_handlers={Exception: handle_exception},
         openapi_config=openapi,
         logging_config=None,
@@ -151,6 +155,14 @@ def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAP
         if route.path == KEY_PATH:
             route.path_format = RAW_PREFIX + "{key}"  # the path in the OpenAPI document
     return app
+
+
+def _provide_service(scope: Scope) -> Any:
+    return cast("Any", scope)[DEPENDENCIES]["service"]
+
+
+def _provide_grant(scope: Scope) -> Any:
+    return get_grant(scope)
 
 
 def _build_with_plugins(plugin_handlers: Sequence[ControllerRouterHandler]) -> Litestar:

@@ -8,85 +8,38 @@ arguments:
     data     a Struct: the JSON body
     body     a `Body`, for a handler that checks permissions first or parses large bodies
     request  Litestar's request
+    grant    what the token of the request allows
 
-Every other parameter is a dependency (`kvcore.http.dependencies`).
+Every other parameter names a part of the node, from `kvcore.http.scope.DEPENDENCIES`. These are not dependencies of
+Litestar, which would run each provider in a task. The handler would then begin to wait for its body some iterations of
+the event loop later. Until then the request counts for `limits.concurrent_requests`, so a burst of uploads that send no
+body could get other requests refused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from types import UnionType
-from typing import Any, Final, Generic, TypeVar, cast, get_args, get_type_hints
+from typing import Any, Final, cast, get_args, get_type_hints
 
 import msgspec
-from litestar.di import NamedDependency
 from litestar.handlers import HTTPRouteHandler
 from litestar.types import ASGIApp, Method
 
-from kvcore.config.settings import LimitSettings
-from kvcore.http.auth import AccessRule, OpenSetting
-from kvcore.http.dependencies import get_dependency, provide_together
-from kvcore.http.large_bodies import BodyParser
+from kvcore.http.auth import AccessRule, OpenSetting, get_grant
+from kvcore.http.bodies import Body
 from kvcore.http.openapi import describe_operation
-from kvcore.http.requests import (
-    AnyRequest,
-    estimate_parsed_bytes,
-    parse_many,
-    parse_path_suffix,
-    parse_query,
-    read_body,
-)
+from kvcore.http.requests import AnyRequest, parse_path_suffix, parse_query
 from kvcore.http.responses import NO_STORE, json_response
 from kvcore.http.routing import WAITS_FOR_EVENTS, hide_key
-from kvcore.node.memory import wait_for_memory
-from kvcore.wire.decoding import json_decoder
+from kvcore.http.scope import DEPENDENCIES
 from kvcore.wire.kv import NoQuery
-from kvcore.wire.problems import ProblemName
-from kvcore.wire.validation.strict_json import parse_json
 
-__all__ = ("Body", "endpoint")
+__all__ = ("endpoint",)
 
-T = TypeVar("T")
-Item = TypeVar("Item")
 Handler = Callable[..., Awaitable[Any]]
 
-_NOT_DEPENDENCIES: Final = frozenset(("path", "query", "data", "body", "request", "return"))
-_MAX_DATA_BYTES: Final = 512 << 10
-"""The limit for a body without values. Such a body is parsed in the event loop, and then needs 15 times its size."""
-
-
-class Body(Generic[T]):
-    """A request body of the type `T` that is not read yet. The methods raise `InvalidRequestError`."""
-
-    def __init__(self, request: AnyRequest, schema: type[T]) -> None:
-        self._request, self._schema = request, schema
-
-    async def read(
-        self, max_bytes: int, *, too_large: ProblemName = "body-too-large", source: str = "limits.batch_bytes"
-    ) -> bytes:
-        """Return the bytes. If there are more than `max_bytes`, the error names `source` as the origin of the limit."""
-        return await read_body(
-            self._request.receive, self._request.scope["headers"], max_bytes, too_large=too_large, source=source
-        )
-
-    async def parse(self, limits: LimitSettings) -> T:
-        """Return the parsed JSON."""
-        source = "limits.batch_bytes" if limits.batch_bytes <= _MAX_DATA_BYTES else "the limit of this route"
-        body = await self.read(min(limits.batch_bytes, _MAX_DATA_BYTES), source=source)
-        data: T = parse_json(body, json_decoder(self._schema))
-        return data
-
-    async def read_many(self, limits: LimitSettings) -> bytes:
-        """Return the bytes of many operations or entries, once there is memory to parse them."""
-        body = await self.read(limits.batch_bytes)
-        await wait_for_memory(estimate_parsed_bytes(body, limits))
-        return body
-
-    async def parse_many(
-        self, parser: BodyParser, limits: LimitSettings, convert: Callable[[Any], Item]
-    ) -> dict[str, Item]:
-        """Return the converted entries by key."""
-        return await parser(parse_many, await self.read_many(limits), json_decoder(self._schema), limits, convert)
+_NOT_DEPENDENCIES: Final = frozenset(("path", "query", "data", "body", "request", "grant", "return"))
 
 
 def endpoint(
@@ -119,7 +72,6 @@ def endpoint(
 
     def decorate(function: Handler) -> HTTPRouteHandler:
         types = get_type_hints(function)
-        dependencies = tuple(name for name in types if name not in _NOT_DEPENDENCIES)
         result = get_args(types["return"])[0] if isinstance(types["return"], UnionType) else types["return"]
         operation = describe_operation(
             responses or {200: result},
@@ -128,16 +80,14 @@ def endpoint(
             headers=headers,
             body=_get_body_type(types),
         )
-        handler = _wrap(function, path, types, cache_control)
         return HTTPRouteHandler(
             hide_key(path),
             http_method=method,
             status_code=200,
             operation_id=operation_id,
             operation_class=operation,
-            dependencies={"dependencies": provide_together(dependencies)},
             opt={"access": access, "open_if": open_if, WAITS_FOR_EVENTS: waits_for_events},
-        )(handler)
+        )(_wrap(function, path, types, cache_control))
 
     return decorate
 
@@ -150,9 +100,13 @@ def _wrap(function: Handler, path: str, types: Mapping[str, Any], cache_control:
     """Return a handler that parses the request, calls the function and encodes its result."""
     prefix = path.partition("{")[0].encode()
     query_type, body_type = types.get("query", NoQuery), _get_body_type(types)
+    dependencies = types.keys() - _NOT_DEPENDENCIES
 
-    async def handle(self: object, request: AnyRequest, dependencies: NamedDependency[Any]) -> ASGIApp:
-        scope, arguments = request.scope, dependencies
+    async def handle(self: object, request: AnyRequest) -> ASGIApp:
+        scope: Any = request.scope
+        arguments = {name: scope[DEPENDENCIES][name] for name in dependencies}
+        if "grant" in types:
+            arguments["grant"] = get_grant(scope)
         if "path" in types:
             arguments["path"] = types["path"](parse_path_suffix(scope["raw_path"], prefix))
         query = parse_query(scope["query_string"], query_type)
@@ -163,7 +117,7 @@ def _wrap(function: Handler, path: str, types: Mapping[str, Any], cache_control:
         if "body" in types:
             arguments["body"] = Body(request, body_type)
         elif "data" in types:
-            arguments["data"] = await Body(request, body_type).parse(get_dependency(scope, "limits"))
+            arguments["data"] = await Body(request, body_type).parse()
         result = await function(self, **arguments)
         return cast("ASGIApp", result) if callable(result) else json_response(result, cache_control)
 

@@ -8,12 +8,10 @@ from litestar.types import Receive, Send
 
 from kvcore.http.problems import problem_response
 from kvcore.http.responses import asgi_headers
+from kvcore.http.scope import ABORT
 from kvcore.node.memory import SMALL_BYTES, MemoryClaim, NoMemoryError
 
-__all__ = ("ABORT", "meter_receive", "meter_send")
-
-ABORT: Final = "kvcore.abort"
-"""In the scope: a function of our server that closes the connection at once. Other servers do not provide it."""
+__all__ = ("meter_receive", "meter_send")
 
 _BODY_COPIES: Final = 2
 """A body is in memory twice: as it has arrived, and as the values that are taken from it."""
@@ -26,21 +24,18 @@ _MAX_AHEAD_BYTES: Final = 8 << 20
 def meter_receive(claim: MemoryClaim, scope: Any, receive: Receive) -> Receive:
     """Return a `receive` that waits for the memory of the body before it reads. It may raise `NoMemoryError`."""
     # The body of a GET is only discarded. Otherwise a client without a token could claim memory by announcing a body.
-    has_started, more_body = scope["method"] == "GET", True
+    has_started = scope["method"] == "GET"
     claimed_bytes = needed_bytes = 0
 
     async def receive_body() -> Any:
-        nonlocal has_started, more_body, claimed_bytes, needed_bytes
-        if not more_body:
-            return await receive()  # waits for the client to disconnect
+        nonlocal has_started, claimed_bytes, needed_bytes
         if not has_started:
             has_started, claimed_bytes = True, _BODY_COPIES * (_content_length(scope["headers"]) or 0)
             await claim.wait_for(claimed_bytes)
         event: Any = await receive()
-        more_body = bool(event.get("more_body"))
         needed_bytes += _BODY_COPIES * len(event.get("body", b""))
         if (growth_bytes := needed_bytes - claimed_bytes) > 0:  # the body is chunked, so its length is not known
-            if more_body and needed_bytes > SMALL_BYTES:
+            if event.get("more_body") and needed_bytes > SMALL_BYTES:
                 growth_bytes = max(_MIN_GROWTH_BYTES, needed_bytes)
             claimed_bytes += growth_bytes
             await claim.wait_for(growth_bytes)
@@ -74,7 +69,7 @@ def meter_send(claim: MemoryClaim, scope: Any, send: Send) -> Send:
         elif error := _count_response(claim, len(message.get("body", b""))):
             is_dropped = True
             if ABORT not in scope:
-                raise error  # any server closes the connection if a response fails after it has begun
+                raise error  # another server closes the connection if a response fails after it has begun
             scope[ABORT]()
         else:
             await send(message)

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
+from litestar import Litestar
 from litestar.handlers import BaseRouteHandler
-from litestar.types import ASGIApp, HTTPScope, Message, Receive, Send
+from litestar.types import HTTPScope, Message, Receive, Send
 
 from kvcore.backends.tracer import (
     REQUEST_CONTEXT,
@@ -27,14 +28,13 @@ from kvcore.backends.tracer import (
 from kvcore.errors import KvcoreError
 from kvcore.http.auth import RequestAuthorizer, get_request_key
 from kvcore.http.cors import Cors
-from kvcore.http.dependencies import DEPENDENCIES
 from kvcore.http.metering import meter_receive, meter_send
-from kvcore.http.monitor import RequestMonitor, is_request_id
+from kvcore.http.monitor import RequestMonitor
 from kvcore.http.problems import internal_error, problem_response, shutdown_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.responses import Response, asgi_headers, build_common_headers
 from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key
-from kvcore.http.scope import LONG_LIVED, ORIGINAL_METHOD, REQUESTER, SAMPLED
+from kvcore.http.scope import DEPENDENCIES, IS_HEAD, LONG_LIVED, REQUESTER, SAMPLED
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
@@ -51,7 +51,7 @@ class Middleware:
 
     def __init__(
         self,
-        app: ASGIApp,
+        app: Litestar,
         instance: Instance,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
@@ -74,37 +74,32 @@ class Middleware:
         started_at = time.perf_counter()
         scope = self._prepare_scope(server_scope)
         request_id, span = self._begin_trace(server_scope)
-        status, waited_s, requester = 0, 0.0, scope.get(REQUESTER)
+        sender = _Sender(server_scope, send, request_id, self.cors.get_headers(scope))
+        waited_s, requester = 0.0, scope.get(REQUESTER)
         # A plugin's background task may write after the response. Its client cannot abandon that write any more.
-        CURRENT_REQUESTER.set(lambda: None if status else requester)
-
-        async def send_with_headers(message: Message) -> None:
-            nonlocal status
-            if message["type"] == "http.response.start":
-                status = message["status"]
-                common_headers = build_common_headers() % request_id + self.cors.get_headers(scope)
-                message["headers"] = _add_headers(message.get("headers", ()), common_headers)
-            await send(message)
-
+        CURRENT_REQUESTER.set(lambda: None if sender.status else requester)
         self.monitor.in_progress += 1
         try:
             with MemoryClaim(self._memory) as claim:
                 handler = self._routes.find_handler(scope["method"], scope["path"])
                 if response := await self._admit(scope, handler):
-                    await response(scope, receive, send_with_headers)
+                    await response(scope, receive, sender)
                 elif handler and handler.opt.get(WAITS_FOR_EVENTS):
-                    waited_s = await self._wait_for_events(scope, receive, send_with_headers)
-                    status = status or _CLIENT_CLOSED
+                    waited_s = await self._wait_for_events(scope, receive, sender)
+                    sender.status = sender.status or _CLIENT_CLOSED
                 else:
                     metered_receive = self._track_upload(meter_receive(claim, scope, receive), scope["path"])
-                    metered_send = meter_send(claim, scope, send_with_headers)
-                    await self._run_litestar(scope, metered_receive, metered_send, server_scope=server_scope)
+                    await self._app(scope, metered_receive, meter_send(claim, scope, sender))
         except asyncio.CancelledError:  # the node stops without waiting for its requests
-            if not status:
-                await shutdown_response()(scope, receive, send_with_headers)
+            if not sender.status:
+                await shutdown_response()(scope, receive, sender)
+        except (Exception, SystemExit) as error:  # in a task, SystemExit would stop the event loop
+            if sender.status:  # only the server can break off a response
+                raise RuntimeError("a route failed after its response had begun") from error
+            await internal_error(get_request_key(scope), error)(scope, receive, sender)
         finally:
             self.monitor.in_progress -= 1
-            self._record(scope, span, status or 500, time.perf_counter() - started_at, waited_s)
+            self._record(scope, span, sender.status or 500, time.perf_counter() - started_at, waited_s)
 
     def _prepare_scope(self, scope: Any) -> Any:
         """Return the scope for Litestar.
@@ -116,13 +111,12 @@ class Middleware:
         if scope["method"] == "HEAD":
             handlers = self._routes.find(scope["path"])
             if "GET" in handlers and "HEAD" not in handlers:
-                return scope | {"method": "GET", ORIGINAL_METHOD: "HEAD"}
+                return scope | {"method": "GET", IS_HEAD: True}
         return scope
 
     def _begin_trace(self, scope: Any) -> tuple[bytes, Span | None]:
         """Put the id and the trace of a request into `REQUEST_CONTEXT`. Return the id, and a span if it is sampled."""
-        ids = (value for name, value in scope["headers"] if name == b"x-request-id" and is_request_id(value))
-        request_id = self.monitor.request_id(next(ids, None))
+        request_id = self.monitor.request_id(dict(scope["headers"]).get(b"x-request-id"))
         traceparents = [value for name, value in scope["headers"] if name == b"traceparent"]
         traceparent = parse_traceparent(traceparents[0]) if len(traceparents) == 1 else ""
         span = None
@@ -147,8 +141,6 @@ class Middleware:
             self.limiter.check_token(await self.authorizer.authorize(scope))
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
-        except Exception as error:  # noqa: BLE001 - it is logged
-            return internal_error("", error)
         return None if handler else self._routes.respond_without_handler(scope["method"], scope["path"])
 
     def _track_upload(self, receive: Receive, path: str) -> Receive:
@@ -175,33 +167,6 @@ class Middleware:
 
         return receive_body
 
-    async def _run_litestar(self, scope: Any, receive: Receive, send: Send, *, server_scope: Any) -> None:
-        """Let Litestar serve a request, and turn the errors that it does not catch into a response.
-
-        The route of a plugin may respond with a stream that is silent or endless. The stream must end when nobody reads
-        it, or it would count as a request in progress until the node stops. So a stream is marked as `LONG_LIVED`, and
-        its response to HEAD ends right after the headers.
-        """
-        has_started = drops_body = False
-
-        async def send_and_watch(message: Message) -> None:
-            nonlocal has_started, drops_body
-            if drops_body:
-                return
-            has_started = True
-            await send(message)
-            if message["type"] == "http.response.start" and _is_stream(message):
-                server_scope[LONG_LIVED] = True
-                if drops_body := server_scope["method"] == "HEAD":
-                    await send({"type": "http.response.body", "body": b"", "more_body": False})
-
-        try:
-            await self._app(scope, receive, send_and_watch)
-        except (Exception, SystemExit) as error:  # in a task, SystemExit would stop the event loop
-            if has_started:  # only the server can break off a response
-                raise RuntimeError("a route failed after its response had begun") from error
-            await internal_error(get_request_key(scope), error)(scope, receive, send)
-
     async def _wait_for_events(self, scope: Any, receive: Receive, send: Send) -> float:
         """Serve a route with `WAITS_FOR_EVENTS` while its client is connected. Return how many seconds that took."""
 
@@ -214,7 +179,7 @@ class Middleware:
         self.monitor.in_progress -= 1
         try:
             async with asyncio.TaskGroup() as tasks:
-                response_task = tasks.create_task(self._run_litestar(scope, receive, send, server_scope=scope))
+                response_task = tasks.create_task(self._app(scope, receive, send))
                 disconnect_task = tasks.create_task(cancel_on_disconnect())
                 response_task.add_done_callback(lambda _: disconnect_task.cancel())
         finally:
@@ -234,14 +199,36 @@ class Middleware:
             span.end({"http.response.status_code": status, "kvcore.operation": operation}, failure)
 
 
-def _add_headers(headers: Iterable[tuple[bytes, bytes]], common: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the headers of a response, and the common headers that the response has not set itself."""
-    headers = list(headers)
-    names = {name.lower() for name, _ in headers} - {b"vary"}  # `Vary` is a list, so it may appear twice
-    return headers + [header for header in asgi_headers(common) if header[0] not in names]
+class _Sender:
+    """The `send` of one request. It adds the common headers that the response has not set itself.
 
+    The route of a plugin may respond with a stream that is silent or endless. The stream must end when nobody reads it,
+    or it would count as a request in progress until the node stops. So a stream is marked as `LONG_LIVED`, and its
+    response to HEAD ends right after the headers.
 
-def _is_stream(start: Any) -> bool:
-    """Return True if the first message of a response announces a body of unknown length."""
-    has_length = any(name.lower() == b"content-length" for name, _ in start.get("headers", ()))
-    return not has_length and start["status"] not in (204, 304)
+    Attributes:
+        status: The status of the response, or 0 until the response begins.
+    """
+
+    def __init__(self, server_scope: Any, send: Send, request_id: bytes, cors_headers: bytes) -> None:
+        self.status = 0
+        self._scope, self._send = server_scope, send
+        self._request_id, self._cors_headers = request_id, cors_headers
+        self._has_ended = False
+
+    async def __call__(self, message: Message) -> None:
+        if message["type"] != "http.response.start":
+            if not self._has_ended:
+                await self._send(message)
+            return
+        self.status, headers = message["status"], list(message.get("headers", ()))
+        names = {name.lower() for name, _ in headers} - {b"vary"}  # `Vary` is a list, so it may appear twice
+        common_headers = asgi_headers(build_common_headers() % self._request_id + self._cors_headers)
+        message["headers"] = headers + [header for header in common_headers if header[0] not in names]
+        await self._send(message)
+        is_stream = b"content-length" not in names and self.status not in (204, 304)
+        if is_stream:
+            self._scope[LONG_LIVED] = True
+            if self._scope["method"] == "HEAD":
+                self._has_ended = True
+                await self._send({"type": "http.response.body", "body": b"", "more_body": False})

@@ -14,11 +14,11 @@ from litestar.types import HTTPScope
 from kvcore.node.logs import log_fields
 from kvcore.node.runtime import Instance
 
-__all__ = ("RequestMonitor", "is_request_id")
+__all__ = ("RequestMonitor",)
 
 logger = logging.getLogger(__name__)
 
-is_request_id: Final = re.compile(rb"[!-~]{1,128}").fullmatch
+_REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}").fullmatch
 
 
 class RequestMonitor:
@@ -50,7 +50,7 @@ class RequestMonitor:
 
     def request_id(self, header: bytes | None) -> bytes:
         """Return the `X-Request-Id` that the client has sent if it is valid, or else a new id."""
-        return header if header and is_request_id(header) else next(self._ids)
+        return header if header and _REQUEST_ID(header) else next(self._ids)
 
     def log(self, scope: HTTPScope, key: str, operation: str, status: int, seconds: float) -> None:
         """Write a line of the access log."""

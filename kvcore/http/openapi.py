@@ -22,7 +22,7 @@ from litestar.router import Router
 
 from kvcore import __version__
 from kvcore.model import JSON
-from kvcore.wire.kv import MERGE_PATCH, Data, NoQuery
+from kvcore.wire.kv import MERGE_PATCH, Data
 from kvcore.wire.problems import Problem
 
 __all__ = ("DOCS_ACCESS", "describe_operation", "openapi_config")
@@ -66,10 +66,10 @@ It is not written as a `oneOf`, because client generators would make a class for
 def describe_operation(
     responses: Mapping[int, Any],
     *,
-    path: type[msgspec.Struct] = NoQuery,
-    query: type[msgspec.Struct] = NoQuery,
-    headers: type[msgspec.Struct] = NoQuery,
-    body: Any = None,
+    path: type[msgspec.Struct],
+    query: type[msgspec.Struct],
+    headers: type[msgspec.Struct],
+    body: Any,
 ) -> type[Operation]:
     """Return the description of an operation, for the parameter `operation_class` of its handler.
 

@@ -10,15 +10,11 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 from litestar import Request
-from litestar.types import Receive
 
 from kvcore.config.settings import LimitSettings
-from kvcore.http.headers import RawHeaders
-from kvcore.http.problems import BodyTooLargeError
 from kvcore.model import Limits
 from kvcore.wire.decoding import JsonDecoder, convert, json_decoder
 from kvcore.wire.kv import PatchBody, PatchData, PatchFields, PutBody, PutData
-from kvcore.wire.problems import ProblemName
 from kvcore.wire.validation.errors import InvalidRequestError, truncate_message
 from kvcore.wire.validation.json_errors import describe_invalid_utf8
 from kvcore.wire.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body, decode_unchecked
@@ -31,13 +27,11 @@ __all__ = (
     "decode_many",
     "decode_query_component",
     "estimate_parsed_bytes",
-    "parse_many",
     "parse_patch",
     "parse_path_suffix",
     "parse_put",
     "parse_query",
     "percent_decode",
-    "read_body",
 )
 
 RAW_PREFIX: Final = "/kv/"
@@ -195,28 +189,6 @@ def body_limit(limits: Limits) -> int:
     return limits.max_value_bytes + _MAX_ESCAPE_BYTES * limits.max_key_bytes + _ENVELOPE_BYTES
 
 
-async def read_body(receive: Receive, headers: RawHeaders, limit: int, *, too_large: ProblemName, source: str) -> bytes:
-    """Read a body.
-
-    Raises:
-        BodyTooLargeError: it has more than `limit` bytes. The response is the problem `too_large`, and names `source`.
-        InvalidRequestError: the connection closed before the body was complete.
-    """
-    content_length = int(next((value for name, value in headers if name == b"content-length"), b"0"))
-    parts: list[bytes] = []
-    received_bytes, more = 0, content_length <= limit
-    while more and received_bytes <= limit:
-        event = await receive()
-        if event["type"] != "http.request":
-            raise InvalidRequestError("the connection closed before the body was complete")
-        parts.append(event["body"])
-        received_bytes += len(parts[-1])
-        more = event["more_body"]
-    if received_bytes > limit or content_length > limit:
-        raise BodyTooLargeError(limit, problem=too_large, source=source)
-    return b"".join(parts)
-
-
 def parse_put(body: bytes) -> PutData:
     """Parse the body of `PUT /kv`.
 
@@ -270,18 +242,6 @@ def estimate_parsed_bytes(body: bytes, limits: LimitSettings) -> int:
     # Python stores four bytes for each character of a key that has a single emoji.
     wide_bytes = 0 if body.isascii() and b"\\u" not in body else 3 * len(body)
     return min(body.count(b"{"), limits.batch_operations) * _OPERATION_BYTES + wide_bytes
-
-
-def parse_many(
-    body: bytes, decoder: JsonDecoder[Any], limits: LimitSettings, convert: Callable[[Any], T]
-) -> dict[str, T]:
-    """Parse a body whose only member is a list of entries, and convert each. Return the results by key.
-
-    Raises:
-        InvalidRequestError: the body is invalid, has a key twice, or has too many entries.
-    """
-    ((name, items),) = msgspec.structs.asdict(decode_many(body, decoder, limits)).items()
-    return dict(zip((item.key for item in items), convert_many(name, items, convert, unique_keys=True), strict=True))
 
 
 def decode_many(body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> Q:

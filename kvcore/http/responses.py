@@ -10,10 +10,10 @@ import msgspec
 from litestar.types import Receive, Scope, Send
 
 from kvcore.http.headers import http_date
-from kvcore.http.large_bodies import LARGE_RESPONSE_BYTES
 
 __all__ = (
     "CLOSE",
+    "LARGE_RESPONSE_BYTES",
     "NO_CACHE",
     "NO_STORE",
     "Response",
@@ -23,6 +23,8 @@ __all__ = (
     "make_response",
 )
 
+LARGE_RESPONSE_BYTES: Final = 64 * 1024
+"""Copying a larger value into a response takes about as long as serving another request."""
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
 CLOSE: Final = b"connection: close\r\n"
 NO_CACHE: Final = b"cache-control: no-cache\r\n"

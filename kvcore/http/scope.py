@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("LONG_LIVED", "ORIGINAL_METHOD", "REQUESTER", "SAMPLED")
+__all__ = ("ABORT", "DEPENDENCIES", "IS_HEAD", "LONG_LIVED", "REQUESTER", "SAMPLED")
 
+ABORT: Final = "kvcore.abort"
+"""Set by the server: a function that closes the connection at once."""
 REQUESTER: Final = "kvcore.requester"
 """Set by the server: the `Requester`, which tells whether the client has gone."""
 SAMPLED: Final = "kvcore.sampled"
 """Set by the server: whether the request gets spans, if the fast path has decided that already."""
 LONG_LIVED: Final = "kvcore.long_lived"
 """Set by the application: True if the response may never end, so the server must not wait for its end."""
-ORIGINAL_METHOD: Final = "kvcore.original_method"
-"""Set by the middleware: "HEAD", if the handler of GET serves a HEAD request. The server leaves out the body."""
+IS_HEAD: Final = "kvcore.is_head"
+"""Set by the middleware: True if the handler of GET serves a HEAD request. The server leaves out the body."""
+DEPENDENCIES: Final = "kvcore.dependencies"
+"""Set by the middleware: the parts of the node that handlers can ask for, by name. `kvcore.http.app` lists them.
+
+They travel with each request, so a Litestar application holds no node, and many nodes can share one application.
+"""

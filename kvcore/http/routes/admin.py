@@ -20,11 +20,11 @@ from kvcore.backends.authenticator import Grant
 from kvcore.config import describe
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError
-from kvcore.http.endpoint import Body, endpoint
+from kvcore.http.bodies import Body
+from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import check_json_headers, parse_read_headers, parse_write_headers
-from kvcore.http.large_bodies import BodyParser
 from kvcore.http.problems import problem_response
-from kvcore.http.requests import AnyRequest
+from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
@@ -33,6 +33,7 @@ from kvcore.node.service import KeyValueService, RestoreStatus
 from kvcore.registry import PluginRegistry
 from kvcore.wire import admin as wire
 from kvcore.wire.cluster import Cluster
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.history import ErasedCount, ErasedPage, EraseQuery
 from kvcore.wire.kv import Data, embed_value
 from kvcore.wire.validation.entries import parse_embedded_value
@@ -141,18 +142,13 @@ class MaintenanceController(_AdminController):
 
     @endpoint("POST", "/admin/restore", operation_id="restoreEntries", access="admin")
     async def restore_entries(
-        self,
-        body: Body[wire.RestoreRequest],
-        service: KeyValueService,
-        grant: Grant,
-        limits: LimitSettings,
-        parser: BodyParser,
+        self, body: Body[wire.RestoreRequest], service: KeyValueService, grant: Grant
     ) -> wire.RestoreResults:
         """Restore keys with their old versions.
 
         The store keeps what is newer. Repeating the request is safe.
         """
-        entries = await body.parse_many(parser, limits, _parse_entry)
+        entries = await body.parse_many(_parse_entries)
         with _audit_log(grant, "restore entries") as audit:
             results = list(map(_restore_result, entries, await service.restore(entries, caller=grant.name)))
             audit.result = _summarize(results)
@@ -287,6 +283,12 @@ def _is_valid_json(entry: Entry) -> bool:
     except InvalidRequestError:
         return False
     return True
+
+
+def _parse_entries(body: bytes, limits: LimitSettings) -> dict[str, Entry]:
+    items = decode_many(body, json_decoder(wire.RestoreRequest), limits).entries
+    entries = convert_many("entries", items, _parse_entry, unique_keys=True)
+    return {item.key: entry for item, entry in zip(items, entries, strict=True)}
 
 
 def _parse_entry(entry: wire.RestoreEntry) -> Entry:

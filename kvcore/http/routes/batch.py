@@ -15,9 +15,9 @@ from msgspec import UNSET, Raw
 from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import ForbiddenError, KvcoreError
-from kvcore.http.endpoint import Body, endpoint
+from kvcore.http.bodies import Body
+from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import RawHeaders, bypasses_cache, check_json_type, is_idempotency_key, parse_write_headers
-from kvcore.http.large_bodies import BodyParser
 from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
 from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
@@ -86,7 +86,6 @@ class BatchController(Controller):
         service: KeyValueService,
         grant: Grant,
         limits: LimitSettings,
-        parser: BodyParser,
         metrics: Metrics,
     ) -> Response:
         """Do many operations.
@@ -97,7 +96,7 @@ class BatchController(Controller):
         """
         runner, headers = BatchRunner(service, limits, metrics, grant, query.ack), request.scope["headers"]
         idempotency_key = runner.check_head(headers)
-        operations, is_atomic = await parser(parse_batch, await body.read_many(limits), limits, idempotency_key)
+        operations, is_atomic = await body.parse_many(parse_batch, idempotency_key)
         return await runner.run(operations, is_atomic, idempotency_key, headers)
 
 

@@ -21,7 +21,7 @@ from kvcore.http.rate_limit import Limiter
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_STORE, asgi_headers
 from kvcore.http.routes.keys import decode_cursor, encode_cursor, truncate_page
-from kvcore.http.scope import LONG_LIVED, ORIGINAL_METHOD
+from kvcore.http.scope import IS_HEAD, LONG_LIVED
 from kvcore.http.sse import (
     STREAM_HEADERS,
     accepts_events,
@@ -118,7 +118,7 @@ class _WatchResponse:
     ) -> None:
         self._node, self._feed, self._authorizer, self._limiter = node, feed, authorizer, limiter
         self._scope, self._query = scope, query
-        self._is_stream = accepts_events(scope) and scope.get(ORIGINAL_METHOD) != "HEAD"
+        self._is_stream = accepts_events(scope) and IS_HEAD not in scope
         scope[LONG_LIVED] = self._is_stream or query.wait > 0
         self._limit = MAX_CHANGES if self._is_stream else query.limit
         self._has_started = False

@@ -7,7 +7,6 @@ from typing import Final
 from litestar import Controller
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
-from kvcore import backends
 from kvcore.http.endpoint import endpoint
 from kvcore.http.problems import problem
 from kvcore.http.rate_limit import RateLimit
@@ -39,7 +38,7 @@ class MetricsPage:
 
     def render(self) -> bytes:
         """Return the current text, or the previous text if the rate limit is reached."""
-        if not self._text or not self._limit.take(""):
+        if not self._limit.take(""):
             self._text = generate_latest(self._registry)
         return self._text
 
@@ -116,26 +115,19 @@ class CacheStatsController(Controller):
     @endpoint("GET", "/cache/stats", operation_id="getCacheStats", access="token")
     async def cache_stats(self, administration: Administration, metrics: Metrics) -> CacheStats:
         """Return the size and the hit rate of the cache."""
-        return _cache_stats(await administration.cache_stats(), _node_stats(metrics))
-
-
-def _cache_stats(stats: backends.CacheStats, node: NodeCacheStats) -> CacheStats:
-    return CacheStats(
-        keys_count=stats.keys_count,
-        max_keys_limit=stats.max_keys,
-        memory_used_bytes=stats.memory_used_bytes,
-        max_memory_bytes=stats.max_memory_bytes,
-        cache_hits=stats.hits,
-        cache_misses=stats.misses,
-        hit_rate=_hit_rate(stats.hits, stats.misses),
-        evictions=stats.evictions,
-        node=node,
-    )
-
-
-def _node_stats(metrics: Metrics) -> NodeCacheStats:
-    hits, misses = get_read_counts(metrics)
-    return NodeCacheStats(cache_hits=hits, cache_misses=misses, hit_rate=_hit_rate(hits, misses))
+        stats = await administration.cache_stats()
+        hits, misses = get_read_counts(metrics)
+        return CacheStats(
+            keys_count=stats.keys_count,
+            max_keys_limit=stats.max_keys,
+            memory_used_bytes=stats.memory_used_bytes,
+            max_memory_bytes=stats.max_memory_bytes,
+            cache_hits=stats.hits,
+            cache_misses=stats.misses,
+            hit_rate=_hit_rate(stats.hits, stats.misses),
+            evictions=stats.evictions,
+            node=NodeCacheStats(cache_hits=hits, cache_misses=misses, hit_rate=_hit_rate(hits, misses)),
+        )
 
 
 def _hit_rate(hits: int, misses: int) -> float:

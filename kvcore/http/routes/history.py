@@ -9,10 +9,10 @@ from typing import Final
 from litestar import Controller
 
 from kvcore.backends.authenticator import Grant
-from kvcore.config.settings import LimitSettings
 from kvcore.errors import NotInHistoryError, after_changes
 from kvcore.http.auth import set_request_key
-from kvcore.http.endpoint import Body, endpoint
+from kvcore.http.bodies import Body
+from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import check_json_headers, check_json_type, parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import Response
@@ -68,12 +68,7 @@ class HistoryController(Controller):
         responses={200: WriteResponse, 201: WriteResponse},
     )
     async def revert_key(
-        self,
-        request: AnyRequest,
-        body: Body[wire.VersionQuery],
-        service: KeyValueService,
-        grant: Grant,
-        limits: LimitSettings,
+        self, request: AnyRequest, body: Body[wire.VersionQuery], service: KeyValueService, grant: Grant
     ) -> Response:
         """Write a version of a key again.
 
@@ -83,7 +78,7 @@ class HistoryController(Controller):
         headers = parse_write_headers(request.scope["headers"])
         check_json_type(headers.content_type)
         grant.check_scope("write")
-        data = await body.parse(limits)
+        data = await body.parse()
         set_request_key(request.scope, data.key)
         grant.check("read", data.key)
         grant.check("write", data.key)
@@ -128,13 +123,7 @@ class HistoryController(Controller):
 
     @endpoint("POST", "/undo", operation_id="undoDeletion", access="token")
     async def undo_deletion(
-        self,
-        *,
-        request: AnyRequest,
-        body: Body[wire.UndoRequest],
-        service: KeyValueService,
-        grant: Grant,
-        limits: LimitSettings,
+        self, request: AnyRequest, body: Body[wire.UndoRequest], service: KeyValueService, grant: Grant
     ) -> wire.UndoPage:
         """Bring back the keys of a deletion by prefix.
 
@@ -143,7 +132,7 @@ class HistoryController(Controller):
         """
         check_json_headers(request.scope["headers"], "an undo")
         grant.check_scope("write")
-        data = await body.parse(limits)
+        data = await body.parse()
         _check_deletion_id(data.id)  # the pattern of the schema allows a final line break
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
         with after_changes(after is not None and not data.dry_run):

@@ -1,14 +1,11 @@
-"""One key: `/kv` with JSON values, and `/kv/{key}` or `/raw` with any bytes.
-
-`/kv/{key}` reads the key from the undecoded path. A router would take `//` and `%2F` for `/`, and so change the key.
-"""
+"""One key: `/kv` with JSON values, and `/kv/{key}` or `/raw` with any bytes."""
 
 from __future__ import annotations
 
 import re
 import time
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from litestar import Controller
@@ -18,26 +15,14 @@ from msgspec import Raw
 from kvcore.backends.authenticator import Grant, Scope
 from kvcore.errors import ConditionFailedError, KvcoreError
 from kvcore.http.auth import get_grant, set_request_key
-from kvcore.http.endpoint import Body, endpoint
-from kvcore.http.headers import (
-    http_date,
-    matches_strongly,
-    parse_read_headers,
-    parse_write_headers,
-    split_if_match,
-)
-from kvcore.http.large_bodies import BodyParser
+from kvcore.http.bodies import Body
+from kvcore.http.endpoint import endpoint
+from kvcore.http.headers import http_date, matches_strongly, parse_read_headers, parse_write_headers, split_if_match
 from kvcore.http.problems import KEY_NOT_FOUND, problem
 from kvcore.http.ranges import select_range
-from kvcore.http.requests import (
-    RAW_PREFIX,
-    AnyRequest,
-    body_limit,
-    parse_patch,
-    parse_put,
-)
+from kvcore.http.requests import RAW_PREFIX, AnyRequest, parse_patch, parse_put
 from kvcore.http.responses import NO_CACHE, Response, make_response
-from kvcore.http.scope import ORIGINAL_METHOD
+from kvcore.http.scope import IS_HEAD
 from kvcore.http.writes import (
     build_delete,
     build_json_write,
@@ -108,7 +93,7 @@ class JsonValueController(Controller):
         responses=_PUT_RESPONSES,
     )
     async def put_value(
-        self, request: AnyRequest, query: WriteQuery, body: Body[PutBody], service: KeyValueService, parser: BodyParser
+        self, request: AnyRequest, query: WriteQuery, body: Body[PutBody], service: KeyValueService
     ) -> Response:
         """Write a JSON value.
 
@@ -116,7 +101,7 @@ class JsonValueController(Controller):
         """
         grant, headers = get_grant(request.scope), parse_write_headers(request.scope["headers"])
         check_json_write_head(grant)
-        data = await parser(parse_put, await _read_envelope(body, service))
+        data = await body.parse_envelope(parse_put)
         set_request_key(request.scope, data.key)
         return await _write(service, build_json_write(data, grant, headers), query.ack, grant)
 
@@ -159,14 +144,7 @@ class JsonValueController(Controller):
         responses={200: PatchResponse},
     )
     async def patch_value(
-        self,
-        *,
-        request: AnyRequest,
-        query: WriteQuery,
-        body: Body[PatchBody],
-        service: KeyValueService,
-        grant: Grant,
-        parser: BodyParser,
+        self, request: AnyRequest, query: WriteQuery, body: Body[PatchBody], service: KeyValueService, grant: Grant
     ) -> Response:
         """Increment a counter, merge into a JSON value, or change the expiry.
 
@@ -174,7 +152,7 @@ class JsonValueController(Controller):
         """
         check_patch_head(grant, query.ack)
         headers = parse_write_headers(request.scope["headers"])
-        data = await parser(parse_patch, await _read_envelope(body, service))
+        data = await body.parse_envelope(parse_patch)
         set_request_key(request.scope, data.key)
         patch = build_patch(data, grant, headers)
         (result,) = await service.patch([patch], caller=grant.name)
@@ -195,21 +173,14 @@ class RawValueController(Controller):
         responses=_PUT_RESPONSES,
     )
     async def put_raw_value(
-        self,
-        *,
-        request: AnyRequest,
-        path: KeyPath,
-        query: RawPutQuery,
-        body: Body[bytes],
-        service: KeyValueService,
-        parser: BodyParser,
+        self, request: AnyRequest, path: KeyPath, query: RawPutQuery, body: Body[bytes], service: KeyValueService
     ) -> Response:
         """Write any bytes.
 
         The `Content-Type` of the request is stored with them. 201: `If-None-Match: *` created the key. 202: a durable
         queue has the write, and the store will have it soon.
         """
-        return await _put_raw(service, parser, request.scope, path.key, query, body)
+        return await _put_raw(service, request.scope, path.key, query, body)
 
     @endpoint(
         "GET",
@@ -220,11 +191,7 @@ class RawValueController(Controller):
         responses={200: bytes, 206: bytes, 304: None},
     )
     async def get_raw_value(
-        self,
-        request: AnyRequest,
-        path: KeyPath,
-        query: ReadQuery,
-        service: KeyValueService,
+        self, request: AnyRequest, path: KeyPath, query: ReadQuery, service: KeyValueService
     ) -> Response:
         """Read any value.
 
@@ -258,14 +225,7 @@ class RawValueController(Controller):
         responses={200: PatchResponse},
     )
     async def patch_raw_value(
-        self,
-        *,
-        request: AnyRequest,
-        path: KeyPath,
-        query: WriteQuery,
-        body: Body[Raw],
-        service: KeyValueService,
-        parser: BodyParser,
+        self, request: AnyRequest, path: KeyPath, query: WriteQuery, body: Body[Raw], service: KeyValueService
     ) -> Response:
         """Apply a JSON merge patch (RFC 7396).
 
@@ -277,8 +237,8 @@ class RawValueController(Controller):
         if headers.content_type.partition(b";")[0].strip().lower() != MERGE_PATCH.encode():
             detail = f"send a merge patch with Content-Type: {MERGE_PATCH}; for increment or ttl, use PATCH /kv"
             return problem("unsupported-media-type", detail, b"accept-patch: %s\r\n" % MERGE_PATCH.encode())
-        merge = await _read_value(body, service)
-        await parser(check_json, merge)
+        merge = await body.read_value()
+        await body.parser(check_json, merge)
         patch = Patch(
             path.key,
             merge=merge,
@@ -298,19 +258,13 @@ class RawValueController(Controller):
         responses=_PUT_RESPONSES,
     )
     async def put_raw_value_by_query(
-        self,
-        *,
-        request: AnyRequest,
-        query: KeyRawPutQuery,
-        body: Body[bytes],
-        service: KeyValueService,
-        parser: BodyParser,
+        self, request: AnyRequest, query: KeyRawPutQuery, body: Body[bytes], service: KeyValueService
     ) -> Response:
         """Write any bytes, with the key in the query.
 
         The same as `PUT /kv/{key}`. Proxies and clients normalize paths, but leave a query unchanged.
         """
-        return await _put_raw(service, parser, request.scope, query.key, query, body)
+        return await _put_raw(service, request.scope, query.key, query, body)
 
     @endpoint(
         "GET",
@@ -371,9 +325,9 @@ async def _read(
         return build_read_response(result, is_raw, now_s)
     if if_match is not None and not matches_strongly(if_match, entry.version):
         raise ConditionFailedError("the condition does not hold: the key has another version", version=entry.version)
-    if conditions.if_none_match and conditions.has_version(entry.version):
+    if conditions.has_version(entry.version):
         return build_read_response(result, is_raw, now_s, not_modified=True)
-    has_ranges = is_raw and ORIGINAL_METHOD not in scope  # HEAD ignores Range (RFC 9110, section 14.2)
+    has_ranges = is_raw and IS_HEAD not in scope  # HEAD ignores Range (RFC 9110, section 14.2)
     part = select_range(headers, entry.version, len(entry.value)) if has_ranges else None
     return build_read_response(result, is_raw, now_s, part=part)
 
@@ -430,15 +384,15 @@ def _validator_headers(version: Version, now_s: int) -> bytes:
 
 
 async def _put_raw(
-    service: KeyValueService, parser: BodyParser, scope: HTTPScope, key: str, query: RawPutQuery, body: Body[bytes]
+    service: KeyValueService, scope: HTTPScope, key: str, query: RawPutQuery, body: Body[bytes]
 ) -> Response:
     grant, headers = get_grant(scope), parse_write_headers(scope["headers"])
     set_request_key(scope, key)
     media_type = check_raw_write_head(key, headers.content_type, grant)
-    value = await _read_value(body, service)
+    value = await body.read_value()
     arguments = (value, key, media_type, query.ttl, headers)
     # Only JSON is parsed, so a large value of another type needs no thread.
-    write = await parser(build_raw_write, *arguments) if media_type == JSON else build_raw_write(*arguments)
+    write = await body.parser(build_raw_write, *arguments) if media_type == JSON else build_raw_write(*arguments)
     return await _write(service, write, query.ack, grant)
 
 
@@ -459,14 +413,3 @@ def _authorize(scope: HTTPScope, required_scope: Scope, key: str) -> Grant:
     grant = get_grant(scope)
     grant.check(required_scope, key)
     return grant
-
-
-async def _read_value(body: Body[Any], service: KeyValueService) -> bytes:
-    validator = service.validator
-    return await body.read(
-        validator.limits.max_value_bytes, too_large="value-too-large", source=validator.value_limit_source
-    )
-
-
-async def _read_envelope(body: Body[Any], service: KeyValueService) -> bytes:
-    return await body.read(body_limit(service.validator.limits), source=service.validator.value_limit_source)

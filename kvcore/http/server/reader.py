@@ -7,11 +7,9 @@ from urllib.parse import unquote
 
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser, parse_url
 
-from kvcore.http.metering import ABORT
 from kvcore.http.problems import problem
-from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
-from kvcore.http.scope import REQUESTER, SAMPLED
+from kvcore.http.scope import ABORT, REQUESTER, SAMPLED
 from kvcore.http.server.connections import NO_MEMORY, TINY_BYTES, LimitedConnection
 from kvcore.http.server.fast_path import FastRequest
 from kvcore.http.server.pipeline import Pipeline, Request, request_bytes
@@ -259,7 +257,7 @@ def _split_target(target: bytes) -> tuple[str, bytes, bytes]:
             raise ValueError("the target has no path")
         raw_path, query = url.path, url.query or b""
     path = raw_path.decode("ascii")
-    if len(path) <= _MAX_DECODED_CHARS and not path.startswith(RAW_PREFIX):
+    if len(path) <= _MAX_DECODED_CHARS:
         path = unquote(path)
     return path, raw_path, query
 

@@ -15,6 +15,7 @@ import msgspec
 
 from kvcore.backends.tracer import new_traceparent, parse_traceparent, should_sample
 from kvcore.errors import KvcoreError
+from kvcore.http.bodies import LARGE_BODY_BYTES
 from kvcore.http.browsers import get_page_headers, is_from_browser
 from kvcore.http.headers import (
     READ_OPTION_HEADERS,
@@ -24,7 +25,6 @@ from kvcore.http.headers import (
     parse_read_headers,
     parse_write_headers,
 )
-from kvcore.http.large_bodies import LARGE_BODY_BYTES
 from kvcore.http.monitor import RequestMonitor
 from kvcore.http.requests import parse_query
 from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version

@@ -7,9 +7,8 @@ from functools import partial
 from typing import TypeVar
 
 from kvcore.backends.authenticator import Grant
-from kvcore.http.large_bodies import LARGE_RESPONSE_BYTES
 from kvcore.http.requests import estimate_parsed_bytes, parse_patch
-from kvcore.http.responses import Response
+from kvcore.http.responses import LARGE_RESPONSE_BYTES, Response
 from kvcore.http.routes.batch import BatchRunner, parse_batch
 from kvcore.http.server.fast_path.group import RESPONSE_CHUNK_SIZE, RequestGroup, request_context
 from kvcore.http.server.fast_path.matching import FastRequest

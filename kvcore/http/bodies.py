@@ -1,0 +1,106 @@
+"""Reads the body of a request for its handler, up to a limit, and parses it without blocking other requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final, Generic, TypeVar, TypeVarTuple
+
+from kvcore.config.settings import LimitSettings
+from kvcore.http.problems import BodyTooLargeError
+from kvcore.http.requests import AnyRequest, body_limit, estimate_parsed_bytes
+from kvcore.http.scope import DEPENDENCIES
+from kvcore.model import LARGE_VALUE_BYTES
+from kvcore.node.memory import wait_for_memory
+from kvcore.node.service import KeyValueService
+from kvcore.wire.decoding import json_decoder
+from kvcore.wire.problems import ProblemName
+from kvcore.wire.validation.errors import InvalidRequestError
+from kvcore.wire.validation.strict_json import parse_json
+
+__all__ = ("LARGE_BODY_BYTES", "Body", "BodyParser")
+
+T = TypeVar("T")
+Result = TypeVar("Result")
+Args = TypeVarTuple("Args")
+
+LARGE_BODY_BYTES: Final = 32 * 1024
+"""Parsing a longer body may take several milliseconds."""
+_MAX_DATA_BYTES: Final = 512 << 10
+"""The limit for a body without values. Such a body is parsed in the event loop, and then needs 15 times its size."""
+
+
+class BodyParser:
+    """Parses a short body at once, and a long body in a thread, so that the event loop can serve other requests.
+
+    Parsing needs many times the memory of the body, so a node parses only one long body at a time. A body with the size
+    of a large value can take seconds. Such bodies have their own lock, so that the others do not wait.
+    """
+
+    def __init__(self) -> None:
+        self._lock, self._large_value_lock = asyncio.Lock(), asyncio.Lock()
+
+    async def __call__(self, parse: Callable[[bytes, *Args], Result], body: bytes, *args: *Args) -> Result:
+        """Return `parse(body, *args)`."""
+        if len(body) < LARGE_BODY_BYTES:
+            return parse(body, *args)
+        async with self._large_value_lock if len(body) > LARGE_VALUE_BYTES else self._lock:
+            return await asyncio.to_thread(lambda: parse(body, *args))
+
+
+class Body(Generic[T]):
+    """A request body of the type `T` that is not read yet.
+
+    Each method is for one kind of body, and has its own limit. All raise `BodyTooLargeError` beyond that limit, and
+    `InvalidRequestError` if the body is invalid or incomplete.
+
+    Attributes:
+        parser: The `BodyParser` of the node.
+    """
+
+    def __init__(self, request: AnyRequest, schema: type[T]) -> None:
+        self._request, self._schema = request, schema
+        scope: Any = request.scope
+        service: KeyValueService = scope[DEPENDENCIES]["service"]
+        self._validator = service.validator
+        self._limits: LimitSettings = scope[DEPENDENCIES]["limits"]
+        self.parser: BodyParser = scope[DEPENDENCIES]["parser"]
+
+    async def read_value(self) -> bytes:
+        """Return a body that is one value."""
+        validator = self._validator
+        return await self._read(validator.limits.max_value_bytes, validator.value_limit_source, "value-too-large")
+
+    async def parse_envelope(self, parse: Callable[[bytes], Result]) -> Result:
+        """Return `parse(body)` for a JSON body with one key and its value."""
+        body = await self._read(body_limit(self._validator.limits), self._validator.value_limit_source)
+        return await self.parser(parse, body)
+
+    async def parse_many(self, parse: Callable[[bytes, LimitSettings, *Args], Result], *args: *Args) -> Result:
+        """Return `parse(body, limits, *args)` for many operations or entries, once there is memory to parse them."""
+        body = await self._read(self._limits.batch_bytes, "limits.batch_bytes")
+        await wait_for_memory(estimate_parsed_bytes(body, self._limits))
+        return await self.parser(parse, body, self._limits, *args)
+
+    async def parse(self) -> T:
+        """Return a JSON body that has no values."""
+        source = "limits.batch_bytes" if self._limits.batch_bytes <= _MAX_DATA_BYTES else "the limit of this route"
+        body = await self._read(min(self._limits.batch_bytes, _MAX_DATA_BYTES), source)
+        data: T = parse_json(body, json_decoder(self._schema))
+        return data
+
+    async def _read(self, max_bytes: int, source: str, too_large: ProblemName = "body-too-large") -> bytes:
+        """Return the bytes. If there are more than `max_bytes`, the error names `source` as the origin of the limit."""
+        content_length = int(dict(self._request.scope["headers"]).get(b"content-length", 0))
+        parts: list[bytes] = []
+        received_bytes, more = 0, content_length <= max_bytes
+        while more and received_bytes <= max_bytes:
+            event = await self._request.receive()
+            if event["type"] != "http.request":
+                raise InvalidRequestError("the connection closed before the body was complete")
+            parts.append(event["body"])
+            received_bytes += len(parts[-1])
+            more = event["more_body"]
+        if received_bytes > max_bytes or content_length > max_bytes:
+            raise BodyTooLargeError(max_bytes, problem=too_large, source=source)
+        return b"".join(parts)
