@@ -13,7 +13,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.registry import PluginRegistry, load_plugins
 from tests.support.fakes import ChangeLogStore, FakeCache, FakeQueue
 
-__all__ = ("FakePlugin", "FakeSettings", "Log", "fake_plugins")
+__all__ = ("FakePlugin", "FakeSettings", "FakeStore", "Log", "fake_plugins")
 
 Log = list[str]
 

@@ -79,7 +79,7 @@ async def test_no_kind_of_write_outlives_its_client(fast_path: bool, queue: str)
             assert b'"status":503' not in other_transport.written, kind
             await asyncio.sleep(1)  # virtual time, for the worker
             assert server.store.entries["a"] == OLD, kind
-        assert server.store.faults.calls["fence"] == (queue == "fake")
+        assert server.store.faults.calls["fence"] == 1  # only that of the deletion whose client has stayed
 
 
 @pytest.mark.parametrize("kind", ["raw", "transaction"])

@@ -9,10 +9,11 @@ from typing import Any
 import httpx
 import pytest
 
+from kvcore.backends import Capability
 from kvcore.model import Entry, Version
 from kvcore.node.runtime import Node
 from kvcore.node.tuning import TierTuning, Tuning
-from tests.support.fake_plugins import FakePlugin
+from tests.support.fake_plugins import FakePlugin, FakeStore
 from tests.unit.http.nodes import serve_node
 
 BULK_CALLS = {
@@ -77,7 +78,7 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
         store(node, make_keys(201))
         page = await client.delete("/keys?prefix=key&limit=200&ack=accepted&undo=false")
         assert page.json()["data"]["deleted"] == 200
-        assert calls(node) == WRITES_BY_QUEUE[queue] + (Counter(scan=2, fence=1, raise_cache_floor=1))
+        assert calls(node) == WRITES_BY_QUEUE[queue] + Counter(scan=2, fence=1, raise_cache_floor=1)
 
 
 async def test_many_reads_cost_the_bulk_calls_of_one() -> None:
@@ -163,12 +164,16 @@ async def test_a_page_ends_before_it_is_too_large(
 
 
 @pytest.mark.parametrize(
-    ("faults", "outcome"),
-    [(["after"], "not-applied"), ([None, None, "before"], "unknown")],
-    ids=["scan", "one of the deletes"],
+    ("is_shared", "faults", "outcome"),
+    [(False, ["after"], "not-applied"), (False, [None, None, "before"], "unknown"), (True, [None, "after"], "unknown")],
+    ids=["scan", "one of the deletes", "scan after the fence"],
 )
-async def test_a_deletion_that_fails_says_what_happened(faults: list[Any], outcome: str) -> None:
-    """If some keys of a page may have been deleted, the outcome is unknown."""
+async def test_a_deletion_that_fails_says_what_happened(
+    monkeypatch: pytest.MonkeyPatch, is_shared: bool, faults: list[Any], outcome: str
+) -> None:
+    """If some keys may have been deleted, the outcome is unknown. On a shared store, the prefix fence deletes first."""
+    if not is_shared:
+        monkeypatch.setattr(FakeStore, "capabilities", FakeStore.capabilities - {Capability.SHARED})
     async with serve_node(FakePlugin(), tuning=Tuning(store=TierTuning(batch=1))) as (node, client):
         store(node, make_keys(3))
         await asyncio.sleep(0.01)  # virtual time: the purge at startup must not take a fault
