@@ -283,6 +283,13 @@ groups:
           summary: "{{ $labels.instance }} is using all of its {{ $value }} connections to the {{ $labels.tier }}"
           runbook_url: docs/operate/alerts.md#kvcorepoolexhausted
 
+      - alert: KvcoreHistoryFull
+        expr: sum(increase(kvcore_history_dropped_bytes_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The history is full, so new versions of keys are not recorded
+          runbook_url: docs/operate/alerts.md#kvcorehistoryfull
+
   - name: kvcore-queue
     rules:
       - alert: KvcoreNoWorker

@@ -680,6 +680,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'kvcore_history_dropped_bytes_total{job="kvcore-node", instance="node-1:8000"}'
+        values: '0x5 500x80'
+    alert_rule_test:
+      - {eval_time: 5m, alertname: KvcoreHistoryFull, exp_alerts: []}
+      - {eval_time: 70m, alertname: KvcoreHistoryFull, exp_alerts: []}
+      - eval_time: 7m
+        alertname: KvcoreHistoryFull
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The history is full, so new versions of keys are not recorded
+              runbook_url: docs/operate/alerts.md#kvcorehistoryfull
+
+  - interval: 1m
+    input_series:
       - series: 'kvcore_cache_invalidation_lag_seconds{job="kvcore-node", instance="node-1:8000"}'
         values: '0.4x5 9 0.4 30x10'
     alert_rule_test:

@@ -180,9 +180,9 @@ class Node(Instance):
 
     @property
     def detail(self) -> str:
-        """A warning if the clock was set back or the queue holds up the purge, or an empty string."""
+        """A warning if the clock was set back, the queue holds up the purge or the history is full."""
         if not self.clock.is_set_back():
-            return self.retention.problem
+            return "; ".join(filter(None, [self.retention.problem, self.service.history_size.problem]))
         ahead_s = self.clock.ahead_ms() / 1000
         return f"the clock of this machine was set back by {ahead_s:.0f} s, so writes are refused: restart this node"
 

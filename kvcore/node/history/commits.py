@@ -156,7 +156,7 @@ class Committer:
         writes = builder.writes
         if not (writes or builder.outdated):
             return
-        if leases is not None:
+        if leases is not None and leases.granted:
             writes = [replace(write, lease_id=leases.id_of(write.key)) for write in writes]
         results = [ApplyResult(ApplyStatus.APPLIED, write.entry.version) for write in writes]
         if await self._cache.refresh(writes, results, builder.outdated) and leases is not None:

@@ -55,6 +55,7 @@ from kvcore.node.history.rows import (
     max_added_bytes,
     put_deletion,
     put_page,
+    read_keys,
     read_page,
 )
 from kvcore.node.history.size import HistorySize
@@ -67,12 +68,11 @@ from kvcore.wire.idempotency import result_ttl_s
 __all__ = ("Deletions", "KeptPage", "UndoResult")
 
 _MAX_PAGE_BYTES: Final = 2 << 20
-_SCAN_KEYS: Final = 1000
+_LISTED_ROWS: Final = 1000
 _MEASURE_S: Final = 3.0
 """After this time, a deletion stops measuring its keys and begins. It then finds out page by page whether it fits."""
 _OPT_OUT: Final = "send it with undo=false"
 
-_PageKeys = list[DeletedKey]
 _SkipReason = Literal["changed", "expired", "refused"]
 
 
@@ -125,30 +125,15 @@ class Deletions:
 
     # --- deleting -----------------------------------------------------------------------------------------------------
 
-    async def check_size(self, key_range: KeyRange) -> None:
-        """Raise `HistoryFullError` if the history has no space for the keys in a range. Stop if the client leaves."""
-        loop, size_bytes = asyncio.get_running_loop(), 0
-        deadline_at = loop.time() + _MEASURE_S
-        while loop.time() < deadline_at and size_bytes <= self._size.max_deletion_bytes:
-            check_requester(get_requester())
-            page = await self._store.scan(key_range, _SCAN_KEYS)
-            size_bytes += self._needed_bytes(page.items)
-            if page.after is None:
-                break
-            key_range = key_range.after(page.after)
-            await asyncio.sleep(0)  # an embedded store never yields to other requests
-        with _explain_refusals():
-            await self._size.check_deletion(size_bytes)
-
     async def begin(
-        self, new_id: Version, prefix: str, author: str, idempotency_key: bytes, *, is_fenced: bool
+        self, new_id: Version, prefix: str, key_range: KeyRange, author: str, idempotency_key: bytes, *, is_fenced: bool
     ) -> Version:
-        """Save the record of a new deletion, and return `new_id`. This changes no key.
+        """Save the record of a deletion of the keys in `key_range`, and return `new_id`. This changes no key.
 
         For a retry, with the same prefix, author and idempotency key, return the id of the first attempt instead.
 
         Raises:
-            HistoryFullError: the disk is full.
+            HistoryFullError: the history or the disk has no space for the keys.
         """
         request = msgspec.msgpack.encode((prefix, author, idempotency_key))
         digests = [blake2b(request, digest_size=16).digest()] if idempotency_key else []
@@ -165,7 +150,19 @@ class Deletions:
             return new_id
 
         with read_only_call(), _explain_refusals():  # a record without pages is invisible to clients
+            await self._size.check_deletion(await self._measure(key_range))
             return await self._store.commit(decide, rows=[DELETIONS + new_id], digests=digests)
+
+    async def _measure(self, key_range: KeyRange) -> int:
+        """Return the space that the keys in a range need. Stop early if that takes too long, or is too much already."""
+        loop, size_bytes = asyncio.get_running_loop(), 0
+        deadline_at = loop.time() + _MEASURE_S
+        async for page in self._store.scanner.pages(key_range):
+            check_requester(get_requester())
+            size_bytes += self._needed_bytes(page.items)
+            if loop.time() >= deadline_at or size_bytes > self._size.max_deletion_bytes:
+                break
+        return size_bytes
 
     async def delete_page(self, deletion_id: Version, prefix: str, author: str, listed: ScanPage) -> ScanPage:
         """Delete and keep as many of the listed keys as fit into a page. Return these keys.
@@ -235,7 +232,7 @@ class Deletions:
         """Return a page of the deletions that keep keys, newest first, and the `before` of the next page."""
         # List pages instead of records, because a deletion that found no key has a record, but nothing to undo.
         key_range = KeyRange(reverse=True).with_prefix(PAGES).after(before and PAGES + before)
-        page = await self._store.scan(key_range, _SCAN_KEYS)
+        page = await self._store.scanner.page(key_range, _LISTED_ROWS)
         names = [item.key for item in page.items] + ([page.after] if page.after else [])
         ids = sorted({PageName.parse(name).deletion_id for name in names}, reverse=True)
         has_more, ids = page.after is not None or len(ids) > limit, ids[:limit]
@@ -261,7 +258,7 @@ class Deletions:
         """
         last_row = after and PageName(Version(deletion_id), after).values_row
         # A page has two rows. If a third row follows, this is not the last page.
-        listed = await self._store.scan(KeyRange().with_prefix(PAGES + deletion_id).after(last_row), 3)
+        listed = await self._store.scanner.page(KeyRange().with_prefix(PAGES + deletion_id).after(last_row), 3)
         if not listed.items:
             await self.get(deletion_id)
             return KeptPage(None, [], {}, listed.after and PageName.parse(listed.after).stamp)
@@ -292,7 +289,7 @@ class Deletions:
         def decide(builder: CommitBuilder) -> UndoResult:
             record, result = _read_record(builder, page.deletion_id), UndoResult(found.after)
             # Read the keys again, because another undo or an erasure may have changed the page since `find_page`.
-            items = builder.read(page.keys_row, _PageKeys) or []
+            items = read_keys(builder, page)
             for item in items:
                 entry, current = found.entries.get(item.key), builder.snapshot.entries.get(item.key)
                 if item.is_undone:

@@ -34,6 +34,7 @@ from kvcore.node.history.rows import (
     list_name,
     put_deletion,
     put_page,
+    read_keys,
     read_page,
 )
 from kvcore.node.history.size import HistorySize
@@ -95,15 +96,9 @@ class Eraser:
                     yield await self._erase_from_page(page, text, is_prefix), name
 
     async def _list_rows(self, prefix: str, after: str) -> AsyncIterator[Sequence[str]]:
-        key_range = KeyRange().with_prefix(prefix).after(after)
-        while True:
-            page = await self._store.scan(key_range, _STEP_ROWS)
+        async for page in self._store.scanner.pages(KeyRange().with_prefix(prefix).after(after), _STEP_ROWS):
             if page.items:
                 yield [row.key for row in page.items]
-            if page.after is None:
-                return
-            key_range = key_range.after(page.after)
-            await asyncio.sleep(0)  # an embedded store never yields to requests
 
     async def _erase_from_page(self, page: PageName, text: str, is_prefix: bool) -> int:
         """Erase the matching keys of a page of a deletion, and return their number."""
@@ -158,7 +153,7 @@ class Eraser:
         return len(erased)
 
     async def _read_keys(self, page: PageName) -> list[DeletedKey]:
-        return (await self._store.read([page.keys_row])).read(page.keys_row, list[DeletedKey]) or []
+        return read_keys(await self._store.read([page.keys_row]), page)
 
 
 def _release_tombstones(builder: CommitBuilder, items: Iterable[DeletedKey]) -> None:

@@ -50,7 +50,9 @@ __all__ = (
     "max_added_bytes",
     "put_deletion",
     "put_page",
+    "read_keys",
     "read_page",
+    "read_records",
     "record_versions",
     "row_bytes",
     "value_row_name",
@@ -262,9 +264,9 @@ class CommitBuilder(SnapshotReader):
         super().__init__(snapshot, clock.now_ms())
         self.clock = clock
         self.writes: list[Mutation] = []
-        self.versions: Sequence[tuple[Mutation, str]] = ()
+        self.versions: list[tuple[Mutation, str]] = []
         self.rows: dict[str, Mutation] = {}
-        self.results: Mapping[bytes, SavedResult] = {}
+        self.results: dict[bytes, SavedResult] = {}
         self.outdated: Mapping[str, Version] = {}
         self.written_bytes = self.added_bytes = self.dropped_bytes = 0
 
@@ -290,7 +292,7 @@ class CommitBuilder(SnapshotReader):
 
     def discard_writes(self) -> None:
         """Forget the writes of keys and rows, for a dry run."""
-        self.writes, self.rows, self.versions = [], {}, ()
+        self.writes, self.rows, self.versions = [], {}, []
 
 
 # --- deletions --------------------------------------------------------------------------------------------------------
@@ -309,10 +311,15 @@ def put_page(
     return key_bytes + builder.put(page.values_row, b"".join(value for _, value in kept), record.expires_at_ms)
 
 
+def read_keys(stored: SnapshotReader, page: PageName) -> list[DeletedKey]:
+    """Return the keys of a page, or nothing if the page is gone. May raise `UnreadableValueError`."""
+    return stored.read(page.keys_row, list[DeletedKey]) or []
+
+
 def read_page(stored: SnapshotReader, page: PageName) -> list[tuple[DeletedKey, bytes]]:
     """Return the keys of a page with their values, or nothing if the page is gone. May raise `UnreadableValueError`."""
-    items, values = stored.read(page.keys_row, list[DeletedKey]), stored.value(page.values_row)
-    if items is None or values is None:
+    items, values = read_keys(stored, page), stored.value(page.values_row)
+    if values is None:
         return []
     ends = accumulate(item.size_bytes for item in items)
     return [(item, values[end - item.size_bytes : end]) for item, end in zip(items, ends, strict=True)]
@@ -325,6 +332,11 @@ class _NewVersion(NamedTuple):
     entry: Entry
     author: str | None
     at_ms: int
+
+
+def read_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:
+    """Return the list of the versions of a key, oldest first. May raise `UnreadableValueError`."""
+    return found.records if (found := stored.read(list_name(key), VersionList)) else []
 
 
 def record_versions(
@@ -344,7 +356,7 @@ def record_versions(
         by_key.setdefault(write.key, []).append(_NewVersion(write.entry, author, builder.now_ms))
     for key, added in by_key.items():
         name = list_name(key)
-        records = found.records if (found := builder.read(name, VersionList)) else []
+        records = read_records(builder, key)
         replaced = builder.snapshot.entries.get(key)
         last = records[-1] if records and replaced and records[-1].version == replaced.version else None
         if replaced is None or not replaced.is_live(builder.now_ms):

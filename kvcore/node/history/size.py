@@ -7,11 +7,11 @@ the history stops growing:
   versions, however much is deleted.
 * A write whose version would take the history above the limit succeeds, but its version is not recorded.
 
-Space becomes free when rows expire or are erased.
+Space becomes free when rows expire or are erased. Until then, the log and `/health` say that versions are dropped.
 
 A counter in the store would be a row that every write locks. So each node estimates the size: it measures the history
 by listing all rows, and adds what it has written since. It does not see what other nodes have added meanwhile, so it
-measures again after adding a tenth of the limit at most. Each node can overshoot the limit by about that much.
+measures again after adding a tenth of the limit. Each node can overshoot the limit by about that much.
 """
 
 from __future__ import annotations
@@ -19,15 +19,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Final
 
-from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
+from kvcore.backends import KeyRange, Store
 from kvcore.config.settings import Settings
-from kvcore.errors import HistoryFullError, UnavailableError, read_only_call
+from kvcore.errors import HistoryFullError, UnavailableError
 from kvcore.model import RESERVED_PREFIX
 from kvcore.node.history.rows import CommitBuilder, row_bytes
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.scanner import Scanner
+from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 
 __all__ = ("HistorySize",)
@@ -39,7 +41,7 @@ _INTERVAL_S: Final = 60.0
 _MIN_PAUSE_S: Final = 0.2
 _IDLE_FACTOR: Final = 100
 """While the history does not grow, a node waits at least this many times as long as its last measurement took."""
-_SCAN_ROWS: Final = 1000
+_ADVICE: Final = "raise history.max_bytes, or erase a part of the history with kvctl erase-history"
 
 
 class HistorySize:
@@ -47,24 +49,24 @@ class HistorySize:
 
     Attributes:
         max_deletion_bytes: No deletion may take the history above this size.
+        problem: A warning for `/health` if this node has dropped a version, or an empty string. The warning ends when
+            the node measures at most `max_deletion_bytes`.
     """
 
     def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics) -> None:
         self._max_bytes = settings.history.max_bytes
         self.max_deletion_bytes = int(_DELETION_SHARE * self._max_bytes)
+        self.problem = ""
         self._metrics = metrics.history
-        self._backend = store.backend
-        self._scan = store.without_breaker().guarded(
-            "scan", self._scan_rows, deadline_s=settings.limits.write_deadline_s
-        )
+        self._scanner = Scanner(store.without_breaker(), deadline_s=settings.limits.write_deadline_s)
+        self._measurement = SharedCall(self._measure)
         self._measured_bytes = 0
-        # What this node has added since the measurement, and how much it may add before it measures again.
+        # What this node has added since the measurement, and how much it may add before it measures again. That
+        # allowance is 0 at first, because the node knows nothing before its first measurement.
         self._added_bytes = self._allowance_bytes = 0
         # The pages of deletions that are being committed. Otherwise concurrent deletions would count on the same space.
         self._pending_bytes = 0
         self._is_outdated = asyncio.Event()
-        self._measuring = asyncio.Lock()
-        self._measurements = 0
 
     @property
     def free_bytes(self) -> int:
@@ -78,6 +80,9 @@ class HistorySize:
         self._added_bytes += builder.added_bytes
         if self._added_bytes > self._allowance_bytes:
             self._is_outdated.set()
+        if builder.dropped_bytes and not self.problem:
+            self.problem = f"the history is full, so new versions of keys are not recorded: {_ADVICE}"
+            logger.warning("%s", self.problem)
 
     def measure_soon(self) -> None:
         """Let `run` measure the history now, because rows were removed."""
@@ -121,53 +126,35 @@ class HistorySize:
     async def run(self) -> None:
         """Measure the history whenever the estimate is outdated, and otherwise once a minute, until cancelled."""
         loop, duration_s, is_failing = asyncio.get_running_loop(), 0.0, False
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(max(_INTERVAL_S, _IDLE_FACTOR * duration_s)):
-                    await self._is_outdated.wait()
-            started_at = loop.time()
-            try:
-                await self.measure()
-                is_failing = False
-            except UnavailableError as error:
-                if not is_failing:
-                    logger.warning("could not measure the size of the history: %s", error)
-                is_failing = True
-            duration_s = loop.time() - started_at
-            await asyncio.sleep(max(_MIN_PAUSE_S, duration_s))  # leave half of the time to requests
+        async with aclosing(self._measurement):
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(max(_INTERVAL_S, _IDLE_FACTOR * duration_s)):
+                        await self._is_outdated.wait()
+                started_at = loop.time()
+                try:
+                    await self.measure()
+                    is_failing = False
+                except UnavailableError as error:
+                    if not is_failing:
+                        logger.warning("could not measure the size of the history: %s", error)
+                    is_failing = True
+                duration_s = loop.time() - started_at
+                await asyncio.sleep(max(_MIN_PAUSE_S, duration_s))  # leave half of the time to requests
 
     async def measure(self) -> None:
         """Replace the estimate with a measurement that begins after this call. May raise `UnavailableError`."""
-        # A measurement that is running now may have begun too early. All callers that wait for it share the next one.
-        needed = self._measurements + (2 if self._measuring.locked() else 1)
-        async with self._measuring:
-            if self._measurements >= needed:
-                return
-            self._is_outdated.clear()
-            added_before_bytes = self._added_bytes
-            total_bytes = await self._add_up_rows()
-            self._added_bytes -= added_before_bytes  # the listing may have missed the rows that were added during it
-            self._set_measured(total_bytes)
+        await self._measurement.fresh()
 
-    def _set_measured(self, total_bytes: int) -> None:
-        if total_bytes > self.max_deletion_bytes >= self._measured_bytes:
-            logger.warning("the history is nearly full: raise history.max_bytes, or erase a part of it")
-        self._measured_bytes = total_bytes
-        self._measurements += 1
-        self._metrics.size.set(total_bytes)
-        # Measure more often near the limit. The lower bound keeps every small write from starting a measurement.
-        self._allowance_bytes = min(max(self._max_bytes - total_bytes, self._max_bytes // 100), self._max_bytes // 10)
-
-    async def _add_up_rows(self) -> int:
-        key_range, total_bytes = KeyRange(RESERVED_PREFIX), 0
-        while True:
-            with read_only_call():
-                page = await self._scan(key_range)
+    async def _measure(self) -> None:
+        self._is_outdated.clear()
+        added_before_bytes, total_bytes = self._added_bytes, 0
+        async for page in self._scanner.pages(KeyRange(RESERVED_PREFIX)):
             total_bytes += sum(row_bytes(row.key, row.size_bytes) for row in page.items)
-            if page.after is None:
-                return total_bytes
-            key_range = key_range.after(page.after)
-            await asyncio.sleep(0)  # an embedded store never yields to requests
-
-    async def _scan_rows(self, key_range: KeyRange) -> ScanPage:
-        return await require(self._backend, Capability.LISTING).scan(key_range, _SCAN_ROWS)
+        if total_bytes <= self.max_deletion_bytes:
+            self.problem = ""
+        elif self._measured_bytes <= self.max_deletion_bytes:
+            logger.warning("the history is nearly full, so deletions with an undo are refused: %s", _ADVICE)
+        self._measured_bytes, self._allowance_bytes = total_bytes, self._max_bytes // 10
+        self._added_bytes -= added_before_bytes  # the listing may have missed the rows that were added during it
+        self._metrics.size.set(total_bytes)

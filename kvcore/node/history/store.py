@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, TypeVar
 
-from kvcore.backends import Capability, KeyRange, ScanPage, Store, Transaction, require
+from kvcore.backends import Capability, Store, Transaction
 from kvcore.config.settings import Settings
-from kvcore.errors import read_only_call
 from kvcore.node.history.commits import Committer
 from kvcore.node.history.rows import MAX_NAME_BYTES, CommitBuilder, SnapshotReader
 from kvcore.node.requester import check_requester, get_requester
+from kvcore.node.tiers.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
 
 __all__ = ("HistoryStore",)
@@ -27,24 +27,13 @@ class HistoryStore:
         self.settings = settings.history
         self.backend = store.backend
         self.committer = committer
+        self.scanner = Scanner(store.without_breaker(), deadline_s=settings.limits.write_deadline_s)
         self._deadline_s = settings.store.deadline_s
-        self._scan = store.without_breaker().guarded(
-            "scan", self._scan_backend, deadline_s=settings.limits.write_deadline_s
-        )
 
     @property
     def is_supported(self) -> bool:
         """Whether the store can hold a history."""
         return Capability.LISTING in self.backend.capabilities and self.backend.limits.max_key_bytes >= MAX_NAME_BYTES
-
-    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
-        """List keys or rows. Raise `UnsupportedError` or `UnavailableError` if the store cannot."""
-        require(self.backend, Capability.LISTING)
-        with read_only_call():
-            return await self._scan(key_range, limit)
-
-    async def _scan_backend(self, key_range: KeyRange, limit: int) -> ScanPage:
-        return await require(self.backend, Capability.LISTING).scan(key_range, limit)
 
     async def read(self, values: Collection[str], others: Iterable[str] = ()) -> SnapshotReader:
         """Return a snapshot of rows or keys, without the values of `others`. May raise `UnavailableError`."""

@@ -12,9 +12,9 @@ from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mut
 from kvcore.node.history.rows import (
     CommitBuilder,
     SnapshotReader,
-    VersionList,
     VersionRecord,
     list_name,
+    read_records,
     value_row_name,
     version_rows,
 )
@@ -44,21 +44,19 @@ class Versions:
     async def list(self, key: str) -> Sequence[VersionRecord]:
         """Return the versions of a key, newest first. The current value is always one of them."""
         self._validator.check_key(key)
-        page = await self._store.scan(KeyRange(key, key + "\x01"), 1)
+        page = await self._store.scanner.page(KeyRange(key, key + "\x01"), 1)
         stored = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
         records = _find_records(stored, key)
         current = stored.snapshot.entries.get(key)
         if current is not None and not (records and records[0].version == current.version):
             # The history lacks the current version, or its value. Describe it from the key's own entry.
-            found = stored.read(list_name(key), VersionList)
-            last = found.records[-1] if found and found.records[-1].version == current.version else None
-            record = VersionRecord(current.version, version_ms(current.version), last.author if last else None)
+            authors = {record.version: record.author for record in read_records(stored, key)}
+            write = current.version, version_ms(current.version), authors.get(current.version)
             if current.is_live(stored.now_ms):
                 size_bytes = page.items[0].size_bytes if page.items else 0  # a snapshot has no sizes
-                details = size_bytes, current.media_type, current.expires_at_ms
-                records.insert(0, VersionRecord(record.version, record.at_ms, record.author, *details))
+                records.insert(0, VersionRecord(*write, size_bytes, current.media_type, current.expires_at_ms))
             elif records:
-                records.insert(0, record)
+                records.insert(0, VersionRecord(*write))
         return records[: self._store.settings.versions]
 
     async def read(self, key: str, version: str) -> Entry:
@@ -77,9 +75,8 @@ class Versions:
             else:
                 name = value_row_name(list_name(key), record.value_row)
                 stored = await self._store.read([list_name(key), name])
-                found = stored.read(list_name(key), VersionList)
                 # If the record has left the list meanwhile, a newer version may have reused its row.
-                value = stored.value(name) if found and record in found.records else None
+                value = stored.value(name) if record in read_records(stored, key) else None
             if value is not None:
                 return Entry(record.version, value, record.media_type or "", record.expires_at_ms)
         raise NotInHistoryError("the history of the key does not have this version")
@@ -105,7 +102,7 @@ class Versions:
 def _find_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:
     """Return the records of a key, newest first. Stop before the first that has expired or lost its value."""
     name, records = list_name(key), []
-    for record in reversed(found.records if (found := stored.read(name, VersionList)) else []):
+    for record in reversed(read_records(stored, key)):
         has_value = record.value_row is None or stored.has(value_row_name(name, record.value_row))
         if not has_value or record.kept_until_ms <= stored.now_ms:
             break

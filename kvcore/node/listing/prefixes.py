@@ -36,6 +36,7 @@ from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.memory import take_memory
 from kvcore.node.requester import check_requester, get_requester
+from kvcore.node.tiers.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import ProposedWrite, WriteChecks
@@ -49,8 +50,7 @@ _PREFIX_TIMEOUT_S: Final = 2.0
 _MAX_SCAN_MS: Final = 30_000
 """A scan of the cache must end within this time, because the cache floor expires."""
 _CHECKED_PAGES: Final = 100
-_CHECKED_PAGE_KEYS: Final = 1000
-"""Plugins check this many pages of this many keys in advance. Checking all keys could outlast any client's timeout."""
+"""Plugins check this many pages of keys in advance. Checking all keys could outlast any client's timeout."""
 _ITEM_BYTES: Final = 512
 """The memory of a listed key and of its part of the response, without the key itself."""
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
@@ -102,7 +102,7 @@ class PrefixOperations:
         self._backlog = backlog
         self._committer = committer
         self._deletions = deletions
-        self._guarded_scan = store.guarded("scan", self._scan_store)
+        self._scanner = Scanner(store)
         self._guarded_fence = store.without_breaker().guarded("fence", self._fence_store, deadline_s=_PREFIX_TIMEOUT_S)
         # Other nodes on a shared store may have a queue. No node can have one if the store has no fences.
         capabilities = store.backend.capabilities
@@ -114,14 +114,12 @@ class PrefixOperations:
     async def scan(self, prefix: str, key_range: KeyRange, *, after: str | None, limit: int) -> ScanPage:
         """Return a page of keys. See `KeyValueService.scan`."""
         self._check_prefix(prefix)
-        with read_only_call():
-            return await self._scan(key_range.with_prefix(prefix).after(after), limit)
+        return await self._scan(key_range.with_prefix(prefix).after(after), limit)
 
     async def scan_folder(self, request: FolderRequest) -> FolderPage:
         """Return a page of keys and folders. See `KeyValueService.scan_folder`."""
         self._check_prefix(request.prefix)
-        with read_only_call():
-            return await scan_folder(self._scan, request)
+        return await scan_folder(self._scan, request)
 
     def _check_prefix(self, prefix: str) -> None:
         require(self._store.backend, Capability.LISTING)
@@ -130,12 +128,9 @@ class PrefixOperations:
 
     async def _scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return a page, and count it in the memory of the request. Raise `NoMemoryError` if it does not fit."""
-        page = await self._guarded_scan(key_range, limit)
+        page = await self._scanner.page(key_range.within(end=RESERVED_PREFIX), limit)
         take_memory(sum(_ITEM_BYTES + getsizeof(item.key) + len(item.media_type) for item in page.items))
         return page
-
-    async def _scan_store(self, key_range: KeyRange, limit: int) -> ScanPage:
-        return await require(self._store.backend, Capability.LISTING).scan(key_range.within(end=RESERVED_PREFIX), limit)
 
     # --- deleting -----------------------------------------------------------------------------------------------------
 
@@ -161,9 +156,10 @@ class PrefixOperations:
                 deletion_id, has_begun = await self._begin(prefix, caller, idempotency_key, keeps_values=keeps_values)
             elif keeps_values and after.deletion_id is None:
                 # The earlier pages were deleted for good, so the deletion that can be undone begins here.
-                await self._deletions.check_size(key_range)
                 new_id, has_begun = self._clock.stamp(), True
-                deletion_id = await self._deletions.begin(new_id, prefix, caller, idempotency_key, is_fenced=False)
+                deletion_id = await self._deletions.begin(
+                    new_id, prefix, key_range, caller, idempotency_key, is_fenced=False
+                )
             else:
                 deletion_id, has_begun = after.deletion_id if undo else None, True
         with after_changes(has_begun):
@@ -185,11 +181,13 @@ class PrefixOperations:
         version, is_fenced = self._clock.stamp(), self._may_have_queued_writes
         if is_fenced:
             await self._store_accepted(prefix, version)
-        await self._check_keys(prefix, caller)
+        key_range = _CLIENT_KEYS.with_prefix(prefix)
+        await self._check_keys(key_range, caller)
         deletion_id = None
         if keeps_values:
-            await self._deletions.check_size(_CLIENT_KEYS.with_prefix(prefix))
-            deletion_id = await self._deletions.begin(version, prefix, caller, idempotency_key, is_fenced=is_fenced)
+            deletion_id = await self._deletions.begin(
+                version, prefix, key_range, caller, idempotency_key, is_fenced=is_fenced
+            )
         # A retry gets the id of its first attempt, which may have deleted keys, and uses the same fence.
         is_retry = deletion_id not in (None, version)
         if is_fenced:
@@ -207,27 +205,23 @@ class PrefixOperations:
                 if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
                     raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
 
-    async def _check_keys(self, prefix: str, caller: str) -> None:
+    async def _check_keys(self, key_range: KeyRange, caller: str) -> None:
         """Raise `RefusedByPluginError` if a plugin refuses to delete one of the first keys."""
         if self._checks is None:
             return
-        after = None
-        for _ in range(_CHECKED_PAGES):
+        pages = 0
+        async for page in self._scanner.pages(key_range):
             check_requester(get_requester())
-            with read_only_call():
-                page = await self._guarded_scan(KeyRange().with_prefix(prefix).after(after), _CHECKED_PAGE_KEYS)
             self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
-            if (after := page.after) is None:
+            if (pages := pages + 1) == _CHECKED_PAGES:
                 return
-            await asyncio.sleep(0)  # an embedded store never yields to other requests
 
     async def _fence_store(self, prefix: str, version: Version) -> None:
         await require(self._store.backend, Capability.FENCES).add_prefix_fence(prefix, version)
 
     async def _scan_for_deletion(self, key_range: KeyRange, limit: int) -> ScanPage:
         """List the next keys to delete. End the page early if too many have a history for one commit."""
-        with read_only_call():
-            page = await self._scan(key_range, limit)
+        page = await self._scan(key_range, limit)
         keys = [metadata.key for metadata in page.items]
         surplus = self._committer.with_history(keys)[self._committer.max_history_keys :]
         return page.first(keys.index(surplus[0])) if surplus else page

@@ -474,6 +474,22 @@ class TestLimits:
             assert await api.history("h/a") == [(b"2", "ada"), (b"1", "ada")]
             assert await api.undo(deletion_id) == (1, 0, {})
 
+    async def test_the_operator_learns_that_versions_are_dropped(self, caplog: pytest.LogCaptureFixture) -> None:
+        """The log says it once, and `/health` says it until there is space again."""
+        async with open_api(history__max_bytes="100000") as api:
+            await api.put("h/big", value=b"1" * 95_000)
+            await api.service.history_size.measure()
+            assert (await api.node.health()).status == "healthy"
+            for key in ("h/a", "h/b"):
+                await api.put(key, value=b"1" * 10_000)
+                await api.service.history_size.measure()
+            health = await api.node.health()
+            assert (health.status, "raise history.max_bytes" in health.detail) == ("degraded", True)
+            assert sum(health.detail == message for message in caplog.messages) == 1
+            await api.pages("DELETE", "/admin/history", key="h/big")
+            await asyncio.sleep(1)  # in virtual time
+            assert (await api.node.health()).status == "healthy"
+
     async def test_a_full_history_records_versions_that_need_no_more_space(self) -> None:
         """A key that has all its versions reuses their rows."""
         async with open_api(history__max_bytes="100000", history__versions="2") as api:
