@@ -203,7 +203,8 @@ class BatchRunner(msgspec.Struct, frozen=True):
     def _respond(self, operations: Sequence[Operation], results: Sequence[BatchResult]) -> Response:
         counts: dict[tuple[str, int], int] = {}  # creating a Counter would take longer than counting a small batch
         for operation, result in zip(operations, results, strict=True):
-            labels = _get_name(operation), result.status
+            is_delete = isinstance(operation, Write) and operation.value is None
+            labels = "delete" if is_delete else _NAMES[type(operation)], result.status
             counts[labels] = counts.get(labels, 0) + 1
         for (name, status), count in counts.items():
             self.metrics.http.batch_operations.labels(name, str(status)).inc(count)
@@ -254,10 +255,6 @@ def _build_error_result(key: str, response: Response) -> BatchResult:
     return BatchResult(status=response.status, key=key, problem=Raw(response.body))
 
 
-def _get_name(operation: Operation) -> str:
-    return "delete" if isinstance(operation, Write) and operation.value is None else _NAMES[type(operation)]
-
-
 # --- parsing ----------------------------------------------------------------------------------------------------------
 
 
@@ -284,7 +281,8 @@ def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
         if not is_atomic:
             raise InvalidRequestError('a check needs "atomic": true')
         return _parse_check(operation, condition)
-    idempotency_key = _parse_idempotency_key(operation.idempotency_key, is_atomic=is_atomic)
+    text = operation.idempotency_key
+    idempotency_key = b"" if text is None else _parse_idempotency_key(text, is_atomic=is_atomic)
     if isinstance(operation, PatchOperation):
         return convert_patch(operation, condition, idempotency_key)
     if idempotency_key and condition is None:
@@ -302,9 +300,7 @@ def _parse_check(operation: CheckOperation, condition: Condition | None) -> Chec
     return Check(operation.key, condition, parse_embedded_value(operation, None)[0] if has_value else None)
 
 
-def _parse_idempotency_key(text: str | None, *, is_atomic: bool) -> bytes:
-    if text is None:
-        return b""
+def _parse_idempotency_key(text: str, *, is_atomic: bool) -> bytes:
     if is_atomic:
         raise InvalidRequestError("a transaction has one idempotency key: send it as the header Idempotency-Key")
     if not is_idempotency_key(text):

@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 from msgspec import UNSET
 
-from kvcore.backends import SavedResult, Snapshot
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
 from kvcore.errors import (
     ClockSkewError,
@@ -25,8 +24,7 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
-from kvcore.node.clock import HybridClock
-from kvcore.node.history.rows import list_name
+from kvcore.node.history.rows import CommitBuilder, list_name
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
@@ -111,6 +109,7 @@ class PendingTransaction:
             that were acknowledged before the request began.
         is_large: The request has so much data that it is committed apart from small requests.
         in_doubt: An earlier attempt of this node may have been committed.
+        is_read_only: The request commits nothing, not even its result.
         write_keys: The keys that the request may write.
         read_keys: The keys on whose state the request depends. A write of any other key is *blind*.
         value_keys: The keys whose values the request needs. For the other keys, the snapshot has only versions.
@@ -119,9 +118,6 @@ class PendingTransaction:
         reads_replaced: The snapshot includes the values of `history_keys`, so that the history can keep a replaced
             value that it does not have yet.
     """
-
-    history_keys: Sequence[str] = ()
-    reads_replaced = True
 
     def __init__(
         self,
@@ -136,18 +132,18 @@ class PendingTransaction:
         self.operations = request.operations
         self.digest = key_digest(request)
         self.fingerprint = request_fingerprint(request, is_batch=is_batch) if self.digest else b""
-        self.caller = request.caller
         self.requester = request.requester or get_requester()
         self.budget = budget
         self.deadline_at = deadline_at
         self.traceparent = traceparent
         self.is_batch = is_batch
         self.refusal = request.refusal
-        self.may_defer = True
+        self.may_defer = self.reads_replaced = True
         self.in_doubt = False
         self.write_keys: set[str] = set()
         self.read_keys: set[str] = set()
         self.value_keys: set[str] = set()
+        self.history_keys: Sequence[str] = ()
         self.size_bytes = 0
         for operation in self.operations:
             key, content = operation.key, None
@@ -160,18 +156,14 @@ class PendingTransaction:
                 self.value_keys.add(key)
             elif isinstance(operation, Get) or (content := operation.value) is not None:
                 self.value_keys.add(key)
-            if not is_blind(operation):
+            if not isinstance(operation, Write) or operation.condition is not None:
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
         self.is_large = self.size_bytes > LARGE_VALUE_BYTES
+        self.is_read_only = not (self.write_keys or self.digest)
 
 
-def is_blind(operation: Operation) -> bool:
-    """Return True if an operation does not depend on the state of its key."""
-    return isinstance(operation, Write) and operation.condition is None
-
-
-def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: int, json: JsonWork) -> Entry:
+def _patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: int, json: JsonWork) -> Entry:
     """Return the entry after a patch. `current` is None if the key does not exist.
 
     Raises:
@@ -206,55 +198,44 @@ def response_too_large_error(max_bytes: int) -> ResponseTooLargeError:
 
 
 class Evaluation:
-    """The results and writes of a group of transactions, computed from one snapshot.
+    """Runs a group of transactions on the snapshot of `builder`, and puts what they commit into the builder.
 
     Args:
+        builder: Gets the last write of each key, the versions for the history, and the results to save.
         cached: The versions that the cache had before the store read the snapshot.
-        clock: A fork of the node's clock, because the node's own clock is not safe to use in another thread.
         now_ms: The time before the store was called. Expiry is compared with this time, so that a key does not expire
             merely because the store was slow.
         has_queue: This node queues writes, so a version that the store lacks may belong to a queued write.
         max_bytes: The maximum size of the values that one request reads and updates. A group ends when its requests
             have reached this size together.
-
-    Attributes:
-        results: One result for each request that has run, in order. The remaining requests need another group.
-        writes: The last write of each key.
-        history: Every write of a key whose versions are kept, in order, with its author.
-        saved_results: The new results to save, by digest.
     """
 
     _json: JsonWork  # set for each request that needs values
 
     def __init__(
         self,
-        snapshot: Snapshot,
+        builder: CommitBuilder,
         cached: Mapping[str, Version],
         *,
-        clock: HybridClock,
         now_ms: int,
         has_queue: bool,
         validator: EntryValidator,
         checks: WriteChecks | None,
         max_bytes: int,
     ) -> None:
-        self.results: list[TransactionResult | Deferral] = []
-        self.writes: dict[str, Mutation] = {}
-        self.history: list[tuple[Mutation, str]] = []
-        self.saved_results: dict[bytes, SavedResult] = {}
-        self._snapshot = snapshot
+        self._builder = builder
+        self._snapshot = snapshot = builder.snapshot
+        self._writes: dict[str, Mutation] = {}
         self._entries = dict(snapshot.entries)
         # Suppose that a renewal begins at second 9, its key expires at 10, and a deletion by prefix runs at 11. The
         # deletion does not list the expired key, so it writes no tombstone. If the renewal reaches the store at 12, it
         # still sees a live key, because `now_ms` is 9. So an expired key below a prefix fence counts as deleted.
         for key, fence in snapshot.prefix_fences.items():
-            if (entry := self._entries.get(key)) and entry.version < fence and not entry.is_live(clock.now_ms()):
+            if (entry := self._entries.get(key)) and entry.version < fence and not entry.is_live(builder.now_ms):
                 self._entries[key] = Entry(entry.version)
         self._cached = cached
-        self._clock = clock
+        self._clock = builder.clock
         self._now_ms = now_ms
-        # Versions get a time from before `run` checks that the clients are connected: see `kvcore.node.requester`.
-        self._stamp_ms = clock.now_ms()
         self._has_queue = has_queue
         self._validator = validator
         self._checks = checks
@@ -264,32 +245,39 @@ class Evaluation:
         self._returned_bytes: dict[MemoryClaim, int] = {}
         self._all_returned_bytes = 0
 
-    def version(self, key: str) -> Version:
-        """Return the version of a key after the requests so far."""
-        return self._entries.get(key, _NEVER_WRITTEN).version
+    def run(self, group: Sequence[PendingTransaction], loop_time: float) -> list[TransactionResult | Deferral]:
+        """Run requests in order, and return their results.
 
-    def run(self, group: Sequence[PendingTransaction], loop_time: float) -> None:
-        """Run requests in order, until the group reaches its limit of values or of parsed JSON."""
+        The group ends when it reaches its limit of values or of parsed JSON. The remaining requests get no result.
+        """
+        results: list[TransactionResult | Deferral] = []
         group_bytes = parsed_bytes = 0
+        # Versions get `builder.now_ms`, which is from before this check: see `kvcore.node.requester`.
         poll_requesters([pending.requester for pending in group])
         for pending in group:
             self._request_bytes = 0
             if loop_time >= pending.deadline_at:
-                self.results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
+                results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
             elif pending.requester.is_gone and pending.write_keys:
-                self.results.append(abandoned_error())
+                results.append(abandoned_error())
             elif pending.value_keys:
                 self._json = JsonWork(self._max_parsed_bytes)
-                self.results.append(self._run_once(pending))
+                results.append(self._run_once(pending))
                 parsed_bytes += self._json.parsed_bytes
             else:
-                self.results.append(self._run_once(pending))
+                results.append(self._run_once(pending))
             group_bytes += self._request_bytes
             if group_bytes >= self._max_bytes or parsed_bytes >= self._max_parsed_bytes:
-                return
+                break
+        self._builder.writes += self._writes.values()
+        return results
+
+    def unwritten_versions(self, keys: Sequence[str]) -> dict[str, Version]:
+        """Return the stored versions of those keys that no request has written."""
+        return {key: self._entries.get(key, _NEVER_WRITTEN).version for key in keys if key not in self._writes}
 
     def _saved_result(self, digest: bytes) -> bytes | None:
-        saved = self.saved_results.get(digest)
+        saved = self._builder.results.get(digest)
         return self._snapshot.results.get(digest) if saved is None else saved.data
 
     def _read_for_retry(self, key: str) -> Entry:
@@ -315,7 +303,7 @@ class Evaluation:
         except (ClockSkewError, UnreadableValueError) as error:
             return error  # do not save this result, because a retry on another node may succeed
         if pending.digest and not isinstance(result, NoMemoryError):  # a retry may find enough memory
-            self.saved_results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
+            self._builder.results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
         return result
 
     def _count_response(self, pending: PendingTransaction, result: TransactionResult) -> NoMemoryError | None:
@@ -324,7 +312,7 @@ class Evaluation:
         This thread must not change the budget, so the values are only added up here, and charged after the commit.
         """
         claim = pending.budget.claim
-        if claim is None or not (pending.value_keys and isinstance(result, list)):
+        if claim is None or not isinstance(result, list):
             return None
         if (value_bytes := sum(map(_size_bytes, result))) <= _UNCOUNTED_BYTES:
             return None
@@ -341,7 +329,10 @@ class Evaluation:
         # Writes of a key with a history are normally never queued. But a node with other `history.prefixes` may have
         # queued one, and the history must record that write before even a blind write replaces it.
         keys = pending.read_keys.union(pending.history_keys) if pending.history_keys else pending.read_keys
-        cached = {key: self._cached[key] for key in keys if self._is_unstored(key, self._cached.get(key))}
+        cached: dict[str, Version] = {}
+        for key in keys:
+            if key in self._cached and self._is_unstored(key, self._cached[key]):
+                cached[key] = self._cached[key]
         expected: dict[str, Version] = {}
         for operation in pending.operations if self._has_queue else ():
             version = None if isinstance(operation, Get) or not operation.condition else operation.condition.version
@@ -349,10 +340,10 @@ class Evaluation:
                 expected[operation.key] = version
         return Deferral(cached, expected) if cached or expected else None
 
-    def _is_unstored(self, key: str, version: Version | None) -> bool:
+    def _is_unstored(self, key: str, version: Version) -> bool:
         """Return True if a version is newer than the stored version, or than the purge horizon if the key has none."""
         entry = self._entries.get(key)
-        return version is not None and version > (self._snapshot.purge_horizon if entry is None else entry.version)
+        return version > (self._snapshot.purge_horizon if entry is None else entry.version)
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all operations succeed."""
@@ -377,7 +368,7 @@ class Evaluation:
             return conditions_error(failures, is_batch=pending.is_batch)
         if self._checks is not None and (refusal := self._check(self._checks, pending, written)):
             return refusal
-        if overload := self._count_response(pending, entries):
+        if pending.value_keys and (overload := self._count_response(pending, entries)):
             return overload
         self._keep_writes(pending, written)
         return entries
@@ -391,7 +382,9 @@ class Evaluation:
         its saved result, even if a plugin would refuse the request now.
         """
         for key, entry in written.items():
-            if refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, pending.caller, self._now_ms)):
+            if refusal := checks.find_refusal(
+                ProposedWrite.from_entry(key, entry, pending.request.caller, self._now_ms)
+            ):
                 index = max(
                     index
                     for index, operation in enumerate(pending.operations)
@@ -403,9 +396,9 @@ class Evaluation:
     def _keep_writes(self, pending: PendingTransaction, written: Mapping[str, Entry]) -> None:
         for key, entry in written.items():
             self._entries[key] = entry
-            self.writes[key] = Mutation(key, entry, traceparent=pending.traceparent)
+            self._writes[key] = Mutation(key, entry, traceparent=pending.traceparent)
         for key in pending.history_keys:
-            self.history.append((self.writes[key], pending.caller))
+            self._builder.versions.append((self._writes[key], pending.request.caller))
 
     def _live_or_none(self, entry: Entry | None) -> Entry | None:
         return entry if entry is not None and entry.is_live(self._now_ms) else None
@@ -439,7 +432,7 @@ class Evaluation:
             written[key] = Entry(version, operation.value, operation.media_type, expires_at_ms)
             return Entry(version)
         self._count_bytes(size_bytes := _size_bytes(current))
-        entry = patch_entry(operation, current, version, self._now_ms, self._json)
+        entry = _patch_entry(operation, current, version, self._now_ms, self._json)
         if (added_bytes := _size_bytes(entry) - size_bytes) > 0:
             self._validator.check_value(entry.value or b"")
             self._count_bytes(added_bytes)
@@ -461,10 +454,12 @@ class Evaluation:
         lower_bound = max(
             self._snapshot.prefix_fences.get(key, ZERO), ZERO if is_live else self._snapshot.purge_horizon
         )
-        for version in (entry.version, lower_bound, self._cached.get(key, ZERO)):
+        for version in (entry.version, lower_bound):
             if version != ZERO:
                 self._clock.observe(version)
-        stamp = self._clock.stamp(self._stamp_ms)
+        if (cached := self._cached.get(key, entry.version)) != entry.version:
+            self._clock.observe(cached)
+        stamp = self._clock.stamp(self._builder.now_ms)
         if not was_read:
             return stamp
         replaced = entry.version if is_live else max(entry.version, lower_bound)

@@ -7,6 +7,7 @@ conditional write through both.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import takewhile
 from typing import Final
@@ -122,11 +123,10 @@ class TransactionPath:
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
 
         def item_size(pending: PendingTransaction) -> int:
-            # A key with a history counts as several operations, because it writes more rows. No request counts as more
-            # than one full group. Otherwise two large requests would reach the limit on waiting bytes.
-            count = (
-                len(pending.operations) + len(pending.history_keys) * store.tuning.batch // committer.max_history_keys
-            )
+            count = len(pending.operations)
+            if pending.history_keys:  # each counts as several operations, because it writes more rows
+                count += len(pending.history_keys) * store.tuning.batch // committer.max_history_keys
+            # No request counts as more than one full group, or two large ones would reach the limit on waiting bytes.
             return min(max(pending.size_bytes, operation_bytes * count), store.tuning.batch_bytes)
 
         def build_batcher(in_flight: int | None = None) -> _GroupBatcher:
@@ -191,9 +191,10 @@ class TransactionPath:
 
     async def _submit(self, call: _Call, waiting: Mapping[int, PendingTransaction]) -> None:
         """Run requests until each has a result in `call`. `waiting` has the requests by their position in the call."""
-        parts: dict[_GroupBatcher, dict[int, PendingTransaction]] = {}
+        parts: dict[_GroupBatcher, dict[int, PendingTransaction]] = defaultdict(dict)
         for position, pending in waiting.items():
-            parts.setdefault(self._batcher_of(pending), {})[position] = pending
+            writers = self._large_writers if pending.is_large else self._writers
+            parts[self._readers if pending.is_read_only else writers][position] = pending
         if len(parts) != 1:
             await asyncio.gather(*(self._submit(call, part) for part in parts.values()))
             return
@@ -218,11 +219,6 @@ class TransactionPath:
             await asyncio.gather(
                 self._submit(call, repeated), *(self._resume(call, part) for part in (fast, slow) if part)
             )
-
-    def _batcher_of(self, pending: PendingTransaction) -> _GroupBatcher:
-        if is_read_only(pending):
-            return self._readers
-        return self._large_writers if pending.is_large else self._writers
 
     def _should_repeat(self, pending: PendingTransaction, error: UnavailableError) -> bool:
         """Return True if a request should run a second time, because the connection broke during its commit.
@@ -293,20 +289,21 @@ class TransactionPath:
 
     async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
         """Return the results of a group whose commit has failed, or None to make `bisect` try each half of it."""
-        if is_refusal(error) and _reduce_history(group, error):
-            return await self._run_group(group)
-        if len(group) > 1 and is_refusal(error):
-            return None
+        # After a refusal, the store has changed nothing, and may accept a part of the group.
+        if isinstance(error, RequestError) or (isinstance(error, DiskFullError) and error.outcome == "not-applied"):
+            if _reduce_history(group, error):
+                return await self._run_group(group)
+            if len(group) > 1:
+                return None
         if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
             # The values are too large now, but this may be a retry of a request that succeeded when they were smaller.
             # So run the request without reading values: it gets its saved result if there is one, or else this error.
-            group[0].refusal, group[0].value_keys = response_too_large_error(self._max_bytes), set()
+            group[0].refusal = response_too_large_error(self._max_bytes)
             return await self._run_group(group)
-        if not isinstance(error, UnavailableError) or error.outcome == "not-applied":
-            return [copy_error(error) for _ in group]
-        # The commit may have succeeded. `BackendError` can mean that one value triggers a bug in the store, so the
-        # halves should run separately. That is safe only if every request has an idempotency key.
-        if isinstance(error, BackendError) and len(group) > 1 and all(pending.digest for pending in group):
+        # `BackendError` can mean that one value triggers a bug in the store, so the halves should run separately. But
+        # the commit may have succeeded, so that is safe only if every request has an idempotency key.
+        may_be_one_value = isinstance(error, BackendError) and error.outcome != "not-applied" and len(group) > 1
+        if may_be_one_value and all(pending.digest for pending in group):
             for pending in group:
                 pending.in_doubt = True
             return None
@@ -318,7 +315,7 @@ class TransactionPath:
             # A `RequestError` would say that the request has failed for good. But this may be a retry of a request that
             # was applied, so the client must send it again to learn its result.
             return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
-        group = list(takewhile(lambda pending: pending.budget.remaining_bytes >= 0, group))
+        group = group[: next((end for end, pending in enumerate(group) if pending.budget.remaining_bytes < 0), None)]
         keys = sorted({operation.key for pending in group for operation in pending.operations})
         write_keys = {key for pending in group for key in pending.write_keys}
         with await self._cache.writer.reserve(sorted(write_keys)) as leases:
@@ -326,14 +323,15 @@ class TransactionPath:
             cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
             results = await self._evaluate(group, keys, cached, leases)
         for pending, result in zip(group, results, strict=False):
-            pending.budget.charge(result)
+            if pending.value_keys:
+                pending.budget.charge(result)
         return results
 
     async def _evaluate(
         self, group: _Group, keys: Sequence[str], cached: Mapping[str, Version], leases: Leases
     ) -> _GroupResults:
         """Run a group on a snapshot of the store, and commit its writes. `cached` has the versions in the cache."""
-        value_keys = [key for pending in group for key in pending.value_keys]
+        value_keys = [key for pending in group if pending.refusal is None for key in pending.value_keys]
         history_keys: Collection[str] = ()
         if self._has_history:
             history_keys = {key for pending in group for key in pending.history_keys}
@@ -343,7 +341,7 @@ class TransactionPath:
             value_keys=frozenset(value_keys),
             max_bytes=self._max_bytes,
             digests=sorted({pending.digest for pending in group if pending.digest}),
-            read_only=is_read_only(group[0]),
+            read_only=group[0].is_read_only,
             deadline_s=self._settings.store.deadline_s,
         )
         loop_time, now_ms = asyncio.get_running_loop().time, self._clock.now_ms()
@@ -351,42 +349,29 @@ class TransactionPath:
 
         def decide(builder: CommitBuilder) -> _GroupResults:
             evaluation = Evaluation(
-                builder.snapshot,
+                builder,
                 cached,
-                clock=builder.clock,
                 now_ms=now_ms,
                 has_queue=self._backlog.has_queue,
                 validator=validator,
                 checks=self._checks,
                 max_bytes=self._max_bytes,
             )
-            evaluation.run(group, loop_time())
-            builder.writes += evaluation.writes.values()
-            builder.versions, builder.results = evaluation.history, evaluation.saved_results
+            results = evaluation.run(group, loop_time())
             # Also refresh a key that is not written if the group has its lease, or if its cached entry is stale, as
             # after a commit whose reply was lost.
-            unwritten = {key: evaluation.version(key) for key in keys if key not in evaluation.writes}
+            unwritten = evaluation.unwritten_versions(keys)
             builder.clock.observe_all(unwritten.values())
             builder.outdated = {
                 key: version
                 for key, version in unwritten.items()
                 if cached.get(key, ZERO if key in leases.open else version) < version
             }
-            return evaluation.results
+            return results
 
         return await self._committer.commit(
             transaction, decide, history_keys=history_keys, leases=leases, is_large=group[0].is_large
         )
-
-
-def is_read_only(pending: PendingTransaction) -> bool:
-    """Return True if a request commits nothing, not even its result."""
-    return not (pending.write_keys or pending.digest)
-
-
-def is_refusal(error: KvcoreError) -> bool:
-    """Return True if the store changed nothing, and may accept a part of the group."""
-    return isinstance(error, RequestError) or (isinstance(error, DiskFullError) and error.outcome == "not-applied")
 
 
 def _reduce_history(group: _Group, error: KvcoreError) -> bool:
