@@ -38,9 +38,8 @@ def merge_layers(
     is_default = values["cache", "backend"] is layers[0]["cache", "backend"]
     if is_default and values["cache", "backend"].raw == "memory":
         store = plugins.factories["store"].get(str(values["store", "backend"].raw).strip())
-        if (
-            store is not None and Capability.SHARED in store.capabilities
-        ):  # a private cache would miss other nodes' writes
+        if store is not None and Capability.SHARED in store.capabilities:
+            # A private cache would miss the writes of other nodes.
             values["cache", "backend"] = SourcedValue(NO_CACHE, "default with a shared store")
     for kind in KINDS:
         name = values[kind, "backend"].raw

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from typing import Final
 
 from kvcore.node.metrics.families import Metrics
@@ -24,7 +24,8 @@ _CRASH_LOOP_THRESHOLD: Final = 3
 class BackgroundTasks:
     """The background tasks of a process, and their recent crashes."""
 
-    def __init__(self, metrics: Metrics) -> None:
+    def __init__(self, stack: AsyncExitStack, metrics: Metrics) -> None:
+        self._stack = stack
         self._metrics = metrics
         self._crashes: dict[str, int] = {}
 
@@ -38,15 +39,11 @@ class BackgroundTasks:
         """Whether a task keeps crashing although it is restarted."""
         return any(count >= _CRASH_LOOP_THRESHOLD for count in self._crashes.values())
 
-    @asynccontextmanager
-    async def running(self, name: str, run: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
-        """Run an endless task inside the context, and cancel it at the end."""
+    def start(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
+        """Start an endless task. The stack cancels it before closing anything that was opened earlier."""
         task = asyncio.create_task(self._supervise(name, run), name=name)
-        try:
-            yield
-        finally:
-            task.cancel()
-            await asyncio.wait([task])
+        self._stack.push_async_callback(asyncio.wait, [task])
+        self._stack.callback(task.cancel)
 
     async def _supervise(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
         counter = self._metrics.task_crashes.labels(name)

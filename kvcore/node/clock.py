@@ -38,12 +38,12 @@ class HybridClock:
 
     The clock follows the wall clock, and runs ahead of it by at most `max_ahead_ms`. Without this limit, one node with
     a wrong clock could move the versions of all nodes far into the future. The random tag keeps versions unique between
-    nodes, and after a restart even if the wall clock was set back.
+    nodes, and after a restart even if the wall clock was set back. `now_ms` reads the wall clock.
     """
 
     def __init__(self, *, max_ahead_ms: int, now_ms: Callable[[], int] = now_ms, tag: str | None = None) -> None:
         self._max_ahead_ms = max_ahead_ms
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         self.tag = secrets.token_hex(4) if tag is None else tag
         # The newest timestamp that was stamped or observed, without its tag. The milliseconds and the counter share one
         # integer, so one comparison orders both, and a counter that overflows moves on to the next millisecond.
@@ -51,10 +51,6 @@ class HybridClock:
         self._fork_count = 0
         # The time in the last version that was refused as too far ahead, and when it was refused.
         self._refused_ms = self._refused_at_ms = 0
-
-    def now_ms(self) -> int:
-        """Return the wall clock in Unix milliseconds."""
-        return self._now_ms()
 
     def stamp(self, now_ms: int | None = None) -> Version:
         """Return a version above every version that was stamped or observed before.
@@ -64,7 +60,7 @@ class HybridClock:
         Raises:
             ClockSkewError: the version would be too far ahead of the wall clock.
         """
-        now = self._now_ms() if now_ms is None else now_ms
+        now = self.now_ms() if now_ms is None else now_ms
         timestamp = self._last + 1
         if timestamp >> _COUNTER_BITS < now:
             timestamp = now << _COUNTER_BITS
@@ -81,7 +77,7 @@ class HybridClock:
         """
         timestamp = int(max(version[:16], version[-24:-8]), 16)
         if timestamp > self._last:
-            self._check_skew(timestamp >> _COUNTER_BITS, self._now_ms())
+            self._check_skew(timestamp >> _COUNTER_BITS, self.now_ms())
             self._last = timestamp
 
     def observe_all(self, versions: Iterable[Version]) -> None:
@@ -101,7 +97,7 @@ class HybridClock:
         """
         self._fork_count = self._fork_count % (_FORK_TAGS - 1) + 1
         tag = f"{(int(self.tag, 16) + self._fork_count) % _FORK_TAGS:08x}"
-        fork = HybridClock(max_ahead_ms=self._max_ahead_ms, now_ms=self._now_ms, tag=tag)
+        fork = HybridClock(max_ahead_ms=self._max_ahead_ms, now_ms=self.now_ms, tag=tag)
         fork._last = self._last
         return fork
 
@@ -121,18 +117,18 @@ class HybridClock:
 
     def future_version(self) -> Version:
         """Return the lowest timestamp that is more than `max_ahead_ms` in the future, and so counts as wrong."""
-        return version_at(self._now_ms() + self._max_ahead_ms + 1)
+        return version_at(self.now_ms() + self._max_ahead_ms + 1)
 
     def is_set_back(self) -> bool:
         """Return True if `stamp` would raise an error, because the wall clock was set back."""
-        return self._last >> _COUNTER_BITS > self._now_ms() + self._max_ahead_ms
+        return self._last >> _COUNTER_BITS > self.now_ms() + self._max_ahead_ms
 
     def ahead_ms(self) -> int:
         """Return by how many milliseconds the newest version seen is ahead of the wall clock, or 0.
 
         A version that was refused as too far ahead counts too, for one minute.
         """
-        now = self._now_ms()
+        now = self.now_ms()
         refused_ms = self._refused_ms if now - self._refused_at_ms < _SKEW_WINDOW_MS else 0
         return max(0, (self._last >> _COUNTER_BITS) - now, refused_ms - now)
 

@@ -18,7 +18,7 @@ import math
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import repeat
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -35,6 +35,7 @@ from kvcore.errors import (
     VersionNotReachedError,
     copy_error,
     read_only_call,
+    unwrap,
 )
 from kvcore.model import ZERO, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -81,6 +82,9 @@ class ReadPath:
     """Reads many keys. A key that was never written has version `ZERO`.
 
     Results come in chunks, so that a caller need not hold many large values at once.
+
+    Attributes:
+        cache_is_in_process: Awaiting `read_hits` does not suspend the task.
     """
 
     def __init__(
@@ -93,7 +97,8 @@ class ReadPath:
         validator: EntryValidator,
         metrics: Metrics,
     ) -> None:
-        self._settings = settings
+        self.cache_is_in_process = cache.reader.is_in_process
+        self._deadline_s = settings.limits.read_deadline_s
         self._clock = clock
         self._cache = cache.reader
         self._validator = validator
@@ -123,8 +128,7 @@ class ReadPath:
 
     async def aclose(self) -> None:
         """Wait for running calls."""
-        batchers: tuple[Batcher[Any, Any], ...] = (self._fill_batcher, self._store_batcher, self._version_batcher)
-        for batcher in batchers:
+        for batcher in (self._fill_batcher, self._store_batcher, self._version_batcher):
             await batcher.aclose()
 
     async def read(
@@ -135,7 +139,7 @@ class ReadPath:
             raise RequestError(f"min_version {min_version} is in the future: send a version from an ETag")
         counter = _ValueCounter(max_bytes, min_version)
         hits: Sequence[ReadResult | None] = [None] * len(keys)
-        if self._cache.is_in_process and not from_store:
+        if self.cache_is_in_process and not from_store:
             hits = await self.read_hits(keys, [min_version] * len(keys), counter.count)
         results: dict[str, ReadResult | KvcoreError] = {}
         if not counter.refusal and (others := [key for key, hit in zip(keys, hits, strict=True) if hit is None]):
@@ -150,9 +154,10 @@ class ReadPath:
     async def read_hits(
         self, keys: Sequence[str], min_versions: Sequence[Version], on_entry: EntryCallback | None = None
     ) -> list[ReadResult | None]:
-        """Return the results that the cache alone can give. See `KeyValueService.read_hits`.
+        """Return the results that the cache alone can give. Each key has its own `min_version`, or `ZERO`.
 
-        `on_entry` is called with each hit. If it raises an error, the result for that key is None.
+        The result is None for a key that needs the store. Call `read` for such a key, which also counts it in the
+        metrics. `on_entry` is called with each hit. If it raises an error, the result for that key is None.
         """
         if not (keys and self._cache.exists and self._invalidator.trusts_cache()) or self._validator.invalid_keys(keys):
             return [None] * len(keys)
@@ -205,16 +210,16 @@ class ReadPath:
         self,
         keys: Sequence[str],
         *,
-        min_version: Version,
-        wait_s: float,
-        from_store: bool,
-        on_entry: EntryCallback | None,
+        min_version: Version = ZERO,
+        wait_s: float = 0.0,
+        from_store: bool = False,
+        on_entry: EntryCallback | None = None,
         inline: bool = False,
     ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
         """Yield results by key: first the results from the cache, then the results from the store.
 
-        `on_entry` is called with each entry that arrives, and may stop the read by raising an error. For that and for
-        `inline`, see `Batcher.iter_results`.
+        A key that is requested twice may be yielded twice. `on_entry` is called with each entry that arrives, and may
+        stop the read by raising an error. For that and for `inline`, see `Batcher.iter_results`.
         """
         if invalid := self._validator.invalid_keys(keys):
             yield invalid
@@ -255,17 +260,19 @@ class ReadPath:
         on_entry: EntryCallback | None,
     ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
         """Yield the results that the cache could not give. `remaining` says why, for each key."""
-        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
+        deadline_at = asyncio.get_running_loop().time() + self._deadline_s
         miss_reads = self._read_through([key for key in remaining if remaining[key] == "miss"], deadline_at, on_entry)
         bypass_reads = self._from_store([key for key in remaining if remaining[key] != "miss"], deadline_at, on_entry)
         if min_version == ZERO:
             for chunks in (miss_reads, bypass_reads):
                 async for entries in chunks:
                     yield self._build_results(entries, remaining, now_ms)
-        else:
-            entries = await _merge_chunks(miss_reads, min_version) | await _merge_chunks(bypass_reads, min_version)
-            results = self._build_results(entries, remaining, now_ms)
-            yield results | await self._reread_outdated(entries, remaining, min_version, wait_s, on_entry)
+            return
+        entries = await _merge_chunks(miss_reads, min_version) | await _merge_chunks(bypass_reads, min_version)
+        results = self._build_results(entries, remaining, now_ms)
+        if outdated := [key for key, old in entries.items() if isinstance(old, Entry) and old.version < min_version]:
+            results |= await self._reread(outdated, remaining, min_version, wait_s, on_entry)
+        yield results
 
     def _collect_hits(
         self,
@@ -319,7 +326,7 @@ class ReadPath:
         cache_status: CacheStatus = "unconfirmed"
         stored_versions: dict[str, Version] = {}
         if not self._invalidator.store_is_down:
-            deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
+            deadline_at = asyncio.get_running_loop().time() + self._deadline_s
             try:
                 stored_versions, cache_status = await self.versions(list(entries), deadline_at), "stale"
             except OverloadedError as error:
@@ -346,27 +353,20 @@ class ReadPath:
                 results[key] = entry
         return results
 
-    async def _reread_outdated(
+    async def _reread(
         self,
-        entries: Mapping[str, Entry | KvcoreError],
+        outdated: Sequence[str],
         cache_statuses: Mapping[str, CacheStatus],
         min_version: Version,
         wait_s: float,
         on_entry: EntryCallback | None,
     ) -> dict[str, ReadResult | KvcoreError]:
-        """For entries older than `min_version`, wait until the store has that version, and read them again."""
-        outdated = {
-            key: min_version
-            for key, entry in entries.items()
-            if isinstance(entry, Entry) and entry.version < min_version
-        }
-        if not outdated:
-            return {}
-        timed_out = await self.wait_for_versions(outdated, wait_s)
+        """Wait until the store has `min_version` for these keys, and read them again."""
+        timed_out = await self.wait_for_versions(dict.fromkeys(outdated, min_version), wait_s)
         error = VersionNotReachedError(
             f"the key has not reached version {min_version} within {wait_s:g} s: try again, or wait longer"
         )
-        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
+        deadline_at = asyncio.get_running_loop().time() + self._deadline_s
         reached, now_ms = [key for key in outdated if key not in timed_out], self._clock.now_ms()
         newer = await _merge_chunks(self._from_store(reached, deadline_at, on_entry), ZERO)
         return self._build_results(dict.fromkeys(timed_out, error) | newer, cache_statuses, now_ms)
@@ -407,7 +407,7 @@ class ReadPath:
         return {key: min_versions[key] for key, version in versions.items() if version < min_versions[key]}
 
     async def _from_store(
-        self, keys: Sequence[str], deadline_at: float, on_entry: EntryCallback | None = None
+        self, keys: Sequence[str], deadline_at: float, on_entry: EntryCallback | None
     ) -> AsyncIterator[dict[str, Entry | KvcoreError]]:
         """Yield what the store has, without using the cache. `deadline_at` is a time of the event loop."""
         async for chunk in self._store_batcher.iter_results(keys, deadline_at, on_entry):
@@ -419,15 +419,11 @@ class ReadPath:
         Raises:
             UnavailableError: the store does not respond.
         """
-        versions: dict[str, Version] = {}
-        for key, version in zip(keys, await self._version_batcher.many(keys, deadline_at), strict=True):
-            if isinstance(version, KvcoreError):
-                raise version
-            versions[key] = version
-        return versions
+        versions = await self._version_batcher.many(keys, deadline_at)
+        return {key: unwrap(version) for key, version in zip(keys, versions, strict=True)}
 
     async def _read_through(
-        self, keys: Sequence[str], deadline_at: float, on_entry: EntryCallback | None = None
+        self, keys: Sequence[str], deadline_at: float, on_entry: EntryCallback | None
     ) -> AsyncIterator[dict[str, Entry | KvcoreError]]:
         """Yield what the store has, and fill the cache with it. Keys that another reader fills come a moment later."""
         loop = asyncio.get_running_loop()

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, ClassVar, Final, Literal, NamedTuple, cast
+from typing import Any, ClassVar, Final, Literal, NamedTuple
 
 import msgspec
 
 from kvcore import __version__
-from kvcore.backends import Cache, Capability, IdentityTracker, Kind, Queue, Store
+from kvcore.backends import Capability, IdentityTracker, Kind, Store
 from kvcore.backends.authenticator import Authenticator
 from kvcore.backends.tracer import Tracer
 from kvcore.config import ResolvedSettings
-from kvcore.config.settings import NO_QUEUE, Settings, TierSettings
+from kvcore.config.settings import NO_QUEUE
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Limits
 from kvcore.node.admin.migrations import Migration
@@ -23,7 +23,6 @@ from kvcore.node.admin.operations import Administration
 from kvcore.node.auth.authentication import check_exposure, open_authenticator
 from kvcore.node.background import BackgroundTasks
 from kvcore.node.cache.coordinator import CacheCoordinator
-from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.cache.no_cache import NoCache
 from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
@@ -40,7 +39,7 @@ from kvcore.node.tiers.tier import Tier, ping
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
 from kvcore.node.writes.checks import WriteChecks
-from kvcore.registry import PluginRegistry
+from kvcore.registry import KINDS, PluginRegistry
 from kvcore.system.secret import redact, redact_all
 from kvcore.wire.health import ComponentHealth, Health
 
@@ -58,6 +57,9 @@ Phase = Literal["starting", "ready", "draining"]
 class Components(NamedTuple):
     """The components that both a node and a worker use."""
 
+    resolved: ResolvedSettings
+    clock: HybridClock
+    tuning: Tuning
     tiers: dict[Kind, Tier[Any]]
     metrics: Metrics
     authenticator: Authenticator | None
@@ -75,12 +77,12 @@ class Instance:
 
     role: ClassVar[Literal["node", "worker"]]
 
-    def __init__(self, resolved: ResolvedSettings, tag: str, components: Components) -> None:
-        self.resolved = resolved
-        self.settings = resolved.settings
-        self.tag = tag
-        self.tiers, self.metrics, self.authenticator, self.tracer, self.tasks, self._migration, cache = components
-        self.invalidator = cache.invalidator
+    def __init__(self, components: Components) -> None:
+        self.resolved, self.settings = components.resolved, components.resolved.settings
+        self.clock, self.tag = components.clock, components.clock.tag
+        self.tiers, self.invalidator = components.tiers, components.cache.invalidator
+        self.metrics, self.authenticator, self.tracer = components.metrics, components.authenticator, components.tracer
+        self.tasks, self._migration = components.tasks, components.migration
         self.memory = MemoryBudget(self.settings.limits, self.metrics)
         self.phase: Phase = "starting"
         self.lifespans: Sequence[Lifespan] = ()
@@ -88,7 +90,7 @@ class Instance:
         # Concurrent requests share one ping of each tier.
         self._health = SharedCall(self._check_health)
         self.reporter = Reporter(
-            tag,
+            self.tag,
             self.role,
             tiers=self.tiers,
             metrics=self.metrics,
@@ -155,24 +157,17 @@ class Node(Instance):
     role = "node"
 
     def __init__(
-        self,
-        resolved: ResolvedSettings,
-        components: Components,
-        *,
-        clock: HybridClock,
-        service: KeyValueService,
-        administration: Administration,
-        retention: Retention,
-        feed: Feed | None,
+        self, components: Components, service: KeyValueService, feed: Feed | None, checks: WriteChecks | None
     ) -> None:
-        super().__init__(resolved, clock.tag, components)
-        self.clock = clock
+        super().__init__(components)
         self.service = service
-        self.administration = administration
-        self.retention = retention
         self.feed = feed
+        self.administration = Administration(self.tiers, self.metrics, checks)
+        self.retention = Retention(
+            self.settings, tiers=self.tiers, metrics=self.metrics, tuning=components.tuning, now_ms=self.clock.now_ms
+        )
         self.cluster = ClusterView(self.reporter, self.tiers)
-        self.metrics.clock_ahead.set_function(lambda: clock.ahead_ms() / 1000)
+        self.metrics.clock_ahead.set_function(lambda: self.clock.ahead_ms() / 1000)
 
     def is_operational(self, up: Collection[Kind]) -> bool:
         """Return True if the node can write."""
@@ -205,9 +200,9 @@ class WorkerInstance(Instance):
     service: KeyValueService | None = None
     feed: Feed | None = None
 
-    def __init__(self, resolved: ResolvedSettings, tag: str, components: Components, worker: Worker) -> None:
-        super().__init__(resolved, tag, components)
-        self.worker = worker
+    def __init__(self, components: Components) -> None:
+        super().__init__(components)
+        self.worker = _build_worker(components)
 
     def is_operational(self, up: Collection[Kind]) -> bool:
         """Return True if the worker can move writes from the queue to the store."""
@@ -227,34 +222,21 @@ async def open_node(
         UnavailableError: a backend cannot be opened now.
     """
     check_exposure(resolved)
-    settings = resolved.settings
     async with AsyncExitStack() as stack:
         checks = _build_checks(resolved, plugins)
-        clock = clock or _build_clock(resolved, plugins)
-        components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
-        tiers, metrics, run_task = components.tiers, components.metrics, components.tasks.running
-        service, feed = await _open_service(stack, resolved, components, clock, checks)
-        if "queue" in tiers and (settings.worker.in_node or "cache" in tiers):
-            worker = _build_worker(settings, components, clock, tuning, feed)
-            consume = worker.run if settings.worker.in_node else worker.consume_refreshes
-            await stack.enter_async_context(run_task("worker", consume))
-        administration = Administration(tiers, metrics, checks)
-        if administration.cache_statistics and Capability.SHARED in tiers["cache"].backend.capabilities:
-            stack.push_async_callback(administration.cache_statistics.send)
-            await stack.enter_async_context(run_task("cache statistics", administration.cache_statistics.run))
-        retention = Retention(settings, tiers=tiers, metrics=metrics, tuning=tuning, now_ms=clock.now_ms)
-        await stack.enter_async_context(run_task("change log", retention.run_trims))
-        await stack.enter_async_context(run_task("purge", retention.run_purges))
-        node = Node(
-            resolved,
-            components,
-            clock=clock,
-            service=service,
-            administration=administration,
-            retention=retention,
-            feed=feed,
-        )
-        await _start_reporting(stack, node)
+        components = await _open_components(stack, resolved, plugins, clock, tuning)
+        service, feed = _open_service(stack, components, checks)
+        node = Node(components, service, feed, checks)
+        in_node, statistics = node.settings.worker.in_node, node.administration.cache_statistics
+        if "queue" in node.tiers and (in_node or "cache" in node.tiers):
+            worker = _build_worker(components, feed)
+            node.tasks.start("worker", worker.run if in_node else worker.consume_refreshes)
+        if statistics and components.cache.is_shared:
+            stack.push_async_callback(statistics.send)
+            node.tasks.start("cache statistics", statistics.run)
+        node.tasks.start("change log", node.retention.run_trims)
+        node.tasks.start("purge", node.retention.run_purges)
+        _start_reporting(stack, node)
         stack.push_async_callback(node.cluster.aclose)
         yield node
 
@@ -270,17 +252,14 @@ async def open_worker(
         SettingsError: there is no queue, a backend cannot work with its settings, or there are no tokens.
         UnavailableError: a backend cannot be opened now.
     """
-    settings = resolved.settings
-    if settings.queue.backend == NO_QUEUE:
+    if resolved.settings.queue.backend == NO_QUEUE:
         raise SettingsError(f"queue.backend = {NO_QUEUE!r}: a worker needs a queue")
     async with AsyncExitStack() as stack:
-        clock = clock or _build_clock(resolved, plugins)
-        components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
-        instance = WorkerInstance(resolved, clock.tag, components, _build_worker(settings, components, clock, tuning))
-        await _start_reporting(stack, instance)
+        components = await _open_components(stack, resolved, plugins, clock, tuning)
+        instance = WorkerInstance(components)
+        _start_reporting(stack, instance)
         if plugins.implements("kvcore_lifespan"):  # nothing else in a worker needs the service
-            checks = _build_checks(resolved, plugins)
-            instance.service, instance.feed = await _open_service(stack, resolved, components, clock, checks)
+            instance.service, instance.feed = _open_service(stack, components, _build_checks(resolved, plugins))
         yield instance
 
 
@@ -305,122 +284,118 @@ async def run_plugins(instance: Node | WorkerInstance, plugins: PluginRegistry) 
         yield
 
 
-def _build_clock(resolved: ResolvedSettings, plugins: PluginRegistry) -> HybridClock:
-    settings = resolved.settings
-    is_shared = Capability.SHARED in plugins.choose("store", settings.store.backend).capabilities
-    return HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
-
-
-def _build_worker(
-    settings: Settings, components: Components, clock: HybridClock, tuning: Tuning, feed: Feed | None = None
-) -> Worker:
+def _build_worker(components: Components, feed: Feed | None = None) -> Worker:
     return Worker(
-        settings,
-        clock=clock,
+        components.resolved.settings,
+        clock=components.clock,
         cache=components.cache,
         queue=components.tiers["queue"],
         store=components.tiers["store"],
         metrics=components.metrics,
-        tuning=tuning,
-        on_write=_build_waker(feed),
+        tuning=components.tuning,
+        feed=feed,
     )
 
 
-async def _open_service(
-    stack: AsyncExitStack,
-    resolved: ResolvedSettings,
-    components: Components,
-    clock: HybridClock,
-    checks: WriteChecks | None,
+def _open_service(
+    stack: AsyncExitStack, components: Components, checks: WriteChecks | None
 ) -> tuple[KeyValueService, Feed | None]:
-    settings, metrics, store = resolved.settings, components.metrics, components.tiers["store"]
+    settings, clock, metrics = components.resolved.settings, components.clock, components.metrics
+    queue, store = components.tiers.get("queue"), components.tiers["store"]
     feed = None
     if Capability.CHANGES in store.backend.capabilities:
         feed = Feed(settings, store, metrics, clock.now_ms)
-        await stack.enter_async_context(components.tasks.running("change feed", feed.poll))
+        components.tasks.start("change feed", feed.poll)
     service = KeyValueService(
         settings,
         clock=clock,
         cache=components.cache,
-        queue=components.tiers.get("queue"),
+        queue=queue,
         store=store,
         metrics=metrics,
         checks=checks,
-        on_write=_build_waker(feed),
+        feed=feed,
     )
     stack.push_async_callback(service.aclose)
     if Capability.LISTING in store.backend.capabilities:
-        await stack.enter_async_context(components.tasks.running("history", service.history_size.run))
+        components.tasks.start("history", service.history_size.run)
     return service, feed
 
 
-async def _start_reporting(stack: AsyncExitStack, instance: Instance) -> None:
+def _start_reporting(stack: AsyncExitStack, instance: Instance) -> None:
     stack.push_async_callback(instance.reporter.aclose)
-    await stack.enter_async_context(instance.tasks.running("reports", instance.reporter.run))
+    instance.tasks.start("reports", instance.reporter.run)
 
 
 async def _open_components(
-    stack: AsyncExitStack, resolved: ResolvedSettings, plugins: PluginRegistry, tag: str, tuning: Tuning
+    stack: AsyncExitStack,
+    resolved: ResolvedSettings,
+    plugins: PluginRegistry,
+    clock: HybridClock | None,
+    tuning: Tuning,
 ) -> Components:
+    settings, metrics = resolved.settings, Metrics()
+    store_factory = plugins.choose("store", settings.store.backend)
+    if clock is None:
+        is_shared = Capability.SHARED in store_factory.capabilities
+        clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
     plugins.start_logging()
-    metrics = Metrics()
     authenticator = await stack.enter_async_context(
         open_authenticator(resolved, plugins, on_error=metrics.auth_file_errors.inc)
     )
-    exporter = resolved.settings.tracing.exporter
     tracer = None
-    if exporter is not None:
-        tracer = await stack.enter_async_context(plugins.choose("tracing", exporter).open(resolved.tracing, tag))
-    settings = resolved.settings
-    tasks, migration = BackgroundTasks(metrics), Migration()
-    if settings.store.auto_migrate and (migrate := plugins.choose("store", settings.store.backend).migrate):
-        run = partial(migration.run, partial(migrate, resolved.backends["store"]))
-        await stack.enter_async_context(tasks.running("migration", run))
+    if (exporter := settings.tracing.exporter) is not None:
+        tracer = await stack.enter_async_context(plugins.choose("tracing", exporter).open(resolved.tracing, clock.tag))
+    tasks, migration = BackgroundTasks(stack, metrics), Migration()
+    if settings.store.auto_migrate and (migrate := store_factory.migrate):
+        tasks.start("migration", partial(migration.run, partial(migrate, resolved.backends["store"])))
         with suppress(TimeoutError):
             await asyncio.wait_for(migration.attempted.wait(), _FIRST_MIGRATION_TIMEOUT_S)
-    tier_settings: dict[Kind, TierSettings] = {
-        "store": settings.store,
-        "cache": settings.cache,
-        "queue": settings.queue,
-    }
-    open_tiers: dict[Kind, Tier[Any]] = {}
-    has_identity = Capability.IDENTITY in plugins.choose("store", settings.store.backend).capabilities
+    tiers = await _open_tiers(stack, resolved, plugins, metrics, tracer, tuning)
+    cache_tier = tiers.get("cache") or Tier[Any]("cache", NoCache(), settings.cache)
+    cache = CacheCoordinator(settings, cache_tier, tiers["store"], metrics, clock.tag, tuning)
+    if "cache" in tiers:
+        tasks.start("invalidator", cache.invalidator.run)
+    stack.push_async_callback(cache.aclose)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_INVALIDATOR_START_TIMEOUT_S):
+            await cache.invalidator.started.wait()  # so that the first requests can use the cache
+    return Components(resolved, clock, tuning, tiers, metrics, authenticator, tracer, tasks, migration, cache)
+
+
+async def _open_tiers(
+    stack: AsyncExitStack,
+    resolved: ResolvedSettings,
+    plugins: PluginRegistry,
+    metrics: Metrics,
+    tracer: Tracer | None,
+    tuning: Tuning,
+) -> dict[Kind, Tier[Any]]:
+    """Open the store, and then the other tiers. Return them in the order in which `/health` shows them."""
+    tiers: dict[Kind, Tier[Any]] = {}
+    has_identity = Capability.IDENTITY in plugins.choose("store", resolved.settings.store.backend).capabilities
     tracker = IdentityTracker()
-    for kind, tier in tier_settings.items():
+    for kind in ("store", "cache", "queue"):
         if kind not in resolved.backends:
             continue
-        factory = plugins.choose(kind, tier.backend)
+        settings = getattr(resolved.settings, kind)
+        factory = plugins.choose(kind, settings.backend)
         arguments = [tracker] if has_identity and Capability.IDENTITY in factory.capabilities else []
-        backend: Cache | Queue | Store = await stack.enter_async_context(
-            factory.open(resolved.backends[kind], *arguments)
-        )
-        if kind == "store":
-            backend = plugins.wrap_store(cast("Store", backend), resolved)
-        open_tiers[kind] = Tier(
+        backend = await stack.enter_async_context(factory.open(resolved.backends[kind], *arguments))
+        tiers[kind] = Tier(
             kind,
-            backend,
-            tier,
+            plugins.wrap_store(backend, resolved) if kind == "store" else backend,
+            settings,
             tuning=tuning,
             call_observer=partial(metrics.tiers.call_observer, kind),
             on_state_change=partial(metrics.tiers.count_breaker_transition, kind),
             on_refused=metrics.tiers.refusal_counter(kind),
             tracer=tracer,
         )
-        metrics.tiers.register(open_tiers[kind])
+        metrics.tiers.register(tiers[kind])
         if kind == "store" and has_identity and tracker.newest is None:
-            await _try_to_connect(open_tiers[kind])
-    tiers = {kind: open_tiers[kind] for kind in ("cache", "queue", "store") if kind in open_tiers}
-    cache: Tier[Any] = tiers.get("cache") or Tier("cache", NoCache(), settings.cache)
-    is_shared = Capability.SHARED in cache.backend.capabilities
-    invalidator = Invalidator(settings.cache, cache, tiers["store"], metrics, is_shared=is_shared)
-    if "cache" in tiers:
-        await stack.enter_async_context(tasks.running("invalidator", invalidator.run))
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_INVALIDATOR_START_TIMEOUT_S):
-            await invalidator.started.wait()  # so that the first requests can use the cache
-    coordinator = CacheCoordinator(settings, cache, invalidator=invalidator, metrics=metrics, tag=tag, tuning=tuning)
-    stack.push_async_callback(coordinator.aclose)
-    return Components(tiers, metrics, authenticator, tracer, tasks, migration, coordinator)
+            await _try_to_connect(tiers[kind])
+    return {kind: tiers[kind] for kind in KINDS if kind in tiers}
 
 
 async def _try_to_connect(store: Tier[Store]) -> None:
@@ -432,7 +407,3 @@ async def _try_to_connect(store: Tier[Store]) -> None:
 def _build_checks(resolved: ResolvedSettings, plugins: PluginRegistry) -> WriteChecks | None:
     functions = plugins.collect("kvcore_check_write", resolved)
     return WriteChecks(functions) if functions else None
-
-
-def _build_waker(feed: Feed | None) -> Callable[[], None]:
-    return (lambda: None) if feed is None else feed.wake

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar, cast
 
@@ -25,7 +25,7 @@ from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, NotInHistoryError, SettingsError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
 from kvcore.node.cache.coordinator import CacheCoordinator
-from kvcore.node.cache.reader import EntryCallback
+from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import Committer
 from kvcore.node.history.deletions import Deletions, UndoResult
@@ -90,6 +90,7 @@ class KeyValueService:
     Attributes:
         store: The open store, for a plugin that must reach its own store wrapper, for example to encrypt old values
             again. Calls to the store have no deadline, and bypass the cache, the queue and all checks.
+        reads: Has faster ways to `read`, for the fast path.
         versions: Reads the versions of keys.
         deletions: Lists the deletions that `undo` can restore.
         eraser: Erases versions and deletions.
@@ -106,29 +107,22 @@ class KeyValueService:
         store: Tier[Store],
         metrics: Metrics,
         checks: WriteChecks | None = None,
-        on_write: Callable[[], None] = lambda: None,
+        feed: Feed | None = None,
     ) -> None:
-        self.validator = EntryValidator(
+        self.validator = validator = EntryValidator(
             Limits(max_key_bytes=settings.limits.max_key_bytes, max_value_bytes=settings.limits.max_value_bytes),
             lambda: store.backend.limits,
         )
-        # A queue that loses writes in a crash is not used in front of a store that would have kept them.
-        self.can_queue_writes = queue is not None and (
-            Capability.DURABLE in queue.backend.capabilities or Capability.DURABLE not in store.backend.capabilities
-        )
         has_durable_queue = queue is not None and Capability.DURABLE in queue.backend.capabilities
+        if not has_durable_queue and Capability.DURABLE in store.backend.capabilities:
+            queue = None  # in a crash, it would lose writes that the store would have kept
+        self.can_queue_writes = queue is not None
         self.default_ack: Ack = settings.queue.default_ack if has_durable_queue else "stored"
         self.store = store.backend
-        self.cache_is_in_process = cache.reader.is_in_process
-        validator = self.validator
-        observer = WriteObserver(metrics.writes, on_write, log_mutations=settings.log.requests)
-        self._read_path = ReadPath(
-            settings, clock=clock, cache=cache, store=store, validator=validator, metrics=metrics
-        )
+        observer = WriteObserver(metrics.writes, feed, log_mutations=settings.log.requests)
+        self.reads = ReadPath(settings, clock=clock, cache=cache, store=store, validator=validator, metrics=metrics)
         direct_writer = DirectWriter(settings.limits, cache, store, metrics=metrics, observer=observer)
-        queued_writer = None
-        if queue is not None and self.can_queue_writes:
-            queued_writer = QueuedWriter(cache, queue, direct_writer=direct_writer, metrics=metrics)
+        queued_writer = None if queue is None else QueuedWriter(cache, queue, direct_writer, metrics)
         self._write_path = WritePath(
             settings,
             clock=clock,
@@ -140,11 +134,7 @@ class KeyValueService:
             metrics=metrics,
         )
         backlog = Backlog(
-            settings,
-            cache=cache,
-            read_path=self._read_path,
-            direct_writer=direct_writer,
-            has_queue=self.can_queue_writes,
+            settings, cache=cache, read_path=self.reads, direct_writer=direct_writer, has_queue=self.can_queue_writes
         )
         self.history_size = size = HistorySize(settings, store, metrics)
         committer = Committer(
@@ -182,7 +172,7 @@ class KeyValueService:
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._transactions.aclose()
-        await self._read_path.aclose()
+        await self.reads.aclose()
         await self._write_path.aclose()
 
     async def read(
@@ -209,34 +199,8 @@ class KeyValueService:
         Raises:
             RequestError: `min_version` is in the future.
         """
-        return await self._read_path.read(
+        return await self.reads.read(
             keys, min_version=min_version, wait_s=wait_s, from_store=from_store, max_bytes=max_bytes
-        )
-
-    def read_hits(self, keys: Sequence[str], min_versions: Sequence[Version]) -> Awaitable[list[ReadResult | None]]:
-        """Return the results of `read` that the cache alone can give. Each key has its own `min_version`, or `ZERO`.
-
-        The result is None for a key that needs the store. Call `read` for such a key, which also counts it in the
-        metrics. If `cache_is_in_process` is true, awaiting the results does not suspend the task.
-        """
-        return self._read_path.read_hits(keys, min_versions)
-
-    def iter_reads(
-        self,
-        keys: Sequence[str],
-        *,
-        min_version: Version = ZERO,
-        wait_s: float = 0.0,
-        from_store: bool = False,
-        on_entry: EntryCallback | None = None,
-    ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
-        """Yield the results of `read` by key as soon as they are known, so that cached keys do not wait for the store.
-
-        A key that is requested twice may be yielded twice. Use this for a group of requests that is complete, because
-        an idle cache is asked at once, without waiting for the keys of other requests.
-        """
-        return self._read_path.iter_reads(
-            keys, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=on_entry, inline=True
         )
 
     async def scan(
@@ -278,11 +242,12 @@ class KeyValueService:
         changed), `UnavailableError` (`outcome` says whether the write may have happened).
         """
         ack = ack or self.default_ack
-        transacted = [position for position, write in enumerate(writes) if write.condition is not None]
-        if prefixes := self._history_prefixes:
-            transacted = [
-                position for position, write in enumerate(writes) if write.condition or write.key.startswith(prefixes)
-            ]
+        prefixes = self._history_prefixes
+        transacted = [
+            position
+            for position, write in enumerate(writes)
+            if write.condition is not None or (prefixes and write.key.startswith(prefixes))
+        ]
         if not transacted:
             return await self._write_path.write(writes, ack=ack, caller=caller, on_early_result=on_early_result)
         if len(transacted) == len(writes):
@@ -423,13 +388,7 @@ class KeyValueService:
         """
         write = partial(self.write, ack=ack, caller=caller)
         return await self._prefixes.delete(
-            prefix,
-            after=after,
-            limit=limit,
-            caller=caller,
-            undo=undo,
-            idempotency_key=idempotency_key,
-            write=write,
+            prefix, after=after, limit=limit, caller=caller, undo=undo, idempotency_key=idempotency_key, write=write
         )
 
     async def undo(

@@ -19,18 +19,19 @@ from functools import partial
 from typing import Final, TypeVar
 
 from kvcore.backends import Channel, Delivery, Queue, Store
-from kvcore.backends.tracer import REQUEST_CONTEXT, should_sample, start_span
+from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext, merge_contexts, should_sample, start_span
 from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics, RetryOperation
 from kvcore.node.metrics.types import Counter
 from kvcore.node.tiers.poison import KEY_UNAVAILABLE, PROBE, isolated_apply
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TUNING, Tuning
-from kvcore.node.writes.apply import WriteObserver, apply_all, build_trace_context, mutation_log_fields
+from kvcore.node.writes.apply import WriteObserver, apply_all, mutation_log_fields
 from kvcore.system.backoff import exponential_delays
 
 __all__ = ("Worker",)
@@ -93,7 +94,7 @@ class Worker:
         store: Tier[Store],
         metrics: Metrics,
         tuning: Tuning = TUNING,
-        on_write: Callable[[], None] = lambda: None,
+        feed: Feed | None = None,
     ) -> None:
         self._settings = settings.worker
         self._batch = tuning.worker_batch
@@ -101,7 +102,7 @@ class Worker:
         self._queue = queue.backend
         self._cache = cache.refresher
         self._metrics = metrics.worker
-        self._observer = WriteObserver(metrics.writes, on_write, log_mutations=settings.log.requests)
+        self._observer = WriteObserver(metrics.writes, feed, log_mutations=settings.log.requests)
         deadline_s = settings.worker.deadline_s
         self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=_STATS_INTERVAL_S)
         self._publish_refresh = queue.guarded(
@@ -130,7 +131,6 @@ class Worker:
         await self._consume("refreshes", self._handle_refreshes)
 
     async def _poll_queue_stats(self) -> None:
-        """Update the metrics of the queue."""
         while True:
             try:
                 self._metrics.set_queue_stats(await self._stats())
@@ -157,7 +157,8 @@ class Worker:
 
     async def _handle_traced(self, channel: Channel, handle: DeliveryHandler, delivery: Delivery) -> None:
         """Handle a delivery in the traces of its mutations."""
-        context = build_trace_context(message.mutation for message in delivery.messages)
+        traceparents = filter(None, (message.mutation.traceparent for message in delivery.messages))
+        context = merge_contexts(RequestContext("", (traceparent,)) for traceparent in traceparents)
         if self._tracer is None or not should_sample(self._tracer, context.traceparent):
             REQUEST_CONTEXT.set(context)  # this task handles one delivery at a time
             await handle(delivery)

@@ -9,12 +9,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from kvcore.backends import Capability
 from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Ack, Entry
 from kvcore.node.cache.coordinator import CacheCoordinator
-from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
@@ -116,12 +114,7 @@ class FakeCluster:
 
     def _coordinator(self, tiers: dict[str, Any], metrics: Metrics, tag: str) -> CacheCoordinator:
         # Only with a `ChangeLogStore` does the invalidator always run. Otherwise it would take the planned faults.
-        cache, store = tiers["cache"], tiers["store"]
-        is_shared = Capability.SHARED in cache.backend.capabilities and Capability.CHANGES in store.backend.capabilities
-        invalidator = Invalidator(self.settings.cache, cache, store, metrics, is_shared=is_shared)
-        return CacheCoordinator(
-            self.settings, cache, invalidator=invalidator, metrics=metrics, tag=tag, tuning=self.tuning
-        )
+        return CacheCoordinator(self.settings, tiers["cache"], tiers["store"], metrics, tag, self.tuning)
 
     def _tiers(self, **backends: Any) -> dict[str, Any]:
         by_kind = {"cache": self.cache, "queue": self.queue, "store": self.store} | backends

@@ -20,7 +20,7 @@ import math
 from collections.abc import Sequence
 from typing import Final, Literal, TypeVar
 
-from kvcore.backends import Cache, RefreshRequest
+from kvcore.backends import Cache, Capability, RefreshRequest, require
 from kvcore.config.settings import NO_CACHE, LimitSettings
 from kvcore.errors import BackendError, OverloadedError, UnavailableError
 from kvcore.node.tiers.circuit_breaker import BreakerState
@@ -44,11 +44,14 @@ class CacheCalls:
     Attributes:
         tier: The cache.
         exists: False with `cache.backend = "none"`.
+        accepted_writes: The backend if it has the capability ACCEPTED_WRITES, or else None.
     """
 
     def __init__(self, tier: Tier[Cache], limits: LimitSettings) -> None:
         self.tier = tier
         self.exists = tier.settings.backend != NO_CACHE
+        has_accepted_writes = Capability.ACCEPTED_WRITES in tier.backend.capabilities
+        self.accepted_writes = require(tier.backend, Capability.ACCEPTED_WRITES) if has_accepted_writes else None
         # Two thirds of a request's time are left for the store.
         self._stall_s = min(_MAX_STALL_S, limits.read_deadline_s / 3, limits.write_deadline_s / 3)
 

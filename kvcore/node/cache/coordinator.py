@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvcore.backends import Cache, Capability
+from kvcore.backends import Cache, Capability, Store
 from kvcore.config.settings import Settings
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.invalidator import Invalidator
@@ -22,32 +22,21 @@ class CacheCoordinator:
     """The parts through which a node or worker uses its cache. `tag` is unique to the process.
 
     Attributes:
-        reader: Reads and fills.
-        writer: Reserves slots, and installs accepted writes.
-        refresher: Refreshes slots after a write to the store.
-        invalidator: Knows whether the cache can be trusted.
         is_shared: Other processes use the cache too.
         shows_accepted_writes: The cache can have entries that are still queued.
     """
 
     def __init__(
-        self,
-        settings: Settings,
-        cache: Tier[Cache],
-        *,
-        invalidator: Invalidator,
-        metrics: Metrics,
-        tag: str,
-        tuning: Tuning,
+        self, settings: Settings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics, tag: str, tuning: Tuning
     ) -> None:
         calls, ttl_policy = CacheCalls(cache, settings.limits), TtlPolicy(settings, tuning=tuning)
         self._issuer = LeaseIssuer(cache, tag)
+        self.invalidator = Invalidator(settings.cache, cache, store, metrics)
         self.reader = CacheReader(calls, self._issuer, ttl_policy, metrics)
         self.writer = CacheWriter(calls, self._issuer, ttl_policy, metrics)
-        self.refresher = CacheRefresher(calls, self._issuer, ttl_policy, invalidator)
-        self.invalidator = invalidator
+        self.refresher = CacheRefresher(calls, self._issuer, ttl_policy, self.invalidator)
         self.is_shared = Capability.SHARED in cache.backend.capabilities
-        self.shows_accepted_writes = Capability.ACCEPTED_WRITES in cache.backend.capabilities
+        self.shows_accepted_writes = calls.accepted_writes is not None
 
     async def aclose(self) -> None:
         """Wait for running calls."""

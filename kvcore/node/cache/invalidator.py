@@ -59,23 +59,21 @@ class Invalidator:
     only clear the cache, and then sleeps again.
 
     Attributes:
-        is_shared: Other processes use the cache too.
+        is_shared: Other processes use the cache too, and repair it from the same log.
         started: Set when the first round has ended, or at once if the invalidator begins asleep.
         store_is_down: The store did not respond in the last round.
     """
 
-    def __init__(
-        self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics, *, is_shared: bool
-    ) -> None:
+    def __init__(self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics) -> None:
         self._max_staleness_s = settings.max_staleness_s
         self._interval_s = min(_INTERVAL_S, settings.max_staleness_s / 5)
         self._metrics = metrics.invalidation
         self._now_s = asyncio.get_running_loop().time
-        self.is_shared = is_shared
         cache, store = cache.without_breaker(), store.without_breaker()
         self._log = (
             ChangeLogReader(store, BACKGROUND_DEADLINE_S) if Capability.CHANGES in store.backend.capabilities else None
         )
+        self.is_shared = Capability.SHARED in cache.backend.capabilities and self._log is not None
         self._probe_store = store.guarded("versions", store.backend.versions)
         backend = cache.backend
         self._refresh = background_refresh(cache)
@@ -109,14 +107,6 @@ class Invalidator:
         self._distrust_count += 1
         self._trusted_until = -math.inf
         self._active.set()
-
-    def expect_late_write(self) -> None:
-        """Wake up, because the store may still apply a write that has failed, and no writer would refresh its key.
-
-        The invalidator of a shared cache is always awake.
-        """
-        if not self.is_shared:
-            self.distrust_cache()
 
     async def read_purge_horizon(self) -> Version:
         """Return the store's purge horizon, or `ZERO` if it has no change log. May raise `UnavailableError`."""
@@ -227,11 +217,9 @@ class Invalidator:
         except (RequestError, CursorExpiredError):
             return None
         if versions:
+            horizon = watermarks.purge_horizon
             stale_flags = await self._refresh(
-                [
-                    RefreshRequest(key, refresh_version(version, watermarks.purge_horizon), None, 1)
-                    for key, version in versions.items()
-                ]
+                [RefreshRequest(key, refresh_version(version, horizon), None, 1) for key, version in versions.items()]
             )
             self._metrics.repairs.inc(sum(stale_flags))
         return position

@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 from kvcore.backends import MAX_READ_BYTES, InstallRequest
 from kvcore.errors import KvcoreError, UnavailableError
-from kvcore.model import Entry
+from kvcore.model import Entry, Version
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.leases import WRITER_PREFIX, LeaseIssuer, Leases
 from kvcore.node.cache.ttl_policy import TtlPolicy
@@ -70,15 +70,16 @@ class CacheReader:
         self._observe_read(len(keys))
         return self._read(keys)
 
-    def peek(self, keys: Sequence[str]) -> CachedChunks:
-        """Like `read`, but ask the cache even if its circuit breaker is open.
+    async def peek_versions(self, keys: Sequence[str]) -> dict[str, Version]:
+        """Return the versions of the cached keys. Ask the cache even if its circuit breaker is open.
 
         Transactions and deletions by prefix use this to find the accepted writes that the store does not have yet.
         """
-        return self._peeks.iter_results(keys)
+        chunks = self._peeks.iter_results(keys)
+        return {key: entry.version async for chunk in chunks for key, entry in chunk if isinstance(entry, Entry)}
 
     def peek_first(self, keys: Sequence[str]) -> Awaitable[Sequence[Entry | KvcoreError | None]]:
-        """Like `peek`, but stop after `MAX_READ_BYTES`, so that values do not pile up while the caller is busy."""
+        """Like `peek_versions`, but return entries. Stop after `MAX_READ_BYTES`, so that values do not pile up."""
         return _read_first(self._peeks, keys)
 
     async def fill(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 
-from kvcore.backends import Capability, RefreshRequest, require
+from kvcore.backends import RefreshRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version, successor
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, CacheCalls, background_refresh
@@ -28,7 +28,8 @@ class CacheRefresher:
 
     def __init__(self, calls: CacheCalls, issuer: LeaseIssuer, ttl_policy: TtlPolicy, invalidator: Invalidator) -> None:
         self.exists = calls.exists
-        self._cache = cache = calls.tier
+        cache = calls.tier
+        self._calls = calls
         self._issuer = issuer
         self._ttl_policy = ttl_policy
         self._invalidator = invalidator
@@ -63,9 +64,13 @@ class CacheRefresher:
         return True
 
     def record_failed_write(self, error: UnavailableError) -> None:
-        """Record that a write to the store has failed. If the store still applies it, no writer refreshes its key."""
-        if error.outcome == "unknown" and self.exists:
-            self._invalidator.expect_late_write()
+        """Record that a write to the store has failed.
+
+        If the store still applies it, no writer refreshes its key, so the invalidator must wake up. The invalidator of
+        a shared cache is always awake.
+        """
+        if error.outcome == "unknown" and self.exists and not self._invalidator.is_shared:
+            self._invalidator.distrust_cache()
 
     # --- workers ------------------------------------------------------------------------------------------------------
 
@@ -109,9 +114,9 @@ class CacheRefresher:
         A worker can reject a write before the node that accepted it has installed it. The worker's refresh would then
         find nothing to drop, and the rejected write would stay in the cache.
         """
-        if Capability.ACCEPTED_WRITES in self._cache.backend.capabilities:
-            raise_floor = require(self._cache.backend, Capability.ACCEPTED_WRITES).raise_cache_floor
-            await self._cache.guarded("floor", raise_floor, deadline_s=BACKGROUND_DEADLINE_S)(successor(up_to, ZERO))
+        if (backend := self._calls.accepted_writes) is not None:
+            raise_floor = self._calls.tier.guarded("floor", backend.raise_cache_floor, deadline_s=BACKGROUND_DEADLINE_S)
+            await raise_floor(successor(up_to, ZERO))
 
     # --- both ---------------------------------------------------------------------------------------------------------
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Final
 
-from kvcore.backends import Capability, InstallRequest, ReserveRequest, require
+from kvcore.backends import InstallRequest, ReserveRequest
 from kvcore.backends.slots import Reservation
 from kvcore.errors import KvcoreError
 from kvcore.model import Mutation, Version
@@ -29,7 +29,7 @@ class CacheWriter:
         cache, backend, observer = calls.tier, calls.tier.backend, metrics.tiers.batch_observer
         self._cache = cache
         self._exists = calls.exists
-        self._shows_accepted_writes = Capability.ACCEPTED_WRITES in backend.capabilities
+        self._accepted_writes = calls.accepted_writes
         self._issuer = issuer
         self._ttl_ms = ttl_policy.accepted_ms
         # `Leases.id_of` explains why a `reserve` must not be repeated.
@@ -58,8 +58,13 @@ class CacheWriter:
         if not self._exists:
             return leases
         unique_keys = dict.fromkeys(keys)
+        requests = leases.build_requests(unique_keys)
         try:
-            reservations = await self._reserve_all(leases.build_requests(unique_keys))
+            if self._cache.backend.in_process and requests:  # such a call never waits, so a batcher would only slow it
+                self._observe_reserve(len(requests))
+                reservations = await self._reserve(requests)
+            else:
+                reservations = await self._reserves.many(requests)
         except asyncio.CancelledError:
             leases.open.update(unique_keys)
             leases.release()
@@ -74,18 +79,12 @@ class CacheWriter:
         leases.open |= leases.granted
         return leases
 
-    def _reserve_all(self, requests: Sequence[ReserveRequest]) -> Awaitable[Sequence[Reservation | KvcoreError]]:
-        if not (self._cache.backend.in_process and requests):
-            return self._reserves.many(requests)
-        self._observe_reserve(len(requests))
-        return self._reserve(requests)
-
     async def install_accepted(self, mutations: Sequence[Mutation]) -> Sequence[bool | KvcoreError]:
         """Cache mutations that the queue has confirmed, and end their leases.
 
         Return for each mutation whether readers now see its version or a newer one, or the error of the cache.
         """
-        if not self._shows_accepted_writes:
+        if self._accepted_writes is None:
             self._issuer.release((write.key, write.lease_id) for write in mutations)
             return [False] * len(mutations)
         results = await self._installs.many(
@@ -104,9 +103,9 @@ class CacheWriter:
         Raises:
             UnavailableError: the cache does not respond.
         """
-        if not self._shows_accepted_writes:
+        if (backend := self._accepted_writes) is None:
             return
-        cache, backend = self._cache.without_breaker(), require(self._cache.backend, Capability.ACCEPTED_WRITES)
+        cache = self._cache.without_breaker()
         await cache.guarded("floor", backend.raise_cache_floor, deadline_s=_SCAN_DEADLINE_S)(cache_floor)
         scan = cache.guarded("scan", backend.scan, deadline_s=_SCAN_DEADLINE_S)
         page = await scan(prefix, None)

@@ -254,13 +254,13 @@ async def run_lifespans(
         PluginError: a plugin has failed to start.
         SettingsError: a plugin cannot work with its settings.
     """
-    by_plugin: dict[str, Lifespan] = {}
+    lifespans: list[Lifespan] = []  # also of hooks that return nothing, because they may have started a task
 
-    def get_context(plugin: str) -> PluginContext:
-        return (by_plugin.get(plugin) or by_plugin.setdefault(plugin, build(plugin))).context
+    def add_lifespan(plugin: str) -> PluginContext:
+        lifespans.append(build(plugin))
+        return lifespans[-1].context
 
-    managers = plugins.collect("kvcore_lifespan", resolved, context=get_context)
-    lifespans = list(by_plugin.values())  # a hook that returns nothing may still have started a task
+    managers = plugins.collect("kvcore_lifespan", resolved, context=add_lifespan)
     try:
         for lifespan in lifespans:
             lifespan.start([manager for plugin, manager in managers if plugin == lifespan.plugin])

@@ -11,7 +11,6 @@ import asyncio
 import contextvars
 import copy
 import itertools
-import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence, Sized
 from typing import Any, Final, Generic, TypeVar
 
@@ -20,6 +19,7 @@ import msgspec
 from kvcore.backends.tracer import REQUEST_CONTEXT, merge_contexts
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
 from kvcore.node.requester import Requester, abandoned_error
+from kvcore.node.tuning import TierTuning
 
 __all__ = ("Batcher", "linger")
 
@@ -125,34 +125,25 @@ class Batcher(Generic[Item, Result]):
     * With `coalesce`, equal waiting items are sent once. An item never joins a call that is already running,
       because that call may have read its result before the item was asked for.
     * A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
-    * Items keep their order. A call takes at most `batch` items and `batch_bytes` bytes, as `item_size` counts them. A
-      larger item goes alone.
-    * At most `in_flight` calls run at once, and at most `waiting` items with `waiting_bytes` bytes wait for them.
+    * Items keep their order.
+    * `limits` bounds the calls and the waiting items. `item_size` returns the approximate size of an item in bytes.
     * With `traced`, `REQUEST_CONTEXT` has the traces of all requests during a bulk call.
     """
 
     def __init__(
         self,
         call: Callable[[Sequence[Item]], Awaitable[Sequence[Result | KvcoreError]]],
-        *,
         name: str,
-        in_flight: int,
-        batch: int,
-        waiting: int,
-        batch_bytes: int = 0,
-        waiting_bytes: float = math.inf,
-        item_size: Callable[[Item], int] = lambda item: 0,
+        limits: TierTuning,
+        *,
+        item_size: Callable[[Item], int],
         coalesce: bool = False,
         observe: Callable[[int], None] | None = None,
         traced: bool = False,
     ) -> None:
         self._call = call
         self._name = name
-        self._max_in_flight = in_flight
-        self._max_batch = batch
-        self._max_waiting = waiting
-        self._max_waiting_bytes = waiting_bytes
-        self._max_batch_bytes = batch_bytes
+        self._limits = limits
         self._item_size = item_size
         self._coalesce = coalesce
         self._observe = observe
@@ -167,7 +158,6 @@ class Batcher(Generic[Item, Result]):
         items: Sequence[Item],
         deadline_at: float | None = None,
         on_result: Callable[[Result], None] | None = None,
-        requesters: Sequence[Requester] = (),
         *,
         inline: bool = False,
     ) -> AsyncGenerator[Iterator[tuple[Item, Result | KvcoreError]], None]:
@@ -180,14 +170,13 @@ class Batcher(Generic[Item, Result]):
             deadline_at: A time of the event loop. Items that have no result by then get `UnavailableError`.
             on_result: Called with each result. If it raises a `KvcoreError`, that error becomes the result of this item
                 and of all items that have no result yet.
-            requesters: The client of each item. An item whose client leaves before it is sent gets `UnavailableError`.
             inline: If the batcher is idle, make the call at once, in this task. That saves a task and two iterations of
                 the event loop. But the call does not wait for the items of other callers, and is cancelled with its
                 caller. So use this only if the caller has collected its items itself, and the call changes nothing.
         """
         if not items:
             return
-        caller, start = self._add(items, deadline_at, requesters), 0
+        caller, start = self._add(items, deadline_at, ()), 0
         try:
             if inline and deadline_at is None and not (self._running or self._is_inline_running):
                 await self._run_inline()
@@ -205,7 +194,10 @@ class Batcher(Generic[Item, Result]):
     async def many(
         self, items: Sequence[Item], deadline_at: float | None = None, requesters: Sequence[Requester] = ()
     ) -> list[Result | KvcoreError]:
-        """Return the result or the error of each item: see `iter_results`."""
+        """Return the result or the error of each item: see `iter_results`.
+
+        `requesters` has the client of each item. If a client leaves before its item is sent, the item gets an error.
+        """
         caller = self._add(items, deadline_at, requesters)
         try:
             self._schedule()
@@ -229,8 +221,8 @@ class Batcher(Generic[Item, Result]):
         self._waiting_bytes += sum(sizes)
         rejected: list[_QueuedItem] = []
         while added and (
-            len(self._waiting) + len(added) > self._max_waiting
-            or self._waiting_bytes - added[-1].size_bytes >= self._max_waiting_bytes
+            len(self._waiting) + len(added) > self._limits.waiting
+            or self._waiting_bytes - added[-1].size_bytes >= self._limits.waiting_bytes
         ):
             self._waiting_bytes -= added[-1].size_bytes
             rejected.append(added.pop())
@@ -244,7 +236,7 @@ class Batcher(Generic[Item, Result]):
         if (
             self._waiting
             and not self._is_collecting
-            and len(self._running) + self._is_inline_running < self._max_in_flight
+            and len(self._running) + self._is_inline_running < self._limits.in_flight
         ):
             self._is_collecting = True
             task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -258,7 +250,7 @@ class Batcher(Generic[Item, Result]):
     def _pop_batch(self) -> list[_QueuedItem]:
         """Take the items of the next bulk call from the list, and return the items whose callers still wait."""
         count, size_bytes = len(self._waiting), self._waiting_bytes
-        if count > self._max_batch or size_bytes > self._max_batch_bytes:
+        if count > self._limits.batch or size_bytes > self._limits.batch_bytes:
             count = self._count_fitting()
             size_bytes = sum(queued.size_bytes for queued in self._waiting[:count])
         batch = []
@@ -280,7 +272,7 @@ class Batcher(Generic[Item, Result]):
             identity = queued.item if self._coalesce else count
             if identity not in distinct and queued.caller.is_waiting:
                 total += queued.size_bytes
-                if len(distinct) == self._max_batch or (distinct and total > self._max_batch_bytes):
+                if len(distinct) == self._limits.batch or (distinct and total > self._limits.batch_bytes):
                     return count
                 distinct.add(identity)
         return len(self._waiting)
@@ -289,8 +281,9 @@ class Batcher(Generic[Item, Result]):
         """Make a bulk call with the items that wait."""
         # Wait for more items only if several callers are arriving. A single item means that the node is idle. If the
         # last caller has brought several items, it has already collected them itself.
-        if len(self._waiting) > 1 and self._waiting_bytes <= self._max_batch_bytes and not self._waiting[-1].position:
-            await linger(self._waiting, self._max_batch)
+        waiting, limits = self._waiting, self._limits
+        if len(waiting) > 1 and self._waiting_bytes <= limits.batch_bytes and not waiting[-1].position:
+            await linger(waiting, limits.batch)
         batch = self._pop_batch()
         self._is_collecting = False
         if self._traced:

@@ -40,9 +40,11 @@ class CircuitBreaker:
         recovery_s: float,
         clock: Callable[[], float] = time.monotonic,
         on_state_change: Callable[[BreakerState], None] = lambda state: None,
+        on_refused: Callable[[], None] = lambda: None,
     ) -> None:
         self._name = name
         self._on_state_change = on_state_change
+        self._on_refused = on_refused
         self._max_failures = failures
         self._recovery_s = recovery_s
         self._clock = clock
@@ -60,6 +62,7 @@ class CircuitBreaker:
             return
         wait_s = self._retry_at - self._clock()
         if self.state is BreakerState.HALF_OPEN or wait_s > 0:
+            self._on_refused()
             raise CircuitOpenError(f"{self._name} failed a moment ago: try again", retry_after_s=max(wait_s, 0.1))
         self._set_state(BreakerState.HALF_OPEN)
 

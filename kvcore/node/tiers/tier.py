@@ -20,12 +20,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, cast
 
+from msgspec.structs import replace
+
 from kvcore.backends import Capability, Kind, require
 from kvcore.backends.tracer import REQUEST_CONTEXT, Tracer, is_sampled, start_span
 from kvcore.config.settings import StoreSettings, TierSettings
 from kvcore.errors import (
     BackendError,
-    CircuitOpenError,
     DiskFullError,
     KvcoreError,
     OverloadedError,
@@ -38,7 +39,7 @@ from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from kvcore.wire.health import ComponentHealth
 
-__all__ = ("CallOutcome", "Tier", "ping", "with_none_results")
+__all__ = ("CallOutcome", "Tier", "ping")
 
 logger = logging.getLogger(__name__)
 
@@ -59,10 +60,6 @@ CallOutcome = Literal["ok", "overloaded", "unavailable", "timeout", "fault", "ca
 
 CallObserver = Callable[[CallOutcome, float], None]
 """Called with the outcome of a call and its duration in seconds."""
-
-
-def _null_observer(operation: str) -> CallObserver:
-    return lambda outcome, seconds: None
 
 
 class Tier(Generic[B]):
@@ -88,7 +85,7 @@ class Tier(Generic[B]):
         *,
         tuning: Tuning = TUNING,
         clock: Callable[[], float] = time.monotonic,
-        call_observer: Callable[[str], CallObserver] = _null_observer,
+        call_observer: Callable[[str], CallObserver] = lambda operation: lambda outcome, seconds: None,
         on_state_change: Callable[[BreakerState], None] = lambda state: None,
         on_refused: Callable[[], None] = lambda: None,
         tracer: Tracer | None = None,
@@ -104,10 +101,10 @@ class Tier(Generic[B]):
             recovery_s=self.tuning.recovery_s,
             clock=clock,
             on_state_change=on_state_change,
+            on_refused=on_refused,
         )
         self.tracer = tracer
         self._call_observer = call_observer
-        self._on_refused = on_refused
 
     def guarded(
         self,
@@ -137,13 +134,13 @@ class Tier(Generic[B]):
         responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, *refusals)
 
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
-            self._acquire()
+            self.breaker.acquire()
             outcome: CallOutcome = "cancelled"
             started_at = time.perf_counter()
             try:
                 result: Any = await timed_call(*args, **kwargs)
-                if results_for is not None:
-                    _check_result_count(len(result), len(args[0]), results_for)  # type: ignore[arg-type]  # a bulk call
+                if results_for is not None and len(result) != (item_count := len(args[0])):  # type: ignore[arg-type]  # a bulk call
+                    _check_partial_result(len(result), item_count, results_for)
             except TimeoutError:
                 outcome = "timeout"
                 self._record_timeout(time.perf_counter() - started_at - timeout_s)
@@ -197,13 +194,6 @@ class Tier(Generic[B]):
         else:
             self.breaker.record_late_timeout()
 
-    def _acquire(self) -> None:
-        try:
-            self.breaker.acquire()
-        except CircuitOpenError:
-            self._on_refused()
-            raise
-
     def _with_span(
         self, tracer: Tracer, operation: str, call: Callable[P, Awaitable[Result]]
     ) -> Callable[P, Awaitable[Result]]:
@@ -228,25 +218,11 @@ class Tier(Generic[B]):
         observe: Callable[[int], None] | None = None,
         in_flight: int | None = None,
     ) -> Batcher[Item, Result]:
-        """Return a batcher over `call`, with this tier's limits.
-
-        `item_size` returns the approximate size of an item in bytes. `in_flight` overrides how many calls run at once.
-        """
+        """Return a batcher over `call`, with this tier's limits. `in_flight` overrides how many calls run at once."""
         if in_flight is None:
             in_flight = self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight
-        return Batcher(
-            call,
-            name=self.name,
-            in_flight=in_flight,
-            batch=self.tuning.batch,
-            waiting=self.tuning.waiting,
-            batch_bytes=self.tuning.batch_bytes,
-            waiting_bytes=self.tuning.waiting_bytes,
-            item_size=item_size,
-            coalesce=coalesce,
-            observe=observe,
-            traced=self.tracer is not None,
-        )
+        limits, traced = replace(self.tuning, in_flight=in_flight), self.tracer is not None
+        return Batcher(call, self.name, limits, item_size=item_size, coalesce=coalesce, observe=observe, traced=traced)
 
 
 class _Timeouts:
@@ -301,8 +277,8 @@ class _Timeouts:
             task.cancel()
 
 
-def _check_result_count(count: int, item_count: int, results_for: Literal["all", "first"]) -> None:
-    if count != item_count and not (results_for == "first" and 0 < count < item_count):
+def _check_partial_result(count: int, item_count: int, results_for: Literal["all", "first"]) -> None:
+    if results_for == "all" or not 0 < count < item_count:
         raise RuntimeError(f"{count} results for {item_count} items")
 
 
@@ -340,15 +316,3 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
         detail=detail,
         warnings=tuple(warnings),
     )
-
-
-def with_none_results(
-    call: Callable[[Sequence[Item]], Awaitable[Any]],
-) -> Callable[[Sequence[Item]], Awaitable[Sequence[None]]]:
-    """Adapt a bulk call without a result to a batcher, which needs one result for each item."""
-
-    async def wrapper(items: Sequence[Item]) -> Sequence[None]:
-        await call(items)
-        return (None,) * len(items)
-
-    return wrapper

@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from operator import attrgetter
 from typing import Any
 
 from msgspec.structs import replace
 
-from kvcore.backends.tracer import RequestContext, merge_contexts
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Mutation, Version
+from kvcore.node.changes.feed import Feed
 from kvcore.node.logs import log_fields
 from kvcore.node.metrics.families import WriteMetrics
 
-__all__ = (
-    "ApplyFunction",
-    "WriteObserver",
-    "apply_all",
-    "build_trace_context",
-    "mutation_log_fields",
-)
+__all__ = ("ApplyFunction", "WriteObserver", "apply_all", "mutation_log_fields")
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +39,7 @@ async def apply_all(apply: ApplyFunction, mutations: Sequence[Mutation]) -> list
     remaining: Sequence[Mutation] = mutations
     while remaining:
         runs, remaining = _split_first_runs(remaining)
-        sent = [max(run, key=_get_version) for run in runs]
+        sent = [max(run, key=attrgetter("version")) for run in runs]
         try:
             results = await apply(sent)
         except UnavailableError as error:
@@ -85,22 +80,12 @@ def _split_first_runs(mutations: Iterable[Mutation]) -> tuple[list[list[Mutation
     return list(runs.values()), remaining
 
 
-def _get_version(mutation: Mutation) -> Version:
-    return mutation.version
-
-
 class WriteObserver:
-    """Counts and logs what a store did with mutations.
+    """Counts what a store did with mutations, and wakes the change feed. `log_mutations` is `log.requests`."""
 
-    Args:
-        metrics: The counters.
-        on_write: Called after each write to the store, to wake the change feed.
-        log_mutations: Log a line for each mutation (`log.requests`).
-    """
-
-    def __init__(self, metrics: WriteMetrics, on_write: Callable[[], None], *, log_mutations: bool) -> None:
+    def __init__(self, metrics: WriteMetrics, feed: Feed | None, *, log_mutations: bool) -> None:
         self._counters = metrics.by_status
-        self._on_write = on_write
+        self._feed = feed
         self._log_mutations = log_mutations
 
     def add(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
@@ -111,12 +96,8 @@ class WriteObserver:
             if self._log_mutations:
                 status = result.status.value
                 logger.info("a mutation was %s", status, extra=mutation_log_fields(mutation, apply_status=status))
-        self._on_write()
-
-
-def build_trace_context(mutations: Iterable[Mutation]) -> RequestContext:
-    """Return the traces that mutations belong to."""
-    return merge_contexts(RequestContext("", (mutation.traceparent,)) for mutation in mutations if mutation.traceparent)
+        if self._feed is not None:
+            self._feed.wake()
 
 
 def mutation_log_fields(mutation: Mutation, **fields: str | float) -> dict[str, Any]:

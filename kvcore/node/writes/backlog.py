@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from kvcore.config.settings import Settings
 from kvcore.errors import read_only_call, unwrap
-from kvcore.model import ZERO, Entry, Mutation, Version
+from kvcore.model import ZERO, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.reads import ReadPath
 from kvcore.node.writes.direct import DirectWriter
@@ -39,22 +39,19 @@ class Backlog:
     ) -> None:
         self.has_queue = has_queue
         self.may_be_cached = cache.shows_accepted_writes and (has_queue or cache.is_shared)
-        self._settings = settings
+        self._deadline_s = settings.limits.write_deadline_s
         self._cache = cache.reader
         self._read_path = read_path
         self._direct_writer = direct_writer
 
     async def peek(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the cached versions of keys, if they can be newer than the stored ones."""
-        if not (keys and self.may_be_cached):
-            return {}
-        chunks = self._cache.peek(keys)
-        return {key: entry.version async for chunk in chunks for key, entry in chunk if isinstance(entry, Entry)}
+        return await self._cache.peek_versions(keys) if keys and self.may_be_cached else {}
 
     async def store_keys(self, keys: Sequence[str]) -> None:
         """Store the accepted writes that the cache has for these keys. Raises the same errors as `store`."""
         if cached := await self.peek(keys):
-            await self.store(cached, asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s)
+            await self.store(cached, asyncio.get_running_loop().time() + self._deadline_s)
 
     async def store(self, cached: Mapping[str, Version], deadline_at: float) -> dict[str, Version]:
         """Store the cached entries that are newer than the stored ones. Return the versions that the store has then.
@@ -90,4 +87,4 @@ class Backlog:
         """
         stored = await self.store(cached, deadline_at)
         lost = {key: version for key, version in expected.items() if version > stored.get(key, ZERO)}
-        await self._read_path.wait_for_versions(lost, self._settings.limits.write_deadline_s / 4)
+        await self._read_path.wait_for_versions(lost, self._deadline_s / 4)

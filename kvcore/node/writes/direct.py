@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from operator import attrgetter
 
@@ -19,6 +19,8 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import ApplyFunction, WriteObserver, apply_all
 
 __all__ = ("DirectWriter",)
+
+_is_large = attrgetter("entry.is_large")
 
 
 class DirectWriter:
@@ -54,32 +56,26 @@ class DirectWriter:
         await self._batcher.aclose()
         await self._large_batcher.aclose()
 
-    async def store(
+    def store(
         self, writes: Sequence[Mutation], deadline_at: float, requesters: Sequence[Requester] = ()
-    ) -> list[ApplyResult | KvcoreError]:
-        """Return a result or an error for each mutation. See `Batcher.iter_results` for the other arguments."""
-        is_large = any(write.entry.is_large for write in writes)
-        return await (self._large_batcher if is_large else self._batcher).many(writes, deadline_at, requesters)
+    ) -> Awaitable[list[ApplyResult | KvcoreError]]:
+        """Return a result or an error for each mutation. See `Batcher.many` for the other arguments."""
+        is_large = any(map(_is_large, writes))
+        return (self._large_batcher if is_large else self._batcher).many(writes, deadline_at, requesters)
 
     async def _apply_batch(
         self, apply: ApplyFunction, writes: Sequence[Mutation]
     ) -> Sequence[ApplyResult | KvcoreError]:
-        """Apply a batch. If the disk is full, apply its deletes alone, because they free space."""
-        try:
-            return await self._apply_and_refresh(apply, writes)
-        except DiskFullError as error:
-            deletes = [write for write in writes if write.entry.value is None]
-            if error.outcome == "unknown" or len(deletes) in (0, len(writes)):
-                raise
-            results = iter(await self._apply_and_refresh(apply, deletes))
-            return [next(results) if write.entry.value is None else copy_error(error) for write in writes]
-
-    async def _apply_and_refresh(self, apply: ApplyFunction, writes: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        """Apply a batch, and refresh the cache. If the disk is full, apply the deletes alone: they free space."""
         try:
             results = await apply_all(apply, writes)
         except UnavailableError as error:
             self._cache.record_failed_write(error)
-            raise
+            deletes = [write for write in writes if write.entry.value is None]
+            if not isinstance(error, DiskFullError) or error.outcome == "unknown" or len(deletes) in (0, len(writes)):
+                raise
+            deleted = iter(await self._apply_batch(apply, deletes))
+            return [next(deleted) if write.entry.value is None else copy_error(error) for write in writes]
         await self._cache.refresh(writes, results)
         self._written.inc(len(writes))
         self._observer.add(writes, results)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -20,7 +19,7 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated, result_of_repeat
-from kvcore.node.tiers.tier import Tier, with_none_results
+from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.requests import WriteResult
 
@@ -37,14 +36,18 @@ class QueuedWriter:
     """Publishes mutations, and makes them visible. It uses `direct_writer` if the queue or the cache fails."""
 
     def __init__(
-        self, cache: CacheCoordinator, queue: Tier[Queue], *, direct_writer: DirectWriter, metrics: Metrics
+        self, cache: CacheCoordinator, queue: Tier[Queue], direct_writer: DirectWriter, metrics: Metrics
     ) -> None:
         self._cache = cache
         self._direct_writer = direct_writer
         self._metrics = metrics.writes
-        publish = queue.guarded("publish", partial(queue.backend.publish, "writes"))
+
+        async def publish(mutations: Sequence[Mutation]) -> Sequence[None]:
+            await queue.backend.publish("writes", mutations)
+            return (None,) * len(mutations)  # a batcher needs a result for each item
+
         self._publish: Batcher[Mutation, None] = queue.batcher(
-            isolated(with_none_results(publish)),
+            isolated(queue.guarded("publish", publish)),
             item_size=attrgetter("size_bytes"),
             observe=metrics.tiers.batch_observer("queue", "publish"),
         )

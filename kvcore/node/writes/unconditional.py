@@ -77,7 +77,7 @@ class WritePath:
         queued_writer: QueuedWriter | None,
         metrics: Metrics,
     ) -> None:
-        self._settings = settings
+        self._deadline_s = settings.limits.write_deadline_s
         self._clock = clock
         self._cache = cache.writer
         self._validator = validator
@@ -98,14 +98,16 @@ class WritePath:
         """Return a result or an error for each write, none of which has a condition. See `KeyValueService.write`."""
         pending_writes = list(map(_PendingWrite, writes, itertools.count()))
         for pending in pending_writes:
+            write = pending.write
             try:
-                check_write(pending.write, self._validator)
+                check_write(write, self._validator)
+                if self._checks is not None:
+                    proposed = ProposedWrite(write.key, write.value, write.media_type, write.ttl_s, caller)
+                    pending.result = self._checks.find_refusal(proposed)
             except RequestError as error:
                 pending.result = error
-        if self._checks is not None:
-            _run_checks(self._checks, _without_result(pending_writes), caller)
         loop = asyncio.get_running_loop()
-        deadline_at, started_ms = loop.time() + self._settings.limits.write_deadline_s, self._clock.now_ms()
+        deadline_at, started_ms = loop.time() + self._deadline_s, self._clock.now_ms()
         delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         remaining = _without_result(pending_writes)
         while remaining and loop.time() < deadline_at:
@@ -131,25 +133,21 @@ class WritePath:
         """
         results: dict[str, RestoreStatus | KvcoreError] = {}
         mutations: list[Mutation] = []
+        checks, now_ms = self._checks, self._clock.now_ms()
         for key, entry in entries.items():
             try:
                 self._validator.check_key(key)
-                self._validator.check_restored(entry, self._clock.now_ms())
+                self._validator.check_restored(entry, now_ms)
                 self._clock.observe(entry.version)  # so that later writes of this node replace the entry
             except (RequestError, ClockSkewError) as error:
                 results[key] = error
                 continue
-            if entry.is_live(self._clock.now_ms()):
-                mutations.append(Mutation(key, entry, traceparent=REQUEST_CONTEXT.get().traceparent, restored=True))
-            else:
+            if not entry.is_live(now_ms):
                 results[key] = RestoreStatus(entry.version, "expired")
-        if self._checks is not None:
-            now_ms = self._clock.now_ms()
-            refusals = self._checks.find_refusals(
-                ProposedWrite.from_entry(mutation.key, mutation.entry, caller, now_ms) for mutation in mutations
-            )
-            results |= {mutation.key: error for mutation, error in zip(mutations, refusals, strict=True) if error}
-            mutations = [mutation for mutation in mutations if mutation.key not in results]
+            elif checks and (refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, caller, now_ms))):
+                results[key] = refusal
+            else:
+                mutations.append(Mutation(key, entry, traceparent=REQUEST_CONTEXT.get().traceparent, restored=True))
         for mutation, result in zip(mutations, await (apply or self._apply)(mutations), strict=True):
             if isinstance(result, KvcoreError):
                 results[mutation.key] = result
@@ -162,7 +160,7 @@ class WritePath:
         return [results[key] for key in entries]
 
     async def _apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
-        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
+        deadline_at = asyncio.get_running_loop().time() + self._deadline_s
         requester = get_requester()
         poll_requesters([requester])
         return await self._direct_writer.store(mutations, deadline_at, [requester] * len(mutations))
@@ -249,16 +247,6 @@ class WritePath:
         if result.stopped_by is not None:
             return False  # a deletion by prefix or the purge has stopped the write, and no other write has replaced it
         return pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
-
-
-def _run_checks(checks: WriteChecks, writes: list[_PendingWrite], caller: str) -> None:
-    """Set the results of the writes that a plugin refuses."""
-    refusals = checks.find_refusals(
-        ProposedWrite(write.key, write.value, write.media_type, write.ttl_s, caller)
-        for write in (pending.write for pending in writes)
-    )
-    for pending, refusal in zip(writes, refusals, strict=True):
-        pending.result = refusal
 
 
 def _has_large_value(writes: list[_PendingWrite]) -> bool:

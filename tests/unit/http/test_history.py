@@ -94,8 +94,8 @@ class Api:
 
     def skip(self, seconds: float) -> None:
         """Move the clocks of the node and the store forward."""
-        now_ms = self.node.clock._now_ms
-        self.node.clock._now_ms = self.store._now_ms = lambda: now_ms() + int(1000 * seconds)
+        now_ms = self.node.clock.now_ms
+        self.node.clock.now_ms = self.store._now_ms = lambda: now_ms() + int(1000 * seconds)
 
     async def purge(self) -> None:
         """Purge all that a store may forget."""
@@ -118,7 +118,7 @@ async def open_api(**settings: str) -> AsyncIterator[Api]:
     """Yield a node on the memory profile, in virtual time."""
     async with serve_node(auth__tokens=TOKENS, **{"history__prefixes": '["h/"]'} | settings) as (node, client):  # type: ignore[arg-type]  # no setting is named "tuning"
         api = Api(node, client)
-        node.clock._now_ms = api.store._now_ms = loop_ms
+        node.clock.now_ms = api.store._now_ms = loop_ms
         yield api
 
 

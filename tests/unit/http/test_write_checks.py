@@ -84,7 +84,7 @@ WRITE_NO_KEYS = {
     "DELETE /admin/history",
 }
 SKIPS_REFUSED_KEYS = {"POST /undo"}
-METHODS_THAT_DO_NOT_WRITE = {"aclose", "iter_reads", "read", "read_hits", "scan", "scan_folder"}
+METHODS_THAT_DO_NOT_WRITE = {"aclose", "read", "scan", "scan_folder"}
 
 
 class QueueWithLetter(DeadLetterQueue):

@@ -12,8 +12,17 @@ import pytest
 from kvcore.errors import BackendError, OverloadedError, UnavailableError, unwrap
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated
+from kvcore.node.tuning import TierTuning
 
 T = TypeVar("T")
+
+
+def make_batcher(
+    call: Any, *, item_size: Any = lambda item: 0, coalesce: bool = False, **limits: Any
+) -> Batcher[Any, Any]:
+    """Return a batcher that makes one call at a time, unless `limits` say otherwise."""
+    tuning = TierTuning(**{"in_flight": 1, "batch": 100, "waiting": 100} | limits)
+    return Batcher(call, "the test", tuning, item_size=item_size, coalesce=coalesce)
 
 
 class Echo:
@@ -35,10 +44,9 @@ class Echo:
         self.running -= 1
         return [item.upper() for item in items]
 
-    def batcher(self, **limits: Any) -> Batcher[str, str]:
+    def batcher(self, **options: Any) -> Batcher[str, str]:
         """Return a batcher over this call."""
-        defaults: dict[str, Any] = {"name": "echo", "in_flight": 1, "batch": 100, "waiting": 100}
-        return Batcher(self, **(defaults | limits))
+        return make_batcher(self, **options)
 
     async def wait_until_called(self) -> None:
         """Wait until a call has begun."""
@@ -68,7 +76,7 @@ async def test_a_deadline_keeps_the_results_that_came_in_time() -> None:
         await asyncio.sleep(1)  # in virtual time
         return items
 
-    batcher = Batcher(slow_call, name="the test", in_flight=1, batch=1, waiting=10)
+    batcher = make_batcher(slow_call, batch=1, waiting=10)
     results = await batcher.many("abc", asyncio.get_running_loop().time() + 1.5)
     await batcher.aclose()
     assert [type(result) for result in results] == [str, UnavailableError, UnavailableError]
@@ -174,7 +182,7 @@ async def test_a_failed_call_fails_for_all_its_callers(error: Exception | None) 
             raise error
         return [*items, "one too many"]
 
-    batcher = Batcher(failing_call, name="the test", in_flight=1, batch=10, waiting=10)
+    batcher: Batcher[str, str] = make_batcher(failing_call, batch=10, waiting=10)
     async with asyncio.timeout(60):
         first, second = await asyncio.gather(call(batcher, "a"), call(batcher, "b"), return_exceptions=True)
     assert type(first) is type(second) is type(error or BackendError(""))
@@ -192,7 +200,7 @@ async def test_a_call_may_return_the_first_items_only() -> None:
         calls.append("".join(items))
         return [item.upper() for item in items[:2]]
 
-    batcher = Batcher(return_first_two, name="the test", in_flight=1, batch=10, waiting=10, coalesce=True)
+    batcher = make_batcher(return_first_two, batch=10, waiting=10, coalesce=True)
     async with asyncio.timeout(60):
         assert await asyncio.gather(*map(partial(call, batcher), "abcde")) == list("ABCDE")
         assert await asyncio.gather(*later) == ["X", "D"]
@@ -211,7 +219,7 @@ async def test_items_that_make_the_backend_fail_fail_alone(bad: set[int]) -> Non
             raise BackendError("a bug")
         return items
 
-    batcher: Batcher[int, int] = Batcher(isolated(buggy_call), name="the test", in_flight=1, batch=1000, waiting=1000)
+    batcher: Batcher[int, int] = make_batcher(isolated(buggy_call), batch=1000, waiting=1000)
     async with asyncio.timeout(60):
         results = await asyncio.gather(*map(partial(call, batcher), range(1000)), return_exceptions=True)
     assert {n for n, result in enumerate(results) if isinstance(result, BackendError)} == bad

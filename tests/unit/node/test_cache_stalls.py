@@ -67,7 +67,7 @@ async def test_reads_that_meet_a_stall_see_accepted_writes(stall_s: float, has_q
     cluster, node = await make_cluster(reader_has_queue=has_queue)
     cluster.cache.faults = Stall(stall_s)
     single, batch, hits = await asyncio.gather(
-        node.get("key"), node.batch.read(["key", "other"]), node.batch.read_hits(["key"], [ZERO])
+        node.get("key"), node.batch.read(["key", "other"]), node.batch.reads.read_hits(["key"], [ZERO])
     )
     assert single.cache == "hit"
     assert single == batch[0] == hits[0]

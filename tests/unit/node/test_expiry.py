@@ -72,7 +72,7 @@ async def read_from_cache(cluster: FakeCluster) -> Entry | None:
 async def read_hit(cluster: FakeCluster) -> Entry | None:
     """Read a cached key as the fast path does."""
     node = cluster.node(cache=DistantCache(cluster.cache))
-    (hit,) = await node.batch.read_hits(["key"], [ZERO])
+    (hit,) = await node.batch.reads.read_hits(["key"], [ZERO])
     return (hit or await node.get("key")).entry
 
 
@@ -130,7 +130,7 @@ async def test_a_cached_read_sees_a_renewal_whose_reply_is_still_on_its_way() ->
     cluster = await start_cluster(age_s=1.7)
     await cluster.node(cache=FakeCache()).batch.transact([Patch("key", ttl_s=600)])
     await asyncio.sleep(0.5)
-    assert await cluster.service.batch.read_hits(["key"], [ZERO]) == [None]
+    assert await cluster.service.batch.reads.read_hits(["key"], [ZERO]) == [None]
     assert (await cluster.service.get("key")).entry == cluster.store.entries["key"]
 
 

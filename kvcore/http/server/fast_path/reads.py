@@ -34,17 +34,18 @@ async def serve_reads(group: RequestGroup, requests: list[FastRequest], grant: G
             pending.append(request)
             keys.append(key)
             min_versions.append(request.min_version)
-    service, from_store, has_min_versions = group.node.service, group.key.from_store, group.key.may_wait
+    reads, from_store, has_min_versions = group.node.service.reads, group.key.from_store, group.key.may_wait
     # `read_hits` is the cheapest way to a cached value, but the keys that it misses are then looked up in the cache
     # again. With a cache on another server, that pays only if the reads would otherwise need a task each.
-    if not from_store and (has_min_versions or service.cache_is_in_process):
-        pending = _send_ready(group, pending, await service.read_hits(keys, min_versions))
+    if not from_store and (has_min_versions or reads.cache_is_in_process):
+        pending = _send_ready(group, pending, await reads.read_hits(keys, min_versions))
     if has_min_versions:  # each of these reads waits for its own version
         for request in pending:
             group.serve_alone(request, partial(_read_one, group, request))
     elif pending:
+        keys = [request.key for request in pending]
         with group.claim_for(pending) as claim:
-            async for results in service.iter_reads([request.key for request in pending], from_store=from_store):
+            async for results in reads.iter_reads(keys, from_store=from_store, inline=True):
                 claim.release()  # each connection counts the response that its client has not read
                 pending = _send_ready(group, pending, [results.get(request.key) for request in pending])
 
