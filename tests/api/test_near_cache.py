@@ -330,16 +330,7 @@ def test_a_rejected_write_is_reported_once(queue_node: PoisonNode, key: str) -> 
     """The client cannot tell it from a write that is still queued, so it does not go back in silence."""
     with Client(queue_node.url, cache_prefixes=[key]) as near:
         near.put(key, "stored", ack="stored")
-        queue_node.reason.write_text("refused")
-        try:
-            version = near.put(key, "rejected", ack="accepted").version
-            wait_until(
-                lambda: any(letter.version == version for letter in near.admin.dead_letters(1000)),
-                timeout_s=20,
-                what="the write is a dead letter",
-            )
-        finally:
-            queue_node.reason.unlink()
+        version = queue_node.put_and_reject(near, key, "rejected", "refused")
         near.admin.discard([letter.id for letter in near.admin.dead_letters(1000) if letter.version == version])
         near.admin.clear_cache()
         with pytest.raises(VersionNotReachedError):

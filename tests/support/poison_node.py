@@ -5,6 +5,7 @@ The node loads this module as a plugin.
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -40,17 +41,23 @@ class PoisonNode(NamedTuple):
 
     def dead_letter(self, key: str, value: object, reason: str) -> None:
         """Make the store reject an accepted write, so that it becomes a dead letter."""
-        self.reason.write_text(reason, encoding="utf-8")
+        with Client(self.url) as client:
+            self.put_and_reject(client, key, value, reason)
+
+    def put_and_reject(self, client: Client, key: str, value: object, reason: str) -> str:
+        """Do what `dead_letter` does through a given client, and return the version of the write."""
+        self.reason.touch()  # hold the write back, because a node that already knows of the rejection returns 400
         try:
-            with Client(self.url) as client:
-                version = client.put(key, value, ack="accepted").version
-                wait_until(
-                    lambda: any(letter.version == version for letter in client.admin.dead_letters(1000)),
-                    timeout_s=60,
-                    what="the write is a dead letter",
-                )
+            version = client.put(key, value, ack="accepted").version
+            self.reason.write_text(reason, encoding="utf-8")
+            wait_until(
+                lambda: any(letter.version == version for letter in client.admin.dead_letters(1000)),
+                timeout_s=60,
+                what="the write is a dead letter",
+            )
         finally:
             self.reason.unlink()
+        return version
 
 
 @contextmanager
@@ -75,16 +82,17 @@ class RejectingStoreSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=
 
 
 class RejectingStore(MemoryStore):
-    """A store in memory that refuses every write while the reason file exists."""
+    """A store in memory that refuses every write while the reason file exists. While the file is empty, writes wait."""
 
     def __init__(self, reason: Path) -> None:
         super().__init__()
         self._reason = reason
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        if self._reason.exists():
-            reason = self._reason.read_text(encoding="utf-8")
-            return [ApplyResult(ApplyStatus.REJECTED, reason=reason) for _ in mutations]
+        while self._reason.exists():
+            if reason := self._reason.read_text(encoding="utf-8"):
+                return [ApplyResult(ApplyStatus.REJECTED, reason=reason) for _ in mutations]
+            await asyncio.sleep(0.005)  # the test writes the file from another process
         return await super().apply(mutations)
 
 
