@@ -292,8 +292,8 @@ class ReadPath:
         for (key, entry), hit in zip(cached, hits, strict=True):
             if hit is not None:
                 results[key] = hit
-            elif isinstance(entry, (ResponseTooLargeError, NoMemoryError)):
-                results[key] = entry
+            elif isinstance(entry, (ResponseTooLargeError, OverloadedError)):
+                results[key] = entry  # an overloaded cache is not down, and may have an accepted write of the key
             elif isinstance(entry, Entry) and entry.version >= min_version:
                 expired[key] = Entry(entry.version)  # only the version is compared with the store
             elif isinstance(entry, KvcoreError):

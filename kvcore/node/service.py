@@ -134,7 +134,12 @@ class KeyValueService:
             metrics=metrics,
         )
         backlog = Backlog(
-            settings, cache=cache, read_path=self.reads, direct_writer=direct_writer, has_queue=self.can_queue_writes
+            settings,
+            cache=cache,
+            read_path=self.reads,
+            direct_writer=direct_writer,
+            store=store.backend,
+            has_queue=self.can_queue_writes,
         )
         self.history_size = size = HistorySize(settings, store, metrics)
         committer = Committer(

@@ -149,6 +149,7 @@ FLOODS = {
     "listKeys: long keys": Flood("GET /keys?prefix=long/&limit=1000"),
     "listKeys: folder": Flood("GET /keys?prefix=long/&limit=1000&delimiter=/"),
     "deleteKeys": small("DELETE /keys?prefix=gone/"),
+    "deleteKeys: long keys": Flood("DELETE /keys?prefix=wide/&limit=1"),
     "listVersions": small("GET /history?key=raw/0"),
     "getVersion": Flood(f"GET /history/value?key=kept&version={VERSION}"),
     "revertKey": Flood("POST /history/revert", {"key": "kept", "version": VERSION}, "If-None-Match: *\r\n"),

@@ -59,7 +59,7 @@ def _create_context(cert_file: str, key_file: str | None, client_ca_file: str | 
     # earlier context, so a client whose CA was removed from the file cannot get in that way.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would not be counted in the memory budget
+    context.options |= ssl.OP_NO_RENEGOTIATION  # only the first handshake is counted in the memory budget
     context.set_alpn_protocols(["http/1.1"])
     settings = "http.tls_cert_file, http.tls_key_file"
     try:
@@ -160,7 +160,7 @@ class _TlsTransport(asyncio.Transport):
         """Return the content of all records that are complete now.
 
         Raises:
-            ssl.SSLError: the handshake has failed, or a record is invalid. The client has been told why.
+            ssl.SSLError: the handshake has failed, a record is invalid, or the client has begun another handshake.
         """
         parts: list[bytes] = []
         view = memoryview(data)
@@ -173,6 +173,7 @@ class _TlsTransport(asyncio.Transport):
                     if not self.is_established:
                         self._ssl.do_handshake()
                         self.is_established = True
+                        self._flush()
                     while part := self._ssl.read(2 * _PART_BYTES):
                         parts.append(part)
                     self.has_eof = True
@@ -180,6 +181,10 @@ class _TlsTransport(asyncio.Transport):
                     pass
                 except ssl.SSLZeroReturnError:
                     self.has_eof = True
+                # OpenSSL answers each further handshake message. A client that sends millions of them, and reads
+                # nothing, would fill the memory with these answers.
+                if self.is_established and self._outgoing.pending:
+                    raise ssl.SSLError("the client has sent a handshake message after the handshake")
         finally:
             self._flush()
         return b"".join(parts)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import aclosing
 
 from kvcore.backends import MAX_READ_BYTES, InstallRequest
-from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import Entry, Version
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.leases import WRITER_PREFIX, LeaseIssuer, Leases
@@ -73,10 +73,20 @@ class CacheReader:
     async def peek_versions(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the versions of the cached keys. Ask the cache even if its circuit breaker is open.
 
-        Transactions and deletions by prefix use this to find the accepted writes that the store does not have yet.
+        Transactions and deletions by prefix use this to find the accepted writes that the store does not have yet. If
+        the cache is down, they go on without those writes, so the result is then empty.
+
+        Raises:
+            OverloadedError: too many requests wait for the cache.
         """
-        chunks = self._peeks.iter_results(keys)
-        return {key: entry.version async for chunk in chunks for key, entry in chunk if isinstance(entry, Entry)}
+        versions: dict[str, Version] = {}
+        async for chunk in self._peeks.iter_results(keys):
+            for key, entry in chunk:
+                if isinstance(entry, Entry):
+                    versions[key] = entry.version
+                elif isinstance(entry, OverloadedError):
+                    raise entry
+        return versions
 
     def peek_first(self, keys: Sequence[str]) -> Awaitable[Sequence[Entry | KvcoreError | None]]:
         """Like `peek_versions`, but return entries. Stop after `MAX_READ_BYTES`, so that values do not pile up."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvcore.backends import InstallRequest, ReserveRequest
 from kvcore.backends.slots import Reservation
-from kvcore.errors import KvcoreError
+from kvcore.errors import KvcoreError, OverloadedError
 from kvcore.model import Mutation, Version
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.leases import LeaseIssuer, Leases
@@ -50,9 +50,13 @@ class CacheWriter:
         await self._installs.aclose()
 
     async def reserve(self, keys: Iterable[str]) -> Leases:
-        """Take the leases on keys that are about to be written, even from other holders.
+        """For each key that is about to be written, learn its cached version or, if it has none, take its lease.
 
-        If the cache fails, no lease is granted and no error is raised.
+        This is not a lock: a writer takes the lease even from another holder. If the cache is down, the write goes on
+        without a lease or a version.
+
+        Raises:
+            OverloadedError: too many requests wait for the cache. The cache may have accepted writes of the keys.
         """
         leases = self._issuer.for_writer()
         if not self._exists:
@@ -69,14 +73,19 @@ class CacheWriter:
             leases.open.update(unique_keys)
             leases.release()
             raise
+        overload = None
         for key, reservation in zip(unique_keys, reservations, strict=True):
             if isinstance(reservation, KvcoreError):
+                overload = reservation if isinstance(reservation, OverloadedError) else overload
                 leases.open.add(key)  # the cache may have granted the lease before the call failed
             elif reservation.version is not None:
                 leases.versions[key] = reservation.version
             elif reservation.granted:
                 leases.granted.add(key)
         leases.open |= leases.granted
+        if overload is not None:
+            leases.release()
+            raise overload
         return leases
 
     async def install_accepted(self, mutations: Sequence[Mutation]) -> Sequence[bool | KvcoreError]:

@@ -28,7 +28,7 @@ from kvcore.errors import HistoryFullError, UnavailableError
 from kvcore.model import RESERVED_PREFIX
 from kvcore.node.history.rows import CommitBuilder, row_bytes
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.scanner import Scanner
+from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 

@@ -10,7 +10,7 @@ from kvcore.config.settings import Settings
 from kvcore.node.history.commits import Committer
 from kvcore.node.history.rows import MAX_NAME_BYTES, CommitBuilder, SnapshotReader
 from kvcore.node.requester import check_requester, get_requester
-from kvcore.node.tiers.scanner import Scanner
+from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
 
 __all__ = ("HistoryStore",)

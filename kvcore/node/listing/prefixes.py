@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from sys import getsizeof
 from typing import Final, NamedTuple
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
@@ -34,9 +33,8 @@ from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import Committer
 from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
-from kvcore.node.memory import take_memory
 from kvcore.node.requester import check_requester, get_requester
-from kvcore.node.tiers.scanner import Scanner
+from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import ProposedWrite, WriteChecks
@@ -51,8 +49,6 @@ _MAX_SCAN_MS: Final = 30_000
 """A scan of the cache must end within this time, because the cache floor expires."""
 _CHECKED_PAGES: Final = 100
 """Plugins check this many pages of keys in advance. Checking all keys could outlast any client's timeout."""
-_ITEM_BYTES: Final = 512
-"""The memory of a listed key and of its part of the response, without the key itself."""
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
 
 _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
@@ -104,10 +100,6 @@ class PrefixOperations:
         self._deletions = deletions
         self._scanner = Scanner(store)
         self._guarded_fence = store.without_breaker().guarded("fence", self._fence_store, deadline_s=_PREFIX_TIMEOUT_S)
-        # Other nodes on a shared store may have a queue. No node can have one if the store has no fences.
-        capabilities = store.backend.capabilities
-        is_shared = Capability.SHARED in capabilities and Capability.FENCES in capabilities
-        self._may_have_queued_writes = backlog.has_queue or is_shared
 
     # --- listing ------------------------------------------------------------------------------------------------------
 
@@ -127,10 +119,7 @@ class PrefixOperations:
             self._validator.check_key(prefix)
 
     async def _scan(self, key_range: KeyRange, limit: int) -> ScanPage:
-        """Return a page, and count it in the memory of the request. Raise `NoMemoryError` if it does not fit."""
-        page = await self._scanner.page(key_range.within(end=RESERVED_PREFIX), limit)
-        take_memory(sum(_ITEM_BYTES + getsizeof(item.key) + len(item.media_type) for item in page.items))
-        return page
+        return await self._scanner.page(key_range.within(end=RESERVED_PREFIX), limit)
 
     # --- deleting -----------------------------------------------------------------------------------------------------
 
@@ -178,7 +167,7 @@ class PrefixOperations:
 
         Return the id of the deletion if it keeps values, and whether keys may be gone already.
         """
-        version, is_fenced = self._clock.stamp(), self._may_have_queued_writes
+        version, is_fenced = self._clock.stamp(), self._backlog.may_exist
         if is_fenced:
             await self._store_accepted(prefix, version)
         key_range = _CLIENT_KEYS.with_prefix(prefix)

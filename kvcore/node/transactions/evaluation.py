@@ -205,7 +205,7 @@ class Evaluation:
         cached: The versions that the cache had before the store read the snapshot.
         now_ms: The time before the store was called. Expiry is compared with this time, so that a key does not expire
             merely because the store was slow.
-        has_queue: This node queues writes, so a version that the store lacks may belong to a queued write.
+        may_have_backlog: Some node may queue writes, so a version that the store lacks may belong to a queued write.
         max_bytes: The maximum size of the values that one request reads and updates. A group ends when its requests
             have reached this size together.
     """
@@ -218,7 +218,7 @@ class Evaluation:
         cached: Mapping[str, Version],
         *,
         now_ms: int,
-        has_queue: bool,
+        may_have_backlog: bool,
         validator: EntryValidator,
         checks: WriteChecks | None,
         max_bytes: int,
@@ -236,7 +236,7 @@ class Evaluation:
         self._cached = cached
         self._clock = builder.clock
         self._now_ms = now_ms
-        self._has_queue = has_queue
+        self._may_have_backlog = may_have_backlog
         self._validator = validator
         self._checks = checks
         self._max_bytes = max_bytes
@@ -334,7 +334,7 @@ class Evaluation:
             if key in self._cached and self._is_unstored(key, self._cached[key]):
                 cached[key] = self._cached[key]
         expected: dict[str, Version] = {}
-        for operation in pending.operations if self._has_queue else ():
+        for operation in pending.operations if self._may_have_backlog else ():
             version = None if isinstance(operation, Get) or not operation.condition else operation.condition.version
             if version and self._is_unstored(operation.key, version):
                 expected[operation.key] = version

@@ -352,7 +352,7 @@ class TransactionPath:
                 builder,
                 cached,
                 now_ms=now_ms,
-                has_queue=self._backlog.has_queue,
+                may_have_backlog=self._backlog.may_exist,
                 validator=validator,
                 checks=self._checks,
                 max_bytes=self._max_bytes,

@@ -3,6 +3,9 @@
 Transactions and deletions by prefix read the store, but they must also see every write that was acknowledged. The cache
 has the accepted writes, so the node copies them from the cache to the store first. When a worker applies the same write
 later, the store already has its version, and nothing changes.
+
+If the cache is down or has lost a write, a transaction goes on without that write. Its own writes get successor
+versions (`kvcore.model.successor`), so the queued write still takes effect afterwards.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
+from kvcore.backends import Capability, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import read_only_call, unwrap
 from kvcore.model import ZERO, Mutation, Version
@@ -24,8 +28,7 @@ class Backlog:
     """Brings the store up to date for some keys.
 
     Attributes:
-        has_queue: This node queues writes.
-        may_be_cached: The cache can be ahead of the store, since this node or another one may queue writes.
+        may_exist: This node or another one may have queued writes.
     """
 
     def __init__(
@@ -35,10 +38,12 @@ class Backlog:
         cache: CacheCoordinator,
         read_path: ReadPath,
         direct_writer: DirectWriter,
+        store: Store,
         has_queue: bool,
     ) -> None:
-        self.has_queue = has_queue
-        self.may_be_cached = cache.shows_accepted_writes and (has_queue or cache.is_shared)
+        # Other nodes on a shared store may have a queue. No node can have one if the store has no fences.
+        self.may_exist = has_queue or {Capability.SHARED, Capability.FENCES} <= store.capabilities
+        self._may_be_cached = self.may_exist and cache.shows_accepted_writes
         self._deadline_s = settings.limits.write_deadline_s
         self._cache = cache.reader
         self._read_path = read_path
@@ -46,7 +51,7 @@ class Backlog:
 
     async def peek(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the cached versions of keys, if they can be newer than the stored ones."""
-        return await self._cache.peek_versions(keys) if keys and self.may_be_cached else {}
+        return await self._cache.peek_versions(keys) if keys and self._may_be_cached else {}
 
     async def store_keys(self, keys: Sequence[str]) -> None:
         """Store the accepted writes that the cache has for these keys. Raises the same errors as `store`."""

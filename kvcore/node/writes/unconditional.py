@@ -21,7 +21,15 @@ import msgspec
 
 from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.config.settings import Settings
-from kvcore.errors import ClockSkewError, KvcoreError, RejectedByStoreError, RequestError, UnavailableError
+from kvcore.errors import (
+    ClockSkewError,
+    KvcoreError,
+    OverloadedError,
+    RejectedByStoreError,
+    RequestError,
+    UnavailableError,
+    copy_error,
+)
 from kvcore.model import LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.leases import Leases
@@ -174,7 +182,13 @@ class WritePath:
         uses_queue = False
         if self._queued_writer and ack == "accepted" and not _has_large_value(writes):
             send, uses_queue = self._queued_writer.accept, True
-        with await self._cache.reserve([pending.write.key for pending in writes]) as leases:
+        try:
+            leases = await self._cache.reserve([pending.write.key for pending in writes])
+        except OverloadedError as error:
+            for pending in writes:
+                pending.result = copy_error(error)
+            return
+        with leases:
             mutations, requesters = self._build_mutations(writes, leases, started_ms)
             if len(mutations) < len(writes):
                 writes = _without_result(writes)

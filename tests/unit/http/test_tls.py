@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import socket
 import ssl
 from contextlib import suppress
@@ -12,6 +13,7 @@ from typing import Any, cast
 
 import pytest
 import uvloop
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvcore.client import TlsContext
 from kvcore.config.settings import HttpSettings
@@ -33,12 +35,21 @@ def create_protocol(tmp_path: Path) -> partial[HttpsProtocol]:
 class Peer:
     """A client that has finished its handshake."""
 
-    def __init__(self, harness: ProtocolHarness, create_protocol: partial[HttpsProtocol], ca_file: Path) -> None:
+    def __init__(
+        self,
+        harness: ProtocolHarness,
+        create_protocol: partial[HttpsProtocol],
+        ca_file: Path,
+        context: ssl.SSLContext | None = None,
+    ) -> None:
         self.protocol = create_protocol(harness.config, harness.connections, {}, cast("Any", harness.clock))
         self.transport = FakeTransport()
         self.protocol.connection_made(self.transport)
         self._incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.tls = TlsContext(ca_file=ca_file).wrap_bio(self._incoming, self.outgoing, server_hostname="kvcore")
+        self.received = b""
+        self.tls = (context or TlsContext(ca_file=ca_file)).wrap_bio(
+            self._incoming, self.outgoing, server_hostname="kvcore"
+        )
         for _ in range(2):
             self.read()
             self.protocol.data_received(self.outgoing.read())
@@ -51,6 +62,7 @@ class Peer:
     def read(self) -> bytes:
         """Return what the node has sent since the last call."""
         self._incoming.write(self.transport.written)
+        self.received += self.transport.written
         self.transport.writes.clear()
         data = b""
         with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
@@ -123,3 +135,29 @@ def test_a_connection_accepted_during_the_drain_has_tls(
 
     uvloop.run(send_request())  # virtual time does not wait for sockets
     assert schemes == ["https"]
+
+
+async def test_a_second_handshake_closes_the_connection(
+    create_protocol: partial[HttpsProtocol], tmp_path: Path
+) -> None:
+    """Otherwise a client that reads nothing could make the node keep an alert for each message of four bytes."""
+    context = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+    context.maximum_version, context.keylog_filename = ssl.TLSVersion.TLSv1_2, str(tmp_path / "keys")
+    context.set_ciphers("ECDHE+AES128+AESGCM")
+    peer = Peer(ProtocolHarness(), create_protocol, tmp_path / "ca.crt", context)
+    server_random = peer.received[11:43]
+    assert not peer.transport.is_closing()
+
+    # Python cannot renegotiate, so derive the client's key and encrypt the record by hand (RFC 5246 and RFC 5288).
+    client_random, secret = map(bytes.fromhex, (tmp_path / "keys").read_text().split()[-2:])
+    seed = chained = b"key expansion" + server_random + client_random
+    keys = b""
+    for _ in range(2):
+        chained = hmac.digest(secret, chained, "sha256")
+        keys += hmac.digest(secret, chained + seed, "sha256")
+    number, header, empty_hello = (1).to_bytes(8), b"\x16\x03\x03", b"\x01\0\0\0"
+    sealed = AESGCM(keys[:16]).encrypt(keys[32:36] + number, empty_hello, number + header + (4).to_bytes(2))
+    peer.protocol.data_received(header + (8 + len(sealed)).to_bytes(2) + number + sealed)
+    assert peer.transport.is_closing()
+    with pytest.raises(ssl.SSLError, match="NO_RENEGOTIATION"):  # so the record itself was valid
+        peer.read()

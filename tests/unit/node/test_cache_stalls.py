@@ -8,9 +8,10 @@ from typing import TypeVar
 
 import pytest
 
-from kvcore.errors import KvcoreError
+from kvcore.errors import KvcoreError, OverloadedError
 from kvcore.model import ZERO
-from kvcore.node.service import PRESENT, Get, Patch
+from kvcore.node.service import ABSENT, PRESENT, Get, Patch
+from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fakes import ChangeLogStore, Fault, Faults
 
@@ -71,6 +72,26 @@ async def test_reads_that_meet_a_stall_see_accepted_writes(stall_s: float, has_q
     )
     assert single.cache == "hit"
     assert single == batch[0] == hits[0]
+
+
+async def test_requests_that_find_no_place_behind_a_stall_are_refused() -> None:
+    """The cache is not down, so the store must not answer in its place."""
+    cluster = FakeCluster(store=ChangeLogStore(), tuning=Tuning(cache=TierTuning(failures=1, batch=1, waiting=1)))
+    await asyncio.sleep(1)
+    node = cluster.service
+    assert not (await node.put("key", b"1")).stored
+    cluster.cache.faults = Stall(0.5)
+    tasks: list[asyncio.Future[object]] = []
+    for number in range(4):  # two calls of each kind run, and one more item can wait
+        tasks += map(asyncio.ensure_future, (node.get(f"other {number}"), node.put(f"other {number}", b"1")))
+        await asyncio.sleep(0.01)
+    with pytest.raises(OverloadedError):
+        await node.get("key")
+    with pytest.raises(OverloadedError):
+        await node.put("key", b"2", condition=ABSENT)
+    with pytest.raises(OverloadedError):
+        await node.batch.transact([Get("another"), Get("key")])
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @pytest.mark.parametrize("fault", ["hang", "after"])

@@ -154,11 +154,17 @@ class ServiceMachine(RuleBasedStateMachine):
     @rule(tier=TIERS, faults=st.lists(st.one_of(st.none(), FAULTS), min_size=1, max_size=3))
     def fail_next_calls(self, tier: str, faults: list[Fault | None]) -> None:
         """Let some of the next calls of a tier fail."""
-        getattr(self.cluster, tier).faults.planned.extend(faults)
+        injected = getattr(self.cluster, tier).faults
+        # If the store fails for a write, works for the probe, and fails again, the node concludes that the store
+        # rejects this write. The model has no rejected writes, so the store gets one bug at a time.
+        if tier != "store" or (injected.always != "bug" and [*injected.planned, *faults].count("bug") <= 1):
+            injected.planned.extend(faults)
 
     @rule(tier=TIERS, fault=FAULTS, seconds=st.sampled_from([0.0, 3.0]))
     def fail(self, tier: str, fault: Fault, seconds: float) -> None:
         """Let a tier fail until it is healed."""
+        if (tier, fault) == ("store", "bug"):
+            self.cluster.store.faults.planned.clear()  # see `fail_next_calls`
         self.cluster.fail(**{tier: fault})
         self.run(asyncio.sleep(seconds))
 

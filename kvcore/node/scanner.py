@@ -1,0 +1,58 @@
+"""Lists the keys of the store, one page or many."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from sys import getsizeof
+from typing import Final
+
+from kvcore.backends import Capability, KeyRange, Listing, ScanPage, Store, require
+from kvcore.errors import read_only_call
+from kvcore.node.memory import CURRENT_CLAIM, take_memory
+from kvcore.node.tiers.tier import Tier
+
+__all__ = ("Scanner",)
+
+_ITEM_BYTES: Final = 512
+"""The memory of a listed key and of its part of the response, without the key itself."""
+
+
+class Scanner:
+    """Calls `kvcore.backends.Listing.scan` through a tier. For `deadline_s`, see `Tier.guarded`.
+
+    The methods raise `UnsupportedError` if the store cannot list keys, `NoMemoryError` if a page does not fit into the
+    memory budget, and `UnavailableError` if the store does not respond.
+    """
+
+    def __init__(self, store: Tier[Store], *, deadline_s: float = 0) -> None:
+        self._backend = store.backend
+        self._scan = store.guarded("scan", _scan, deadline_s=deadline_s)
+
+    async def page(self, key_range: KeyRange, limit: int) -> ScanPage:
+        """Return the first keys of a range, and count them in the memory of the current request."""
+        listing = require(self._backend, Capability.LISTING)  # inside the guarded call, this error would count as a bug
+        with read_only_call():
+            page = await self._scan(listing, key_range, limit)
+        take_memory(_page_bytes(page))
+        return page
+
+    async def pages(self, key_range: KeyRange, limit: int = 1000) -> AsyncIterator[ScanPage]:
+        """Yield all keys of a range, page by page. A page can be empty, and is counted until the next one arrives."""
+        page = await self.page(key_range, limit)
+        yield page
+        while page.after is not None:
+            await asyncio.sleep(0)  # an embedded store never yields to other requests
+            previous_bytes = _page_bytes(page)
+            page = await self.page(key_range.after(page.after), limit)
+            if (claim := CURRENT_CLAIM.get()) is not None:
+                claim.add(-previous_bytes)
+            yield page
+
+
+def _page_bytes(page: ScanPage) -> int:
+    return sum(_ITEM_BYTES + getsizeof(item.key) + len(item.media_type) for item in page.items)
+
+
+async def _scan(listing: Listing, key_range: KeyRange, limit: int) -> ScanPage:
+    return await listing.scan(key_range, limit)
