@@ -90,9 +90,9 @@ __all__ = (
     "ValueTooLargeError",
     "VersionNotReachedError",
     "WrongTypeError",
-    "after_changes",
     "copy_error",
-    "read_only_call",
+    "outcome_not_applied",
+    "outcome_unknown_if",
     "unwrap",
 )
 
@@ -351,8 +351,11 @@ class ClockSkewError(UnavailableError):
 
 
 @contextmanager
-def read_only_call() -> Iterator[None]:
-    """Mark calls that only read: an `UnavailableError` from them has the outcome "not-applied"."""
+def outcome_not_applied() -> Iterator[None]:
+    """Give an `UnavailableError` in the block the outcome "not-applied".
+
+    Use this for steps that change nothing that the request has asked for: reads, or storing the writes of others.
+    """
     try:
         yield
     except UnavailableError as error:
@@ -360,7 +363,7 @@ def read_only_call() -> Iterator[None]:
 
 
 @contextmanager
-def after_changes(may_have_applied: bool) -> Iterator[None]:
+def outcome_unknown_if(may_have_applied: bool) -> Iterator[None]:
     """Give any error in the block the outcome "unknown", if earlier steps of the operation may have been applied."""
     try:
         yield

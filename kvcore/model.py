@@ -55,6 +55,7 @@ __all__ = (
     "Version",
     "evaluate_mutation",
     "is_version",
+    "just_above",
     "successor",
     "to_datetime",
     "to_unix_ms",
@@ -88,7 +89,10 @@ RESERVED_PREFIX: Final = "\U0010ffff" * 4
 """The keys that begin with this are rows of the history, and no client can name them. They sort after all others."""
 
 Ack = Literal["accepted", "stored"]
-"""When a write is acknowledged: as soon as a durable queue has it, or when the store has it."""
+"""When a write is acknowledged: as soon as the queue has it, or when the store has it.
+
+A node uses its queue only if the queue is at least as durable as the store.
+"""
 
 _VERSION: Final = re.compile(VERSION_PATTERN)
 
@@ -115,6 +119,11 @@ def successor(replaced: Version, stamp: Version) -> Version:
     "carstamps" of Burke, Cheng and Lloyd, "Gryff: Unifying Consensus and Shared Registers" (NSDI 2020).
     """
     return Version(version_base(replaced) + stamp)
+
+
+def just_above(version: Version) -> Version:
+    """Return a bound that is above an unconditional write's version, and below every later version."""
+    return successor(version, ZERO)
 
 
 def version_ms(version: Version) -> int:
@@ -171,8 +180,9 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         key: The key.
         entry: The new entry. A tombstone deletes the key.
         traceparent: The trace of the write, or nothing. See `kvcore.backends.tracer`.
-        restored: The entry has an old version, from an export or a dead letter. It never replaces an entry that was
-            written later, even if that has a lower base. Fences and the horizon do not stop it.
+        restored: The entry has an old version, from an import or a replayed dead letter, but never from an undo.
+            It never replaces an entry that was written later, even if that entry has a lower base. Prefix fences and
+            the purge horizon do not stop it.
         lease_id: The writer's lease in the cache, if it has one. If a worker stores the write before the writer has
             cached it, the worker fills the slot with this lease.
     """
@@ -248,8 +258,8 @@ def evaluate_mutation(
         return ApplyResult(ApplyStatus.SUPERSEDED, stored)
     # The lower bounds only keep a mutation from creating a key. A key that exists now was created before the prefix
     # fence or above it. In the first case the deletion will list and delete the key, so the mutation does no harm.
-    creates_key = stored != version and (current is None or not current.is_live(now_ms))
-    if creates_key and not mutation.restored:
+    key_is_absent = stored != version and (current is None or not current.is_live(now_ms))
+    if key_is_absent and not mutation.restored:
         if (prefix_fence := max(prefix_fences, default=ZERO)) > version:
             return ApplyResult(ApplyStatus.SUPERSEDED, prefix_fence, stopped_by="prefix_fence")
         if purge_horizon > version:  # the store may have purged a tombstone or a fence that would stop the mutation

@@ -99,9 +99,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             description="Maximum number of bytes in a page of a listing, or of the values that a batch reads. A single value may be larger."
         ),
     ] = 8 << 20
-    write_deadline_s: Annotated[
-        Seconds, Meta(description="Deadline of a write. After it, the client gets 503 with the outcome `unknown`.")
-    ] = 2.0
+    write_deadline_s: Annotated[Seconds, Meta(description="Deadline of a write. After it, the client gets 503.")] = 2.0
     read_deadline_s: Annotated[
         Seconds,
         Meta(description="Deadline of a read that does not wait for a version. After it, the client gets 503."),

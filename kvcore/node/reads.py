@@ -34,7 +34,7 @@ from kvcore.errors import (
     UnavailableError,
     VersionNotReachedError,
     copy_error,
-    read_only_call,
+    outcome_not_applied,
     unwrap,
 )
 from kvcore.model import ZERO, Entry, Version
@@ -43,7 +43,7 @@ from kvcore.node.cache.reader import EntryCallback
 from kvcore.node.clock import HybridClock
 from kvcore.node.memory import CURRENT_CLAIM, NoMemoryError, response_bytes
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.batcher import Batcher, BatcherFullError
 from kvcore.node.tiers.poison import isolated
 from kvcore.node.tiers.tier import Tier
 from kvcore.system.backoff import exponential_delays
@@ -292,8 +292,8 @@ class ReadPath:
         for (key, entry), hit in zip(cached, hits, strict=True):
             if hit is not None:
                 results[key] = hit
-            elif isinstance(entry, (ResponseTooLargeError, OverloadedError)):
-                results[key] = entry  # an overloaded cache is not down, and may have an accepted write of the key
+            elif isinstance(entry, (ResponseTooLargeError, NoMemoryError, BatcherFullError)):
+                results[key] = entry  # the cache is not down and may have an accepted write, so do not ask the store
             elif isinstance(entry, Entry) and entry.version >= min_version:
                 expired[key] = Entry(entry.version)  # only the version is compared with the store
             elif isinstance(entry, KvcoreError):
@@ -402,7 +402,7 @@ class ReadPath:
 
     async def _missing_versions(self, min_versions: Mapping[str, Version]) -> dict[str, Version]:
         """Return the items of `min_versions` that the store has not reached yet."""
-        with read_only_call():
+        with outcome_not_applied():
             versions = await self.versions(list(min_versions))
         return {key: min_versions[key] for key, version in versions.items() if version < min_versions[key]}
 

@@ -8,7 +8,7 @@ from sys import getsizeof
 from typing import Final
 
 from kvcore.backends import Capability, KeyRange, Listing, ScanPage, Store, require
-from kvcore.errors import read_only_call
+from kvcore.errors import outcome_not_applied
 from kvcore.node.memory import CURRENT_CLAIM, take_memory
 from kvcore.node.tiers.tier import Tier
 
@@ -32,7 +32,7 @@ class Scanner:
     async def page(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return the first keys of a range, and count them in the memory of the current request."""
         listing = require(self._backend, Capability.LISTING)  # inside the guarded call, this error would count as a bug
-        with read_only_call():
+        with outcome_not_applied():
             page = await self._scan(listing, key_range, limit)
         take_memory(_page_bytes(page))
         return page

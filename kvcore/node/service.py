@@ -33,9 +33,9 @@ from kvcore.node.history.erasure import Eraser
 from kvcore.node.history.size import HistorySize
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.history.versions import Versions
-from kvcore.node.listing.folders import FolderPage, FolderRequest
-from kvcore.node.listing.prefixes import DeletedKeys, DeletionPosition, PrefixOperations
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.prefixes.folders import FolderPage, FolderRequest
+from kvcore.node.prefixes.operations import DeletionPosition, DeletionResult, PrefixOperations
 from kvcore.node.reads import ReadPath, ReadResult
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.groups import ResultCallback, TransactionPath
@@ -373,7 +373,7 @@ class KeyValueService:
         caller: str = "",
         undo: bool = True,
         idempotency_key: bytes = b"",
-    ) -> DeletedKeys:
+    ) -> DeletionResult:
         """Delete a page of the keys that begin with a prefix. To go on, pass the previous page's `after`.
 
         Together, the pages cover every write that was acknowledged before the first one began. With `undo`, the store
@@ -382,7 +382,7 @@ class KeyValueService:
 
         Whatever `limit` is, the first page measures and checks the whole prefix. It stops if the client has left.
 
-        An error of any class has the outcome "unknown" if the deletion may have deleted keys by then.
+        An error of any class has the outcome "unknown" if this call or an earlier page may have deleted keys.
 
         Raises:
             RequestError: the prefix is not a valid beginning of a key.

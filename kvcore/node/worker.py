@@ -100,7 +100,7 @@ class Worker:
         self._batch = tuning.worker_batch
         self._now_ms = clock.now_ms
         self._queue = queue.backend
-        self._cache = cache.refresher
+        self._cache_refresher = cache.refresher
         self._metrics = metrics.worker
         self._observer = WriteObserver(metrics.writes, feed, log_mutations=settings.log.requests)
         deadline_s = settings.worker.deadline_s
@@ -122,7 +122,7 @@ class Worker:
         """Consume both channels, and keep the metrics of the queue up to date."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._consume("writes", self._handle_writes))
-            if self._cache.exists:
+            if self._cache_refresher.exists:
                 group.create_task(self.consume_refreshes())
             group.create_task(self._poll_queue_stats())
 
@@ -247,7 +247,7 @@ class Worker:
         If publishing fails too, the caller repeats both steps. A full queue takes no refreshes, and drains only when
         this delivery ends, so the cache must get another chance each time.
         """
-        if missed := await self._cache.refresh_queued(mutations, results):
+        if missed := await self._cache_refresher.refresh_queued(mutations, results):
             await self._publish_refresh([Mutation(key, Entry(version)) for key, version in missed.items()])
             self._metrics.deferred_refreshes.inc(len(missed))
             logger.warning("the cache is down and will get %d refreshes later", len(missed))
@@ -257,12 +257,12 @@ class Worker:
     async def _handle_refreshes(self, delivery: Delivery) -> None:
         """Drop entries from the cache that are older than the given versions. The next reader fills them again."""
         stored = [(message.mutation.key, message.mutation.version) for message in delivery.messages]
-        await self._cache.invalidate(stored)  # if this fails, the queue gives them to another consumer
+        await self._cache_refresher.invalidate(stored)  # if this fails, the queue gives them to another consumer
         await self._settle(delivery, [ApplyResult(ApplyStatus.APPLIED, version) for _, version in stored])
 
     async def _wait_for_cache(self) -> None:
         """Wait until the cache responds. Meanwhile the queue gives the refreshes to other processes."""
-        probe = partial(self._cache.invalidate, [(PROBE.key, PROBE.version)])
+        probe = partial(self._cache_refresher.invalidate, [(PROBE.key, PROBE.version)])
         await self._retry_until_available(probe, "refreshing the cache", "late-refresh")
 
     async def _settle(self, delivery: Delivery, results: Sequence[ApplyResult]) -> None:

@@ -223,6 +223,8 @@ def full_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]
         for n in range(100):
             client.put(f"filler/{n}", bytes(VALUE_BYTES))
             client.put(f"long/{n:02}{'k' * 20_000}", b"1")
+        for n in range(40):  # one emoji makes Python use four bytes for each character of the key
+            client.put(f"wide/{n:02}\N{GRINNING FACE}{'k' * 65_000}", b"1")
         for n in range(8):
             client.put(f"raw/{n}", bytes(VALUE_BYTES))
             client.put(f"json/{n}", {"text": "x" * (VALUE_BYTES - 100)})

@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from kvcore.backends import KeyRange, Listing
-from kvcore.node.listing.folders import FolderRequest, scan_folder
+from kvcore.node.prefixes.folders import FolderRequest, scan_folder
 
 __all__ = ("assert_folder_cost_is_constant",)
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvcore.backends import Capability, KeyRange, Store, require
 from kvcore.model import ZERO, Entry, Mutation
-from kvcore.node.listing.folders import FolderRequest, scan_folder
+from kvcore.node.prefixes.folders import FolderRequest, scan_folder
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries
 

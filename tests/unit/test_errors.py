@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvcore.errors import UnavailableError, read_only_call
+from kvcore.errors import UnavailableError, outcome_not_applied
 
 
 class ShardError(UnavailableError):
@@ -31,6 +31,6 @@ def test_a_copy_keeps_the_class_and_the_other_attributes() -> None:
 def test_a_read_does_not_change_an_error_that_a_write_shares() -> None:
     """The reader gets "not-applied" with the same cause, and the writer still sees "unknown"."""
     error, cause = ShardError(shard=1), OSError()
-    with pytest.raises(ShardError, match="shard 1") as caught, read_only_call():
+    with pytest.raises(ShardError, match="shard 1") as caught, outcome_not_applied():
         raise error from cause
     assert (caught.value.outcome, caught.value.__cause__, error.outcome) == ("not-applied", cause, "unknown")

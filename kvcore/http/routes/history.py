@@ -9,7 +9,7 @@ from typing import Final
 from litestar import Controller
 
 from kvcore.backends.authenticator import Grant
-from kvcore.errors import NotInHistoryError, after_changes
+from kvcore.errors import NotInHistoryError, outcome_unknown_if
 from kvcore.http.auth import set_request_key
 from kvcore.http.bodies import Body
 from kvcore.http.endpoint import endpoint
@@ -135,7 +135,7 @@ class HistoryController(Controller):
         data = await body.parse()
         _check_deletion_id(data.id)  # the pattern of the schema allows a final line break
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
-        with after_changes(after is not None and not data.dry_run):
+        with outcome_unknown_if(after is not None and not data.dry_run):
             grant.check_prefix_write((await service.deletions.get(data.id)).prefix)
         result = await service.undo(data.id, after=after, dry_run=data.dry_run, caller=grant.name)
         counts = wire.UndoCounts(

@@ -20,8 +20,8 @@ from kvcore.http.headers import parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
 from kvcore.model import JSON, Version, to_datetime
-from kvcore.node.listing.folders import FolderRequest
-from kvcore.node.listing.prefixes import DeletionPosition
+from kvcore.node.prefixes.folders import FolderRequest
+from kvcore.node.prefixes.operations import DeletionPosition
 from kvcore.node.service import KeyValueService
 from kvcore.wire.keys import (
     DeletedCount,
@@ -83,7 +83,8 @@ class KeysController(Controller):
         """Delete the keys that begin with a prefix.
 
         Each request deletes one page. Continue until `cursor` is null. Together, the pages cover every write that was
-        acknowledged before the first request. `POST /undo` brings the keys back, unless `undo` is false.
+        acknowledged before the first request. `POST /undo` brings the keys back if the response has a `deletion_id`. It
+        has none if `undo` is false, or if the node keeps no deletions (`history.undo_s = 0`).
         """
         headers = parse_write_headers(request.scope["headers"])
         if headers.condition is not None:

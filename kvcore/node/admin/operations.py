@@ -18,7 +18,7 @@ from kvcore.backends import (
     QueueStats,
     require,
 )
-from kvcore.errors import UnavailableError, UnsupportedError, read_only_call
+from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied
 from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.clock import now_ms
 from kvcore.node.metrics.families import Metrics
@@ -62,7 +62,7 @@ class Administration:
         """
         if self.cache_statistics is None:
             raise UnsupportedError(_NO_CACHE_MESSAGE)
-        with read_only_call():
+        with outcome_not_applied():
             return await self.cache_statistics.read()
 
     async def clear_cache(self) -> None:
@@ -86,7 +86,7 @@ class Administration:
             UnavailableError: the queue does not respond.
         """
         queue = self._require_queue()
-        with read_only_call():
+        with outcome_not_applied():
             return await queue.guarded("stats", queue.backend.stats, deadline_s=_STATS_TIMEOUT_S)()
 
     async def lag_s(self) -> float:
@@ -97,7 +97,7 @@ class Administration:
             UnavailableError: the queue does not respond, or no worker replies within five seconds.
         """
         self._require_administration()
-        with read_only_call():
+        with outcome_not_applied():
             try:
                 async with asyncio.timeout(_PROBE_TIMEOUT_S):
                     return await self._lag.fresh()
@@ -124,7 +124,7 @@ class Administration:
         """
         self._require_administration()
         self._letters_wanted = max(self._letters_wanted, limit)
-        with read_only_call():
+        with outcome_not_applied():
             return (await self._letters.fresh())[:limit]
 
     async def dead_letter(self, id: str) -> DeadLetter | None:  # noqa: A002 - matches DeadLetter.id

@@ -21,7 +21,7 @@ from typing import Final
 from kvcore.backends import Cache, Capability, HighWatermarks, RefreshRequest, Store
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
-from kvcore.model import ZERO, Version, successor, version_stamp
+from kvcore.model import ZERO, Version, just_above, version_stamp
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, background_refresh
 from kvcore.node.changes.log import ChangeLogReader, Position
 from kvcore.node.metrics.families import Metrics
@@ -45,7 +45,7 @@ def refresh_version(stored: Version, purge_horizon: Version) -> Version:
     tombstone, and an import then restores version 5. The cache may still have the tombstone, and a refresh with version
     5 would keep it. So a version below the purge horizon drops every entry up to that horizon.
     """
-    return successor(purge_horizon, ZERO) if version_stamp(stored) < purge_horizon else stored
+    return just_above(purge_horizon) if version_stamp(stored) < purge_horizon else stored
 
 
 class Invalidator:

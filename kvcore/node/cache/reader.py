@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import aclosing
 
 from kvcore.backends import MAX_READ_BYTES, InstallRequest
-from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
+from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Entry, Version
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.leases import WRITER_PREFIX, LeaseIssuer, Leases
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.batcher import Batcher, BatcherFullError
 from kvcore.node.tiers.poison import isolated
 
 __all__ = ("CacheReader", "EntryCallback")
@@ -77,14 +77,14 @@ class CacheReader:
         the cache is down, they go on without those writes, so the result is then empty.
 
         Raises:
-            OverloadedError: too many requests wait for the cache.
+            BatcherFullError: too many requests wait for the cache.
         """
         versions: dict[str, Version] = {}
         async for chunk in self._peeks.iter_results(keys):
             for key, entry in chunk:
                 if isinstance(entry, Entry):
                     versions[key] = entry.version
-                elif isinstance(entry, OverloadedError):
+                elif isinstance(entry, BatcherFullError):
                     raise entry
         return versions
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from kvcore.backends import RefreshRequest
 from kvcore.errors import UnavailableError
-from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version, successor
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version, just_above
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, CacheCalls, background_refresh
 from kvcore.node.cache.invalidator import Invalidator, refresh_version
 from kvcore.node.cache.leases import LEASE_TTL_MS, LeaseIssuer
@@ -116,7 +116,7 @@ class CacheRefresher:
         """
         if (backend := self._calls.accepted_writes) is not None:
             raise_floor = self._calls.tier.guarded("floor", backend.raise_cache_floor, deadline_s=BACKGROUND_DEADLINE_S)
-            await raise_floor(successor(up_to, ZERO))
+            await raise_floor(just_above(up_to))
 
     # --- both ---------------------------------------------------------------------------------------------------------
 
@@ -131,6 +131,8 @@ def build_refreshes(
 ) -> list[RefreshRequest]:
     """Return one request for each key, with the highest version that the store is known to have.
 
+    For a mutation that a prefix fence or the purge horizon has stopped, that bound counts as the stored version.
+
     The cache may show a rejected mutation, because the queue had accepted it. Its request has a version just above the
     rejected one, which drops that entry and keeps newer entries.
     """
@@ -138,7 +140,7 @@ def build_refreshes(
     for mutation, result in zip(mutations, results, strict=True):
         stored_version, entry = result.version, None
         if result.status is ApplyStatus.REJECTED:
-            stored_version = max(stored_version, successor(mutation.version, ZERO))
+            stored_version = max(stored_version, just_above(mutation.version))
         elif stored_version == mutation.entry.version != ZERO and not mutation.restored:
             # A restored entry is not cached, because the store may already have had its version with another value.
             entry = None if mutation.entry.is_large else mutation.entry

@@ -8,13 +8,13 @@ from typing import Final
 
 from kvcore.backends import InstallRequest, ReserveRequest
 from kvcore.backends.slots import Reservation
-from kvcore.errors import KvcoreError, OverloadedError
+from kvcore.errors import KvcoreError
 from kvcore.model import Mutation, Version
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.leases import LeaseIssuer, Leases
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.batcher import Batcher, BatcherFullError
 from kvcore.node.tiers.poison import isolated
 
 __all__ = ("CacheWriter",)
@@ -56,7 +56,7 @@ class CacheWriter:
         without a lease or a version.
 
         Raises:
-            OverloadedError: too many requests wait for the cache. The cache may have accepted writes of the keys.
+            BatcherFullError: too many requests wait for the cache. The cache may have accepted writes of the keys.
         """
         leases = self._issuer.for_writer()
         if not self._exists:
@@ -76,7 +76,7 @@ class CacheWriter:
         overload = None
         for key, reservation in zip(unique_keys, reservations, strict=True):
             if isinstance(reservation, KvcoreError):
-                overload = reservation if isinstance(reservation, OverloadedError) else overload
+                overload = reservation if isinstance(reservation, BatcherFullError) else overload
                 leases.open.add(key)  # the cache may have granted the lease before the call failed
             elif reservation.version is not None:
                 leases.versions[key] = reservation.version
@@ -104,7 +104,7 @@ class CacheWriter:
             self._issuer.release((write.key, write.lease_id) for write, result in pairs if result is not True)
         return results
 
-    async def list_accepted(self, prefix: str, cache_floor: Version) -> AsyncIterator[Mapping[str, Version]]:
+    async def raise_floor_and_scan(self, prefix: str, cache_floor: Version) -> AsyncIterator[Mapping[str, Version]]:
         """Raise the cache floor, and then yield pages of the cached versions under a prefix.
 
         The cache takes no accepted write below its floor, so no such write can appear behind the scan.

@@ -24,7 +24,7 @@ import msgspec
 from kvcore.backends import HighWatermarks, Store
 from kvcore.backends.transactions import read_versions
 from kvcore.config.settings import Settings
-from kvcore.errors import KvcoreError, read_only_call
+from kvcore.errors import KvcoreError, outcome_not_applied
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, LogEntry, Position
 from kvcore.node.metrics.families import Metrics
@@ -138,7 +138,7 @@ class Feed:
             UnavailableError: the store does not respond.
         """
         now_ms = self._now_ms()
-        with read_only_call():
+        with outcome_not_applied():
             stored = await self._get(keys) if keys else ()
         entries = [entry if entry is None or entry.is_live(now_ms) else Entry(entry.version) for entry in stored]
         size_bytes = 0
@@ -159,7 +159,7 @@ class Feed:
             # node with a position beyond these watermarks, and its cursor would look invalid.
             watchers = list(self._watchers)
             try:
-                with read_only_call():
+                with outcome_not_applied():
                     await self._poll_once(watchers)
             except Exception as error:  # noqa: BLE001 - each watcher raises it
                 for watcher in watchers:
@@ -197,7 +197,7 @@ class Feed:
         """Read one page for the watchers at a position."""
         prefixes = {watcher.prefix for watcher in watchers}
         try:
-            with read_only_call():
+            with outcome_not_applied():
                 matches, last = _filter_by_prefix(await self._log.read(after, self._watermarks), prefixes, limit)
             keys = list(dict.fromkeys(log_entry.key for log_entry in matches))
             entries = dict(zip(keys, await self.entries(keys), strict=False))
@@ -236,7 +236,7 @@ class Feed:
         """
         if not keys:
             return {}
-        with read_only_call():
+        with outcome_not_applied():
             snapshot = await read_versions(self._transact, keys)
         return {key: snapshot.purge_horizon for key in keys if key not in snapshot.entries}
 

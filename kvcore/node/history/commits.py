@@ -66,7 +66,7 @@ class Committer:
         self._history = settings.history
         self.max_history_keys = _MAX_ROWS // (self._history.versions + 2)  # each also locks itself and its list
         self._clock = clock
-        self._cache = cache.refresher
+        self._cache_refresher = cache.refresher
         self._size = size
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
@@ -76,7 +76,7 @@ class Committer:
             "transact", store.backend.transact, deadline_s=settings.limits.write_deadline_s, refusals=refusals
         )
 
-    def with_history(self, keys: Iterable[str]) -> list[str]:
+    def filter_history_keys(self, keys: Iterable[str]) -> list[str]:
         """Return those of the keys that keep their versions."""
         prefixes = self._history.prefixes
         return [key for key in keys if key.startswith(prefixes)] if prefixes else []
@@ -129,7 +129,7 @@ class Committer:
         except UnavailableError as error:
             if transaction.read_only:
                 raise error.with_outcome("not-applied") from error.__cause__
-            self._cache.record_failed_write(error)
+            self._cache_refresher.record_failed_write(error)
             raise
         finally:
             self._clock.absorb(clock)
@@ -159,7 +159,7 @@ class Committer:
         if leases is not None and leases.granted:
             writes = [replace(write, lease_id=leases.id_of(write.key)) for write in writes]
         results = [ApplyResult(ApplyStatus.APPLIED, write.entry.version) for write in writes]
-        if await self._cache.refresh(writes, results, builder.outdated) and leases is not None:
+        if await self._cache_refresher.refresh(writes, results, builder.outdated) and leases is not None:
             leases.open.difference_update([write.key for write in writes], builder.outdated)
         if writes:
             self._written.inc(len(writes))

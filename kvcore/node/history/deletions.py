@@ -1,6 +1,6 @@
 """Keeps the values that a deletion by prefix deletes, and brings them back in an undo.
 
-`kvcore.node.listing.prefixes` has the steps of a whole deletion. This module has its commits:
+`kvcore.node.prefixes.operations` has the steps of a whole deletion. This module has its commits:
 
 1. `begin` saves the *record* of the deletion, under an id that is a timestamp.
 2. `delete_page` gives some keys a tombstone. The same commit saves a *page*, with the old value and the version of the
@@ -39,7 +39,7 @@ from kvcore.errors import (
     RequestError,
     ResponseTooLargeError,
     UnreadableValueError,
-    read_only_call,
+    outcome_not_applied,
 )
 from kvcore.model import ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock
@@ -47,8 +47,8 @@ from kvcore.node.history.rows import (
     DELETIONS,
     PAGES,
     CommitBuilder,
-    DeletedKey,
     DeletionRecord,
+    KeptKey,
     PageName,
     SnapshotReader,
     kept_bytes,
@@ -149,9 +149,9 @@ class Deletions:
             builder.results = dict.fromkeys(digests, SavedResult(new_id.encode(), result_ttl_s(idempotency_key)))
             return new_id
 
-        with read_only_call(), _explain_refusals():  # a record without pages is invisible to clients
+        with outcome_not_applied(), _explain_refusals():  # a record without pages is invisible to clients
             await self._size.check_deletion(await self._measure(key_range))
-            return await self._store.commit(decide, rows=[DELETIONS + new_id], digests=digests)
+            return await self._store.commit(decide, lock_rows=[DELETIONS + new_id], digests=digests)
 
     async def _measure(self, key_range: KeyRange) -> int:
         """Return the space that the keys in a range need. Stop early if that takes too long, or is too much already."""
@@ -201,9 +201,9 @@ class Deletions:
             async with self._size.adding_page(self._needed_bytes(listed.items)):
                 return await self._store.commit(
                     decide,
-                    values=[DELETIONS + deletion_id, *keys],
-                    rows=page.rows,
-                    keys=keys,
+                    read_values=[DELETIONS + deletion_id, *keys],
+                    lock_rows=page.rows,
+                    client_keys=keys,
                     author=author,
                     max_bytes=2 * (size_bytes + _MAX_PAGE_BYTES),
                 )
@@ -222,7 +222,7 @@ class Deletions:
     def _needed_bytes(self, items: Sequence[KeyMetadata]) -> int:
         """Return the space for keeping keys, and for the versions that deleting them and an undo will record."""
         sizes = {item.key: item.size_bytes for item in items}
-        history_keys = self._store.committer.with_history(sizes)
+        history_keys = self._store.committer.filter_history_keys(sizes)
         version_bytes = sum(max_added_bytes(key, sizes[key], self._settings.versions) for key in history_keys)
         return sum(map(_listed_bytes, items)) + version_bytes
 
@@ -310,12 +310,14 @@ class Deletions:
             return result
 
         values = [DELETIONS + page.deletion_id, page.keys_row]
-        result = await self._store.commit(decide, values=values, keys=found.keys, author=author, is_dry_run=is_dry_run)
+        result = await self._store.commit(
+            decide, read_values=values, client_keys=found.keys, author=author, is_dry_run=is_dry_run
+        )
         self._undone_keys.inc(0 if is_dry_run else result.undone)
         return result
 
 
-def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: Entry) -> tuple[DeletedKey, bytes]:
+def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: Entry) -> tuple[KeptKey, bytes]:
     """Write the tombstone of a key. Return what the page keeps of the key, and its value.
 
     Suppose that the key has version 4, the prefix fence is 10, and a write with version 11 is on its way to the queue.
@@ -328,10 +330,10 @@ def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: E
     stamp, value = builder.stamp(above=old.version), old.value or b""
     tombstone = successor(old.version, stamp) if record.is_fenced else stamp
     builder.writes.append(Mutation(key, Entry(tombstone, expires_at_ms=record.expires_at_ms)))
-    return DeletedKey(key, tombstone, len(value), old.media_type, old.expires_at_ms), value
+    return KeptKey(key, tombstone, len(value), old.media_type, old.expires_at_ms), value
 
 
-def _bring_back(builder: CommitBuilder, item: DeletedKey, entry: Entry) -> None:
+def _bring_back(builder: CommitBuilder, item: KeptKey, entry: Entry) -> None:
     """Write the old entry of a key with a new version, and mark the key in its page.
 
     The version is the successor of the tombstone or of the prefix fence, whichever is higher. With the fence 10, an

@@ -24,8 +24,8 @@ from kvcore.node.history.rows import (
     PAGES,
     VERSIONS,
     CommitBuilder,
-    DeletedKey,
     DeletionRecord,
+    KeptKey,
     PageName,
     VersionList,
     kept_bytes,
@@ -85,11 +85,14 @@ class Eraser:
         """Erase the rows after a name. After each commit, yield the number of erased values and the last name."""
         if is_prefix:
             async for names in self._list_rows(DELETIONS, after):
-                await self._store.commit(partial(_remove_deletions, names, text), values=names)
+                await self._store.commit(partial(_remove_deletions, names, text), read_values=names)
                 yield 0, names[-1]
         async for names in self._list_rows(VERSIONS + key_head(text) if is_prefix else list_name(text), after):
             lists = set(map(_list_of, names))
-            yield await self._store.commit(partial(_remove_versions, names, text), values=lists, rows=names), names[-1]
+            yield (
+                await self._store.commit(partial(_remove_versions, names, text), read_values=lists, lock_rows=names),
+                names[-1],
+            )
         async for names in self._list_rows(PAGES, after):
             for name in names:
                 if name == (page := PageName.parse(name)).keys_row:
@@ -106,14 +109,14 @@ class Eraser:
         record = (await self._store.read([name])).read(name, DeletionRecord) if text else None
         if record is None or (is_prefix and record.prefix.startswith(text)):
             # The record still exists if the deletion began after the first step of this erasure.
-            await self._store.commit(partial(_remove_deletions, [name], text), values=[name])
+            await self._store.commit(partial(_remove_deletions, [name], text), read_values=[name])
             return await self._remove_page(page)
         if not text.startswith(record.prefix):
             return 0
         return await self._remove_keys(page, lambda key: key.startswith(text) if is_prefix else key == text)
 
     async def _remove_page(self, page: PageName) -> int:
-        items: Sequence[DeletedKey] = ()
+        items: Sequence[KeptKey] = ()
         with suppress(UnreadableValueError):  # its tombstones then stay until the deletion would have expired
             items = await self._read_keys(page)
 
@@ -122,7 +125,7 @@ class Eraser:
             for name in page.rows:
                 builder.remove(name)
 
-        await self._store.commit(decide, rows=[*page.rows, *(item.key for item in items)])
+        await self._store.commit(decide, lock_rows=[*page.rows, *(item.key for item in items)])
         return len(items)
 
     async def _remove_keys(self, page: PageName, matches: Callable[[str], bool]) -> int:
@@ -149,14 +152,14 @@ class Eraser:
             put_deletion(builder, page.deletion_id, record)
 
         if erased:
-            await self._store.commit(decide, values=[name, *page.rows], rows=[item.key for item in erased])
+            await self._store.commit(decide, read_values=[name, *page.rows], lock_rows=[item.key for item in erased])
         return len(erased)
 
-    async def _read_keys(self, page: PageName) -> list[DeletedKey]:
+    async def _read_keys(self, page: PageName) -> list[KeptKey]:
         return read_keys(await self._store.read([page.keys_row]), page)
 
 
-def _release_tombstones(builder: CommitBuilder, items: Iterable[DeletedKey]) -> None:
+def _release_tombstones(builder: CommitBuilder, items: Iterable[KeptKey]) -> None:
     """Remove the expiry from the tombstones of a deletion, so that the purge need not keep them for an undo."""
     for item in items:
         if (entry := builder.snapshot.entries.get(item.key)) and entry.version == item.tombstone:

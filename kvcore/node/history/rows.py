@@ -5,7 +5,7 @@ After `RESERVED_PREFIX`, the name of a row has one of these forms::
     d<id>               the record of a deletion: `DeletionRecord`
     k<head><digest>.    the list of the versions of a key: `VersionList`
     k<head><digest>.NN  the value of one of these versions
-    p<id><stamp>k       the keys of a page of a deletion: a list of `DeletedKey`
+    p<id><stamp>k       the keys of a page of a deletion: a list of `KeptKey`
     p<id><stamp>v       the values of these keys, one after the other
 
 The history must hold the largest key and the largest value that the store takes. So values have rows of their own, and
@@ -37,8 +37,8 @@ __all__ = (
     "PAGES",
     "VERSIONS",
     "CommitBuilder",
-    "DeletedKey",
     "DeletionRecord",
+    "KeptKey",
     "PageName",
     "SnapshotReader",
     "VersionList",
@@ -75,7 +75,7 @@ _ROW_BYTES: Final = 128
 _RECORD_BYTES: Final = 128
 """About the size of a `VersionRecord`."""
 _DELETED_KEY_BYTES: Final = 80
-"""About the size of a `DeletedKey`, besides its key and media type."""
+"""About the size of a `KeptKey`, besides its key and media type."""
 _MEDIA_TYPE: Final = "application/octet-stream"
 
 
@@ -130,7 +130,7 @@ class DeletionRecord(msgspec.Struct, array_like=True):
     is_complete: bool = False
 
 
-class DeletedKey(msgspec.Struct, array_like=True, gc=False):
+class KeptKey(msgspec.Struct, array_like=True, gc=False):
     """A key in a page of a deletion. `tombstone` is the version that the deletion has given it."""
 
     key: str
@@ -304,19 +304,19 @@ def put_deletion(builder: CommitBuilder, deletion_id: Version, record: DeletionR
 
 
 def put_page(
-    builder: CommitBuilder, page: PageName, kept: Sequence[tuple[DeletedKey, bytes]], record: DeletionRecord
+    builder: CommitBuilder, page: PageName, kept: Sequence[tuple[KeptKey, bytes]], record: DeletionRecord
 ) -> int:
     """Write a page of the deletion `record`, given its keys with their values. Return its size."""
     key_bytes = builder.put(page.keys_row, [item for item, _ in kept], record.expires_at_ms)
     return key_bytes + builder.put(page.values_row, b"".join(value for _, value in kept), record.expires_at_ms)
 
 
-def read_keys(stored: SnapshotReader, page: PageName) -> list[DeletedKey]:
+def read_keys(stored: SnapshotReader, page: PageName) -> list[KeptKey]:
     """Return the keys of a page, or nothing if the page is gone. May raise `UnreadableValueError`."""
-    return stored.read(page.keys_row, list[DeletedKey]) or []
+    return stored.read(page.keys_row, list[KeptKey]) or []
 
 
-def read_page(stored: SnapshotReader, page: PageName) -> list[tuple[DeletedKey, bytes]]:
+def read_page(stored: SnapshotReader, page: PageName) -> list[tuple[KeptKey, bytes]]:
     """Return the keys of a page with their values, or nothing if the page is gone. May raise `UnreadableValueError`."""
     items, values = read_keys(stored, page), stored.value(page.values_row)
     if values is None:

@@ -37,15 +37,16 @@ class HistoryStore:
 
     async def read(self, values: Collection[str], others: Iterable[str] = ()) -> SnapshotReader:
         """Return a snapshot of rows or keys, without the values of `others`. May raise `UnavailableError`."""
-        return await self.commit(lambda builder: builder, values=values, rows=others, is_dry_run=True)
+        # A dry run is a read-only transaction, so it locks and commits nothing.
+        return await self.commit(lambda builder: builder, read_values=values, lock_rows=others, is_dry_run=True)
 
     async def commit(
         self,
         decide: Callable[[CommitBuilder], T],
         *,
-        values: Collection[str] = (),
-        rows: Iterable[str] = (),
-        keys: Collection[str] = (),
+        read_values: Collection[str] = (),
+        lock_rows: Iterable[str] = (),
+        client_keys: Collection[str] = (),
         author: str = "",
         max_bytes: int = _ANY_SIZE,
         digests: Sequence[bytes] = (),
@@ -55,27 +56,27 @@ class HistoryStore:
 
         Args:
             decide: Fills a `CommitBuilder`.
-            values: The rows and keys whose values `decide` reads.
-            rows: The other rows that `decide` looks at or writes.
-            keys: The keys that `decide` may add to `CommitBuilder.writes`.
+            read_values: The rows and keys whose values `decide` reads.
+            lock_rows: The other rows that `decide` looks at or writes.
+            client_keys: The ordinary keys that `decide` may add to `CommitBuilder.writes`.
             author: The name of the token. The versions of those keys that have a history get it as their author.
-            max_bytes: The maximum size of `values` together.
+            max_bytes: The maximum size of `read_values` together.
             digests: The digests of the saved results that `decide` reads or saves.
             is_dry_run: Lock and write nothing.
         """
         transaction = Transaction(
-            keys=sorted({*values, *rows, *keys}),
-            value_keys=frozenset(values),
+            keys=sorted({*read_values, *lock_rows, *client_keys}),
+            value_keys=frozenset(read_values),
             max_bytes=max_bytes,
             digests=digests,
             read_only=is_dry_run,
             deadline_s=self._deadline_s,
         )
-        history_keys = set(() if is_dry_run else self.committer.with_history(keys))
+        history_keys = set(() if is_dry_run else self.committer.filter_history_keys(client_keys))
         requester = get_requester()
 
         def decide_with_versions(builder: CommitBuilder) -> T:
-            if keys and not is_dry_run:
+            if client_keys and not is_dry_run:
                 check_requester(requester)  # an abandoned write must not replace the client's later writes
             result = decide(builder)
             builder.versions = [(write, author) for write in builder.writes if write.key in history_keys]

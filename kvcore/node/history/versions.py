@@ -39,7 +39,7 @@ class Versions:
 
     def are_kept(self, key: str) -> bool:
         """Return True if this node records the writes of a key."""
-        return bool(self._store.committer.with_history([key]))
+        return bool(self._store.committer.filter_history_keys([key]))
 
     async def list(self, key: str) -> Sequence[VersionRecord]:
         """Return the versions of a key, newest first. The current value is always one of them."""
@@ -88,10 +88,10 @@ class Versions:
         for start in range(0, len(mutations), page_keys):
             page = mutations[start : start + page_keys]
             keys = [mutation.key for mutation in page]
-            commit = partial(self._store.commit, partial(_apply, page), keys=keys, author=author)
+            commit = partial(self._store.commit, partial(_apply, page), client_keys=keys, author=author)
             try:
                 try:
-                    results += await commit(values=keys, max_bytes=self._max_bytes)
+                    results += await commit(read_values=keys, max_bytes=self._max_bytes)
                 except ResponseTooLargeError:  # do without the old values, which are usually in the history already
                     results += await commit()
             except KvcoreError as error:

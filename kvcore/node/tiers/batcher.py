@@ -21,7 +21,7 @@ from kvcore.errors import BackendError, KvcoreError, OverloadedError, Unavailabl
 from kvcore.node.requester import Requester, abandoned_error
 from kvcore.node.tuning import TierTuning
 
-__all__ = ("Batcher", "linger")
+__all__ = ("Batcher", "BatcherFullError", "linger")
 
 _MAX_LINGER_ITERATIONS: Final = 16
 """For how many iterations of the event loop, at most, a batch waits for more items."""
@@ -33,6 +33,10 @@ _PENDING: Final[Any] = object()
 
 Item = TypeVar("Item")  # hashable if equal items are coalesced
 Result = TypeVar("Result")
+
+
+class BatcherFullError(OverloadedError):
+    """Too many items wait for a backend, so this item was not sent. The backend itself may be fine."""
 
 
 async def linger(batch: Sized, max_size: int) -> None:
@@ -163,7 +167,7 @@ class Batcher(Generic[Item, Result]):
     ) -> AsyncGenerator[Iterator[tuple[Item, Result | KvcoreError]], None]:
         """Yield the items with their results, in order, as soon as a bulk call has returned them.
 
-        Instead of a result, an item can have the error of its bulk call, or `OverloadedError` if too many items wait.
+        Instead of a result, an item can have the error of its bulk call, or `BatcherFullError` if too many items wait.
 
         Args:
             items: The items.
@@ -227,7 +231,7 @@ class Batcher(Generic[Item, Result]):
             self._waiting_bytes -= added[-1].size_bytes
             rejected.append(added.pop())
         if rejected:
-            _fail(rejected, OverloadedError(f"too many requests wait for {self._name}: try again"))
+            _fail(rejected, BatcherFullError(f"too many requests wait for {self._name}: try again"))
         self._waiting += added
         return caller
 

@@ -1,7 +1,8 @@
 """Requests whose effect depends on what the store has: transactions, patches and conditional writes.
 
 A patch or a conditional write is a transaction of one operation. Concurrent requests form a *group*, which shares one
-commit of the store. `groups` does the I/O, and `evaluation` decides what a group writes, so no store knows conditions.
+commit of the store. These groups are independent of the fast path's groups of HTTP requests. `groups` forms them, and
+`evaluation` decides what a group writes, so no store knows conditions. `kvcore.node.history.commits` calls the store.
 
 For example, `PUT /kv/a` with `If-Match: "4"` takes these steps:
 
@@ -9,8 +10,8 @@ For example, `PUT /kv/a` with `If-Match: "4"` takes these steps:
 2. The group reserves the key in the cache. The reply has the cached version, which is newer than the stored version if
    an accepted write of the key is still in the queue.
 3. The store locks the key, reads a *snapshot* of it, and passes the snapshot to an `Evaluation`.
-4. If the snapshot lacks the cached version or version 4, the request is *deferred*: the store catches up with the
-   accepted writes, and the request starts again at step 2, once. Otherwise it would test an outdated version.
+4. If the stored version is older than the cached version, or older than 4, a write may still be queued. The request is
+   then *deferred*: the store catches up with the accepted writes, and the request starts again at step 2, once.
 5. If the key has version 4, the evaluation gives the new value a version that sorts directly after 4. If it has another
    version, the result is `ConditionFailedError`.
 6. The store commits the new entry. If the request has an idempotency key, the same commit saves its result, so that a

@@ -105,8 +105,8 @@ class PendingTransaction:
         fingerprint: Tells a retry from another request with the same idempotency key.
         deadline_at: The time of the event loop after which the request must not start.
         is_batch: The client has sent a list of operations, so error messages name the index of the operation.
-        may_defer: The request has not been deferred yet. One deferral is enough, because the store then has all writes
-            that were acknowledged before the request began.
+        may_defer: The request has not been deferred yet. One deferral is enough, because the store then has the
+            accepted writes that the cache had when the request began.
         is_large: The request has so much data that it is committed apart from small requests.
         in_doubt: An earlier attempt of this node may have been committed.
         is_read_only: The request commits nothing, not even its result.
@@ -262,10 +262,10 @@ class Evaluation:
                 results.append(abandoned_error())
             elif pending.value_keys:
                 self._json = JsonWork(self._max_parsed_bytes)
-                results.append(self._run_once(pending))
+                results.append(self._replay_or_run(pending))
                 parsed_bytes += self._json.parsed_bytes
             else:
-                results.append(self._run_once(pending))
+                results.append(self._replay_or_run(pending))
             group_bytes += self._request_bytes
             if group_bytes >= self._max_bytes or parsed_bytes >= self._max_parsed_bytes:
                 break
@@ -286,7 +286,7 @@ class Evaluation:
         self._request_bytes += _size_bytes(entry)
         return entry
 
-    def _run_once(self, pending: PendingTransaction) -> TransactionResult | Deferral:
+    def _replay_or_run(self, pending: PendingTransaction) -> TransactionResult | Deferral:
         """Return the saved result of a request, or run it and save its result."""
         if pending.digest and (saved := self._saved_result(pending.digest)):
             self._request_bytes = len(saved)

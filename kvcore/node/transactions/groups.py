@@ -1,7 +1,7 @@
 """Collects concurrent transactions, patches and conditional writes into groups, and commits each group at once.
 
-This module does the I/O, and `evaluation` decides what a group writes. The docstring of the package follows one
-conditional write through both.
+This module batches requests and runs them again. `evaluation` decides what a group writes, and `Committer` calls the
+store. The docstring of the package follows one conditional write through all three.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class TransactionPath:
                 pending = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
                 waiting[position] = pending
                 if self._has_history:
-                    pending.history_keys = self._committer.with_history(sorted(pending.write_keys))
+                    pending.history_keys = self._committer.filter_history_keys(sorted(pending.write_keys))
                     pending.is_large |= len(pending.history_keys) > self._committer.max_history_keys
             else:
                 call.results[position] = []
@@ -285,7 +285,7 @@ class TransactionPath:
 
     async def _run_group(self, group: _Group) -> _GroupResults:
         """Return the results of a group. If the group ends early, the batcher puts the other requests into the next."""
-        return await bisect(self._commit, group, self._recover)
+        return await bisect(self._reserve_and_commit, group, self._recover)
 
     async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
         """Return the results of a group whose commit has failed, or None to make `bisect` try each half of it."""
@@ -309,7 +309,7 @@ class TransactionPath:
             return None
         return [copy_error(error) for _ in group]
 
-    async def _commit(self, group: _Group) -> _GroupResults:
+    async def _reserve_and_commit(self, group: _Group) -> _GroupResults:
         """Find the cached versions of a group's keys, and run the group. This may return only the first results."""
         if over_budget := list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group)):
             # A `RequestError` would say that the request has failed for good. But this may be a retry of a request that
@@ -321,13 +321,13 @@ class TransactionPath:
         with await self._cache.writer.reserve(sorted(write_keys)) as leases:
             # Do not reserve keys that are only read: that would take the lease of a reader that is filling the cache.
             cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
-            results = await self._evaluate(group, keys, cached, leases)
+            results = await self._commit(group, keys, cached, leases)
         for pending, result in zip(group, results, strict=False):
             if pending.value_keys:
                 pending.budget.charge(result)
         return results
 
-    async def _evaluate(
+    async def _commit(
         self, group: _Group, keys: Sequence[str], cached: Mapping[str, Version], leases: Leases
     ) -> _GroupResults:
         """Run a group on a snapshot of the store, and commit its writes. `cached` has the versions in the cache."""

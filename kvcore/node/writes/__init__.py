@@ -1,5 +1,6 @@
-"""Unconditional writes. `unconditional` gives them versions, and sends them through `queued` or `direct`.
+"""Unconditional writes, and the parts that they share with transactions.
 
+* `unconditional` gives writes their versions, and sends them through `queued` or `direct`.
 * `requests` defines a write, its condition and its results.
 * `checks` asks the plugins whether they allow a write.
 * `apply` sends mutations to the store, for nodes and for workers.

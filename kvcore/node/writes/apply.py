@@ -1,4 +1,7 @@
-"""Applying mutations to the store, and counting and logging the results. Nodes and workers share this."""
+"""Applying mutations to the store, and counting and logging the results. Nodes and workers share this.
+
+The call of `Store.apply` itself is in `kvcore.node.tiers.poison.isolated_apply`.
+"""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 
 from kvcore.backends import Capability, Store
 from kvcore.config.settings import Settings
-from kvcore.errors import read_only_call, unwrap
+from kvcore.errors import outcome_not_applied, unwrap
 from kvcore.model import ZERO, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.reads import ReadPath
@@ -45,13 +45,13 @@ class Backlog:
         self.may_exist = has_queue or {Capability.SHARED, Capability.FENCES} <= store.capabilities
         self._may_be_cached = self.may_exist and cache.shows_accepted_writes
         self._deadline_s = settings.limits.write_deadline_s
-        self._cache = cache.reader
+        self._cache_reader = cache.reader
         self._read_path = read_path
         self._direct_writer = direct_writer
 
     async def peek(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the cached versions of keys, if they can be newer than the stored ones."""
-        return await self._cache.peek_versions(keys) if keys and self._may_be_cached else {}
+        return await self._cache_reader.peek_versions(keys) if keys and self._may_be_cached else {}
 
     async def store_keys(self, keys: Sequence[str]) -> None:
         """Store the accepted writes that the cache has for these keys. Raises the same errors as `store`."""
@@ -67,11 +67,11 @@ class Backlog:
             UnavailableError: the cache or the store does not respond.
         """
         # These writes belong to other requests. If they fail, the current request has still changed nothing.
-        with read_only_call():
+        with outcome_not_applied():
             stored = await self._read_path.versions(list(cached), deadline_at)
             keys = [key for key, version in cached.items() if version > stored[key]]
             while keys:
-                found = await self._cache.peek_first(keys)
+                found = await self._cache_reader.peek_first(keys)
                 entries = [(key, unwrap(entry)) for key, entry in zip(keys, found, strict=False) if entry is not None]
                 keys = keys[len(found) :]
                 writes = [Mutation(key, entry) for key, entry in entries if entry.version > stored[key]]

@@ -35,7 +35,7 @@ class DirectWriter:
         metrics: Metrics,
         observer: WriteObserver,
     ) -> None:
-        self._cache = cache.refresher
+        self._cache_refresher = cache.refresher
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
         observe = metrics.tiers.batch_observer("store", "apply")
@@ -70,13 +70,13 @@ class DirectWriter:
         try:
             results = await apply_all(apply, writes)
         except UnavailableError as error:
-            self._cache.record_failed_write(error)
+            self._cache_refresher.record_failed_write(error)
             deletes = [write for write in writes if write.entry.value is None]
             if not isinstance(error, DiskFullError) or error.outcome == "unknown" or len(deletes) in (0, len(writes)):
                 raise
             deleted = iter(await self._apply_batch(apply, deletes))
             return [next(deleted) if write.entry.value is None else copy_error(error) for write in writes]
-        await self._cache.refresh(writes, results)
+        await self._cache_refresher.refresh(writes, results)
         self._written.inc(len(writes))
         self._observer.add(writes, results)
         return results

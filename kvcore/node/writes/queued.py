@@ -1,7 +1,11 @@
 """Writes that go to the queue, and get the status 202 ("accepted").
 
 A write is published first, and installed in the cache only after the queue has confirmed it. So no reader sees a write
-that was never accepted. If the queue or the cache fails, the node stores the write itself.
+that was never accepted. If a tier fails:
+
+* The queue is down: the node stores the write itself, and responds with 200.
+* The queue is full: the node refuses the write.
+* The cache does not take the write: the node also stores it, so that the next read sees it. The response is still 202.
 """
 
 from __future__ import annotations
@@ -66,11 +70,11 @@ class QueuedWriter:
         errors = await self._publish.many(mutations, deadline_at, requesters)
         queued = [mutation for mutation, error in zip(mutations, errors, strict=True) if error is None]
         self._metrics.by_destination["queue"].inc(len(queued))
-        not_accepted = await self._make_visible(queued, deadline_at)
+        other_results = await self._make_visible(queued, deadline_at)
         if len(queued) < len(mutations):
-            not_accepted |= await self._store_unpublished(mutations, errors, deadline_at, requesters)
+            other_results |= await self._store_unpublished(mutations, errors, deadline_at, requesters)
         return [
-            not_accepted.get(mutation.version) or error or WriteResult(mutation.version, stored=False)
+            other_results.get(mutation.version) or error or WriteResult(mutation.version, stored=False)
             for mutation, error in zip(mutations, errors, strict=True)
         ]
 
@@ -86,9 +90,9 @@ class QueuedWriter:
         now_s = asyncio.get_running_loop().time()
         cache_suffices = self._cache.invalidator.trusts_cache() and now_s < deadline_at
         hidden = [
-            (mutation, is_cached)
-            for mutation, is_cached in zip(mutations, installed, strict=True)
-            if not (is_cached is True and cache_suffices)
+            (mutation, install_result)
+            for mutation, install_result in zip(mutations, installed, strict=True)
+            if not (install_result is True and cache_suffices)
         ]
         if not hidden:
             return {}
@@ -97,9 +101,9 @@ class QueuedWriter:
             [mutation for mutation, _ in hidden], max(deadline_at, now_s + _MIN_STORE_WAIT_S)
         )
         return {
-            mutation.version: objection
-            for (mutation, is_cached), result in zip(hidden, results, strict=True)
-            if (objection := _find_objection(result, is_cached))
+            mutation.version: other
+            for (mutation, install_result), result in zip(hidden, results, strict=True)
+            if (other := _result_instead_of_202(result, install_result))
         }
 
     async def _store_unpublished(
@@ -134,20 +138,22 @@ class QueuedWriter:
         return results
 
 
-def _find_objection(result: ApplyResult | KvcoreError, is_cached: bool | KvcoreError) -> SendResult | None:
-    """Return why a queued write must not be reported as accepted, or None if nothing speaks against that.
+def _result_instead_of_202(result: ApplyResult | KvcoreError, install_result: bool | KvcoreError) -> SendResult | None:
+    """Return the result that a queued write gets instead of 202, or None if the write counts as accepted.
 
-    `result` is the store's reply to the node's own attempt to store the write. `is_cached` is an error if the node does
-    not know whether the cache has taken the write.
+    `result` is the store's reply to the node's own attempt to store the write. `install_result` says whether the cache
+    has taken the write, and is an error if the node does not know that.
     """
-    if isinstance(result, OverloadedError) and is_cached is not True:
+    if isinstance(result, OverloadedError) and install_result is not True:
         return result.after(may_have_applied=True)  # an overloaded store still serves reads, which would miss the write
     if isinstance(result, KvcoreError):
         return None  # the store is down, but the queue keeps the write, and that is what "accepted" promises
     if result.status is ApplyStatus.REJECTED:
         return result
     if result.stopped_by is None:
+        # Even a superseded write counts as accepted. A worker may have applied it just before the newer write came, so
+        # sending it again could apply it twice. The order of such writes therefore depends on the nodes' clocks.
         return None
     # The store will drop the queued copy too. The writer may send the write again with a higher version, but only if
     # no reader can have seen the first version in the cache. Otherwise that reader would see the write happen twice.
-    return result if is_cached is False else result_of_repeat(result)
+    return result if install_result is False else result_of_repeat(result)

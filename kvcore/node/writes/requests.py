@@ -63,7 +63,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of a write: its version, and whether the store has it. If not, the write is in the queue."""
+    """The result of a write: its version, and whether it counts as stored (status 200) or as accepted (202)."""
 
     version: Version
     stored: bool

@@ -87,7 +87,7 @@ class WritePath:
     ) -> None:
         self._deadline_s = settings.limits.write_deadline_s
         self._clock = clock
-        self._cache = cache.writer
+        self._cache_writer = cache.writer
         self._validator = validator
         self._checks = checks
         self._direct_writer = direct_writer
@@ -183,7 +183,7 @@ class WritePath:
         if self._queued_writer and ack == "accepted" and not _has_large_value(writes):
             send, uses_queue = self._queued_writer.accept, True
         try:
-            leases = await self._cache.reserve([pending.write.key for pending in writes])
+            leases = await self._cache_writer.reserve([pending.write.key for pending in writes])
         except OverloadedError as error:
             for pending in writes:
                 pending.result = copy_error(error)

@@ -14,7 +14,7 @@ from kvcore.model import ZERO, ApplyStatus, Mutation, evaluate_mutation
 from kvcore.node import retention, worker
 from kvcore.node.cache import invalidator, refresher
 from kvcore.node.history.deletions import Deletions
-from kvcore.node.listing.prefixes import PrefixOperations
+from kvcore.node.prefixes.operations import PrefixOperations
 from kvcore.node.writes.unconditional import WritePath
 from kvcore_store_memory import store
 from kvcore_store_memory.store import MemoryStore
@@ -83,7 +83,7 @@ class TestWithoutARule:
         store_accepted = PrefixOperations._store_accepted
 
         async def lose_accepted(self: PrefixOperations, *arguments: Any) -> None:
-            link: Any = self._cache._cache.backend
+            link: Any = self._cache_writer._cache.backend
             await link.backend.clear()
             await store_accepted(self, *arguments)
 

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from kvcore.backends import KeyRange, ScanPage
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
-from kvcore.node.listing import folders
-from kvcore.node.listing.folders import FolderRequest, scan_folder
+from kvcore.node.prefixes import folders
+from kvcore.node.prefixes.folders import FolderRequest, scan_folder
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import for_all
 from kvcore_store_memory import store as memory

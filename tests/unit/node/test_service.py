@@ -398,7 +398,7 @@ async def test_a_condition_on_a_version_that_the_key_never_had_fails(with_queue:
     started_at = asyncio.get_running_loop().time()
     with pytest.raises(ConditionFailedError):
         await cluster.service.put("key", b"2", condition=Condition(other_write.version))
-    assert asyncio.get_running_loop().time() - started_at == pytest.approx(0.5 if with_queue else 0, abs=0.01)
+    assert asyncio.get_running_loop().time() - started_at == pytest.approx(0.5, abs=0.01)
 
 
 async def test_a_failed_condition_names_no_version_of_a_deleted_key() -> None:

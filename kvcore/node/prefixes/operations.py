@@ -26,13 +26,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
-from kvcore.errors import KvcoreError, RequestError, UnavailableError, after_changes, read_only_call
+from kvcore.errors import KvcoreError, RequestError, UnavailableError, outcome_not_applied, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import Committer
 from kvcore.node.history.deletions import Deletions, UndoResult
-from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
+from kvcore.node.prefixes.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
@@ -41,7 +41,7 @@ from kvcore.node.writes.checks import ProposedWrite, WriteChecks
 from kvcore.node.writes.requests import Write, WriteResult
 from kvcore.wire.validation.entries import EntryValidator
 
-__all__ = ("DeletedKeys", "DeletionPosition", "PrefixOperations")
+__all__ = ("DeletionPosition", "DeletionResult", "PrefixOperations")
 
 _PREFIX_TIMEOUT_S: Final = 2.0
 """The timeout of each call that prepares a deletion by prefix."""
@@ -61,7 +61,7 @@ class DeletionPosition(NamedTuple):
     deletion_id: Version | None
 
 
-class DeletedKeys(NamedTuple):
+class DeletionResult(NamedTuple):
     """The result of one request of a deletion by prefix.
 
     Attributes:
@@ -90,7 +90,7 @@ class PrefixOperations:
         committer: Committer,
         deletions: Deletions,
     ) -> None:
-        self._cache = cache.writer
+        self._cache_writer = cache.writer
         self._store = store
         self._clock = clock
         self._validator = validator
@@ -133,32 +133,35 @@ class PrefixOperations:
         undo: bool,
         idempotency_key: bytes,
         write: _WriteKeys,
-    ) -> DeletedKeys:
+    ) -> DeletionResult:
         """Delete a page of keys. See `KeyValueService.delete_prefix`. Without an undo, `write` deletes them."""
         key_range = _CLIENT_KEYS.with_prefix(prefix).after(after and after.key)
         keeps_values = undo and self._deletions.are_kept
-        with after_changes(after is not None):
+        with outcome_unknown_if(after is not None):
             self._check_prefix(prefix)
             if self._checks is not None:
                 self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
             if after is None:
-                deletion_id, has_begun = await self._begin(prefix, caller, idempotency_key, keeps_values=keeps_values)
+                deletion_id, may_have_deleted = await self._begin(
+                    prefix, caller, idempotency_key, keeps_values=keeps_values
+                )
             elif keeps_values and after.deletion_id is None:
                 # The earlier pages were deleted for good, so the deletion that can be undone begins here.
-                new_id, has_begun = self._clock.stamp(), True
+                new_id, may_have_deleted = self._clock.stamp(), True
                 deletion_id = await self._deletions.begin(
                     new_id, prefix, key_range, caller, idempotency_key, is_fenced=False
                 )
             else:
-                deletion_id, has_begun = after.deletion_id if undo else None, True
-        with after_changes(has_begun):
+                deletion_id = after.deletion_id if undo else None
+                may_have_deleted = True
+        with outcome_unknown_if(may_have_deleted):
             page = await self._scan_for_deletion(key_range, limit)
             if deletion_id is None:
                 await self._delete_for_good(page, write)
             else:
                 page = await self._delete_and_keep(deletion_id, prefix, caller, page)
         position = None if page.after is None else DeletionPosition(page.after, deletion_id)
-        return DeletedKeys([metadata.key for metadata in page.items], deletion_id, position)
+        return DeletionResult([metadata.key for metadata in page.items], deletion_id, position)
 
     async def _begin(
         self, prefix: str, caller: str, idempotency_key: bytes, *, keeps_values: bool
@@ -167,29 +170,29 @@ class PrefixOperations:
 
         Return the id of the deletion if it keeps values, and whether keys may be gone already.
         """
-        version, is_fenced = self._clock.stamp(), self._backlog.may_exist
-        if is_fenced:
+        version, needs_fence = self._clock.stamp(), self._backlog.may_exist
+        if needs_fence:
             await self._store_accepted(prefix, version)
         key_range = _CLIENT_KEYS.with_prefix(prefix)
         await self._check_keys(key_range, caller)
         deletion_id = None
         if keeps_values:
             deletion_id = await self._deletions.begin(
-                version, prefix, key_range, caller, idempotency_key, is_fenced=is_fenced
+                version, prefix, key_range, caller, idempotency_key, is_fenced=needs_fence
             )
         # A retry gets the id of its first attempt, which may have deleted keys, and uses the same fence.
         is_retry = deletion_id not in (None, version)
-        if is_fenced:
-            with after_changes(is_retry):
+        if needs_fence:
+            with outcome_unknown_if(is_retry):
                 check_requester(get_requester())  # a late fence would stop what the client has written since it left
                 await self._guarded_fence(prefix, deletion_id or version)
-        return deletion_id, is_fenced or is_retry
+        return deletion_id, needs_fence or is_retry
 
     async def _store_accepted(self, prefix: str, cache_floor: Version) -> None:
         """Store the accepted writes that the cache has under a prefix, so that a listing finds them."""
         started_ms = self._clock.now_ms()
-        with read_only_call():  # these writes belong to other requests
-            async for cached in self._cache.list_accepted(prefix, cache_floor=cache_floor):
+        with outcome_not_applied():  # these writes belong to other requests
+            async for cached in self._cache_writer.raise_floor_and_scan(prefix, cache_floor=cache_floor):
                 await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
                 if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
                     raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
@@ -212,7 +215,7 @@ class PrefixOperations:
         """List the next keys to delete. End the page early if too many have a history for one commit."""
         page = await self._scan(key_range, limit)
         keys = [metadata.key for metadata in page.items]
-        surplus = self._committer.with_history(keys)[self._committer.max_history_keys :]
+        surplus = self._committer.filter_history_keys(keys)[self._committer.max_history_keys :]
         return page.first(keys.index(surplus[0])) if surplus else page
 
     async def _delete_and_keep(self, deletion_id: Version, prefix: str, caller: str, page: ScanPage) -> ScanPage:
@@ -234,7 +237,7 @@ class PrefixOperations:
 
     async def undo(self, deletion_id: str, *, after: str | None, dry_run: bool, caller: str) -> UndoResult:
         """Bring back the keys of one page of a deletion. See `KeyValueService.undo`."""
-        with after_changes(after is not None and not dry_run):
+        with outcome_unknown_if(after is not None and not dry_run):
             page = await self._deletions.find_page(deletion_id, after)
             refusals = self._find_refusals(page.entries, caller)  # plugins can be slow, so no lock is held yet
             await self._backlog.store_keys(page.keys)  # so that a key with a newer accepted write is skipped

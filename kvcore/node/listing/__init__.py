@@ -1,1 +1,0 @@
-"""Listing keys and folders, and deleting by prefix."""
