@@ -39,6 +39,8 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
             already waited out a stall: see `kvcore.node.cache.calls`.
         queue: The limits of the queue.
         store: The limits of the store.
+        queue: One publication runs at a time. A broker pays for each message, so under load fewer and larger messages
+            are confirmed sooner.
         worker_batch: The maximum number of writes that a worker takes from the queue at once.
         ttl_jitter: The random share that is added to TTLs in the cache, so that entries do not all expire at once.
         purge_interval_s: The time between two purges of the store.
@@ -49,7 +51,7 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     cache: TierTuning = TierTuning(failures=1)
-    queue: TierTuning = TierTuning()
+    queue: TierTuning = TierTuning(in_flight=1)
     store: TierTuning = TierTuning()
     worker_batch: int = 1000
     ttl_jitter: float = 0.1

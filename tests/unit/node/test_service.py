@@ -391,7 +391,7 @@ async def test_a_condition_on_an_evicted_accepted_write_waits_for_the_worker(ide
 
 @pytest.mark.parametrize("with_queue", [True, False])
 async def test_a_condition_on_a_version_that_the_key_never_had_fails(with_queue: bool) -> None:
-    """The node waits for it briefly, and only if it could be queued."""
+    """The node waits for it briefly. A node without a queue waits too, because another node may have one."""
     cluster = FakeCluster(with_queue=with_queue)
     await cluster.service.put("key", b"1", ack="stored")
     other_write = await cluster.service.put("other", b"1", ack="stored")
