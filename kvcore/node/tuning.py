@@ -37,10 +37,9 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         cache: The limits of the cache. Its breaker opens at the first failure that it sees, because that call has
             already waited out a stall: see `kvcore.node.cache.calls`.
-        queue: The limits of the queue.
+        queue: The limits of the queue. One publication runs at a time, so that under load more writes share a message.
+            A broker's work grows with the number of messages, so it then confirms them sooner.
         store: The limits of the store.
-        queue: One publication runs at a time. A broker pays for each message, so under load fewer and larger messages
-            are confirmed sooner.
         worker_batch: The maximum number of writes that a worker takes from the queue at once.
         ttl_jitter: The random share that is added to TTLs in the cache, so that entries do not all expire at once.
         purge_interval_s: The time between two purges of the store.
