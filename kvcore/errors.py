@@ -329,7 +329,7 @@ class ReadOnlyError(UnavailableError):
 
 
 class DiskFullError(ReadOnlyError):
-    """A store has no room for new values. It can still read, and apply a call that has only deletes."""
+    """A store has no space for new values. It can still read, and apply a call that has only deletes."""
 
     default_outcome = "not-applied"
 

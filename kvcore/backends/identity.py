@@ -31,7 +31,7 @@ __all__ = ("STORE_UNKNOWN", "IdentityTracker", "StoreIdentity", "derive_store_id
 STORE_UNKNOWN: Final = "this process has not reached its store yet, so it cannot tell which data is its own"
 """Why a cache or a queue is unavailable while `IdentityTracker.newest` is None."""
 _MAX_SKEW_MS: Final = 60_000
-"""How far the clock of a database may be behind that of this process."""
+"""How far the clock of a database may be behind the clock of this process."""
 
 
 def derive_store_id(*parts: object) -> str:

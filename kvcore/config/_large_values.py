@@ -12,7 +12,7 @@ from kvcore.wire.decoding import convert
 __all__ = ("add_large_value_defaults", "build_limits")
 
 _OPERATION_BYTES: Final = 1 << 20
-"""Room for an operation of a batch without its value. JSON needs up to 384 KiB for a key."""
+"""The size of an operation of a batch without its value. JSON needs up to 384 KiB for a key."""
 _BUFFERED_VALUES: Final = 16
 """Bodies share half of the budget, and a write needs its value twice. So four of them run at once."""
 _MAX_FACTOR: Final = 16

@@ -1,6 +1,6 @@
 """Tells the middleware which handler Litestar will choose for a request.
 
-The access rule of a request is that of its handler, and is checked before Litestar gets the request. `RouteTable` asks
+The access rule of a request comes from its handler, and is checked before Litestar gets the request. `RouteTable` asks
 Litestar's own router, so the two always agree.
 """
 

@@ -387,7 +387,7 @@ class KeyValueService:
         Raises:
             RequestError: the prefix is not a valid beginning of a key.
             HistoryFullError: there is no space to keep the values.
-            NotInHistoryError: the deletion that `after` continues is gone, or is not that of this caller.
+            NotInHistoryError: the deletion that `after` continues is gone, or belongs to another caller.
             UnsupportedError: the store cannot list keys.
             UnavailableError: a tier does not respond. `outcome` says whether some keys may have been deleted.
         """

@@ -118,8 +118,8 @@ _TYPES: Final = (
         "not-in-history",
         404,
         "Not in the history",
-        "The version or the deletion is not kept. It never existed, is too old, has made room for newer ones, or was"
-        " erased.",
+        "The version or the deletion is not kept. It never existed, has expired, was erased, or is older than the"
+        " last `history.versions` versions of its key.",
         NotInHistoryError,
     ),
     ProblemType(

@@ -39,7 +39,7 @@ __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 
 _DIGEST_BYTES: Final = 6
 _MAX_GROWTH_BYTES: Final = 8 << 20
-"""Values can grow between the scan and the read. If those of a page grow by more than this, the request gets 503."""
+"""Values can grow between the scan and the read. If a page grows by more than this, the request gets 503."""
 _WRONG_CURSOR: Final = (
     "the cursor does not belong to this prefix, range, direction or delimiter:"
     " send it unchanged, or start again without it"

@@ -77,7 +77,7 @@ class Committer:
         )
 
     def filter_history_keys(self, keys: Iterable[str]) -> list[str]:
-        """Return those of the keys that keep their versions."""
+        """Return the keys that are under `history.prefixes`, and so keep their versions."""
         prefixes = self._history.prefixes
         return [key for key in keys if key.startswith(prefixes)] if prefixes else []
 
