@@ -77,7 +77,7 @@ class Middleware:
         sender = _Sender(server_scope, send, request_id, self.cors.get_headers(scope))
         waited_s, requester = 0.0, scope.get(REQUESTER)
         # A plugin's background task may write after the response. Its client cannot abandon that write any more.
-        CURRENT_REQUESTER.set(lambda: None if sender.status else requester)
+        requester_token = CURRENT_REQUESTER.set(lambda: None if sender.status else requester)
         self.monitor.in_progress += 1
         try:
             with MemoryClaim(self._memory) as claim:
@@ -98,6 +98,9 @@ class Middleware:
                 raise RuntimeError("a route failed after its response had begun") from error
             await internal_error(get_request_key(scope), error)(scope, receive, sender)
         finally:
+            # The request refers to its task, and the task's context would refer to the request through `sender`. That
+            # cycle would keep the unread body of each refused upload in memory until the next garbage collection.
+            CURRENT_REQUESTER.reset(requester_token)
             self.monitor.in_progress -= 1
             self._record(scope, span, sender.status or 500, time.perf_counter() - started_at, waited_s)
 

@@ -149,7 +149,6 @@ FLOODS = {
     "listKeys: long keys": Flood("GET /keys?prefix=long/&limit=1000"),
     "listKeys: folder": Flood("GET /keys?prefix=long/&limit=1000&delimiter=/"),
     "deleteKeys": small("DELETE /keys?prefix=gone/"),
-    "deleteKeys: long keys": Flood("DELETE /keys?prefix=wide/&limit=1"),
     "listVersions": small("GET /history?key=raw/0"),
     "getVersion": Flood(f"GET /history/value?key=kept&version={VERSION}"),
     "revertKey": Flood("POST /history/revert", {"key": "kept", "version": VERSION}, "If-None-Match: *\r\n"),
@@ -187,6 +186,7 @@ FLOODS = {
     "plugin: stream": Flood("GET /plugin/stream"),
     "plugin: values": Flood("GET /plugin/values"),
     "plugin: upload": Flood("POST /plugin/upload", bytes(8_000_000), BINARY),
+    "deleteKeys: long keys": Flood("DELETE /keys?prefix=wide/&limit=1"),  # late, because it fills the history
     "clearCache": Flood("POST /admin/cache/clear", {}),  # last: the others need a full cache
 }
 """By the operation of the OpenAPI document, or another name for the routes that it does not have."""

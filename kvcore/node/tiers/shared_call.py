@@ -49,7 +49,7 @@ class SharedCall(Generic[T]):
             if self._task is earlier:
                 self._task = None
         task = self._task or self._start(keep=False)
-        result = await asyncio.shield(task)
+        result = await _wait_for_result(task)
         if self._task is task:
             self._task = None  # free the result, which may be large
         return _unwrap(result)
@@ -59,7 +59,7 @@ class SharedCall(Generic[T]):
 
         Make a new call first, unless the last call is still running or began less than `interval_s` ago.
         """
-        return _unwrap(await asyncio.shield(self._join(interval_s)))
+        return _unwrap(await _wait_for_result(self._join(interval_s)))
 
     async def latest(self, interval_s: float) -> T | UnavailableError:
         """Like `recent`, but return the previous result if the call is slow. An error is returned, not raised."""
@@ -102,6 +102,16 @@ class SharedCall(Generic[T]):
             self.last, self._error = result, None
             self.last_at = self._ended_at = self._now_s()
         return result
+
+
+async def _wait_for_result(task: asyncio.Task[T | UnavailableError]) -> T | UnavailableError:
+    """Wait for a call without cancelling it. If `aclose` cancels the call, its callers get an error."""
+    await asyncio.wait([task])
+    return (
+        UnavailableError("the node is stopping: try again", outcome="not-applied")
+        if task.cancelled()
+        else task.result()
+    )
 
 
 def _unwrap(result: T | UnavailableError) -> T:
