@@ -146,7 +146,7 @@ async def test_a_second_handshake_closes_the_connection(
     context.set_ciphers("ECDHE+AES128+AESGCM")
     peer = Peer(ProtocolHarness(), create_protocol, tmp_path / "ca.crt", context)
     server_random = peer.received[11:43]
-    assert not peer.protocol.reader.is_stopped
+    was_stopped = peer.protocol.reader.is_stopped
 
     # Python cannot renegotiate, so derive the client's key and encrypt the record by hand (RFC 5246 and RFC 5288).
     client_random, secret = map(bytes.fromhex, (tmp_path / "keys").read_text().split()[-2:])
@@ -158,6 +158,6 @@ async def test_a_second_handshake_closes_the_connection(
     number, header, empty_hello = (1).to_bytes(8), b"\x16\x03\x03", b"\x01\0\0\0"
     sealed = AESGCM(keys[:16]).encrypt(keys[32:36] + number, empty_hello, number + header + (4).to_bytes(2))
     peer.protocol.data_received(header + (8 + len(sealed)).to_bytes(2) + number + sealed)
-    assert peer.protocol.reader.is_stopped
+    assert (was_stopped, peer.protocol.reader.is_stopped) == (False, True)
     with pytest.raises(ssl.SSLError, match="NO_RENEGOTIATION"):  # so the record itself was valid
         peer.read()
