@@ -7,15 +7,21 @@ from __future__ import annotations
 
 import sys
 import traceback
+from importlib.util import find_spec
 
-from kvcore.cli._app import app
+from kvcore.system.extras import install_hint
 from kvcore.system.secret import redact
 
 __all__ = ("main",)
 
 
 def main() -> None:
-    """Run `kvctl`."""
+    """Run `kvctl`. pip installs this command even without the extra that has its libraries."""
+    libraries = ("pluggy", "rich", "typer", *(("backports", "backports.zstd") if sys.version_info < (3, 14) else ()))
+    if not all(map(find_spec, libraries)):
+        sys.exit(f"kvctl: the libraries of the command line are not installed: {install_hint('cli')}")
+    from kvcore.cli._app import app
+
     try:
         app(prog_name="kvctl")
     except Exception:  # noqa: BLE001 - Python would print the traceback with any password in it

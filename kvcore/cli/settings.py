@@ -81,7 +81,7 @@ def load_settings(
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
     plugins = load_plugins()
     resolved = resolve(plugins, file=config, flags=flags)  # first, because a missing driver names the exact extra
-    require_server(resolved.settings.profile)
+    require_server("server" if resolved.settings.profile == "memory" else resolved.settings.profile)
     return resolved, plugins
 
 

@@ -1,10 +1,9 @@
-"""Tells users which extra to install. Without extras, kvcore has only the libraries of the client and `kvctl`."""
+"""Tells users which extra to install. Without extras, kvcore has only the libraries of the client."""
 
 from __future__ import annotations
 
-import json
+import shlex
 import sys
-from importlib.metadata import distributions
 from importlib.util import find_spec
 from typing import Final
 
@@ -17,10 +16,13 @@ _SERVER_MODULES: Final = ("httptools", "litestar", "structlog", "tomlkit", "uvic
 
 def install_hint(extra: str) -> str:
     """Return how to install an extra of kvcore, for the end of an error message."""
-    # Without -e, pip would replace an editable installation with a copy.
-    option = "-e " if _is_editable() else ""
-    system = ", on Linux or macOS" if sys.platform == "win32" else ""
-    return f"run `pip install {option}'.[{extra}]'` in your clone of kvcore{system}"
+    # pip keeps the kvcore that is installed, whether it came from a wheel or a folder, and adds only the libraries of
+    # the extra. That needs the pip of this environment, which may not be the first on PATH.
+    if sys.platform == "win32":
+        return f'run `{sys.executable} -m pip install "kvcore[{extra}]"`' + (
+            "" if extra == "cli" else ", on Linux or macOS"
+        )
+    return f"run `{shlex.quote(sys.executable)} -m pip install 'kvcore[{extra}]'`"
 
 
 def require_server(extra: str = "embedded") -> None:
@@ -31,8 +33,3 @@ def require_server(extra: str = "embedded") -> None:
     """
     if not all(map(find_spec, _SERVER_MODULES)):
         raise PluginError(f"the server is not installed: {install_hint(extra)}")
-
-
-def _is_editable() -> bool:
-    origins = (json.loads(package.read_text("direct_url.json") or "{}") for package in distributions(name="kvcore"))
-    return any(origin.get("dir_info", {}).get("editable") for origin in origins)

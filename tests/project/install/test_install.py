@@ -107,6 +107,28 @@ def test_the_client_resolves_for_windows_without_the_server() -> None:
     assert not packages & {"litestar", "uvicorn", "uvloop"}
 
 
+def test_a_plain_installation_is_small_and_kvctl_says_what_it_needs(wheel: Path, tmp_path: Path) -> None:
+    """The advice names no folder of the repository, which the user of a wheel does not have."""
+    programs = install(tmp_path, PINNED, str(wheel))
+    assert len(list(programs.parent.glob("lib/*/site-packages/*.dist-info"))) <= 14
+    run(
+        str(programs / "python"),
+        "-c",
+        "from kvcore.client import AsyncClient, Client; Client(); AsyncClient()",
+        cwd=tmp_path,
+    )
+    result = subprocess.run([programs / "kvctl", "get", "a"], capture_output=True, text=True, check=False, timeout=60)
+    assert result.returncode == 1
+    assert f"{programs / 'python'} -m pip install 'kvcore[cli]'" in result.stderr
+
+
+def test_the_description_has_no_relative_links(wheel: Path) -> None:
+    """A package index cannot resolve them."""
+    (metadata,) = (folder / "METADATA" for folder in zipfile.Path(wheel).iterdir() if folder.name.endswith("-info"))
+    assert "kvctl serve" in metadata.read_text()
+    assert not re.findall(r"\]\((?!https://)", metadata.read_text())
+
+
 def test_the_pinned_versions_fit_the_python_of_debian_12() -> None:
     """It is 3.11.2, and some libraries need a later 3.11."""
     options = (f"--python={sys.executable}", "--python-version=3.11.2", PINNED)
@@ -118,15 +140,15 @@ def test_the_pinned_versions_fit_the_python_of_debian_12() -> None:
     [
         pytest.param([PINNED], id="pinned"),
         pytest.param(
-            ["--resolution=lowest-direct", f"--requirement={ROOT / 'pyproject.toml'}"],
+            ["--resolution=lowest-direct", "--extra=cli", f"--requirement={ROOT / 'pyproject.toml'}"],
             id="lowest",
             marks=pytest.mark.slow,
         ),
     ],
 )
-def test_the_client_and_kvctl_work_without_extras(wheel: Path, tmp_path: Path, versions: list[str]) -> None:
+def test_the_client_and_kvctl_work_without_the_server(wheel: Path, tmp_path: Path, versions: list[str]) -> None:
     """Remote commands work, and server commands say what to install."""
-    python = str(install(tmp_path, *versions, str(wheel)) / "python")
+    python = str(install(tmp_path, *versions, f"{wheel}[cli]") / "python")
     with running_node(sys.executable, "-m", "kvcore.cli", "serve", "--profile", "memory") as url:
         run(python, str(Path(__file__).with_name("use_client.py")), cwd=tmp_path, KVCORE_URL=url)
 

@@ -1,4 +1,4 @@
-"""Uses the client and every command of kvctl against the node at KVCORE_URL, in an environment without extras.
+"""Uses the client and every command of kvctl against the node at KVCORE_URL, with only the extra `cli` installed.
 
 `test_install.py` runs this script. What Windows lacks is removed first, so that any use of it fails.
 """
@@ -37,7 +37,7 @@ REMOTE_COMMANDS = (
 )
 EXTRA_BY_SERVER_COMMAND = {
     "serve": "embedded",
-    "serve --profile memory": "memory",
+    "serve --profile memory": "server",
     "serve --store postgres://db/shop": "postgres",
     "serve --cache redis://cache": "production",
     "serve --queue amqp://queue": "production",
@@ -71,7 +71,7 @@ def imitate_windows() -> None:
 
 def kvctl(command: str, exit_code: int = 0) -> str:
     """Run a command, check its exit code, and return its stdout and stderr."""
-    result = CliRunner().invoke(import_module("kvcore.cli").app, command, catch_exceptions=False)
+    result = CliRunner().invoke(import_module("kvcore.cli._app").app, command, catch_exceptions=False)
     assert result.exit_code == exit_code, f"{command}: {result.exit_code} {result.output}"
     return result.output
 
@@ -95,7 +95,7 @@ def main() -> None:
     """Run all checks."""
     imitate_windows()
     url = os.environ["KVCORE_URL"]
-    check_help(get_command(import_module("kvcore.cli").app))
+    check_help(get_command(import_module("kvcore.cli._app").app))
     assert '"broken":[]' in "".join(kvctl("plugins --json").split())
     assert "put -- before it" in kvctl("get --typo", 2)
     kvctl("put greeting hello --ack stored")
@@ -109,7 +109,7 @@ def main() -> None:
     asyncio.run(check_async_client(url))
     for command, extra in EXTRA_BY_SERVER_COMMAND.items():
         output = kvctl(command, 1)
-        assert f"pip install '.[{extra}]'" in output, f"{command}: {output}"
+        assert f"pip install 'kvcore[{extra}]'" in output, f"{command}: {output}"
         assert output.startswith("kvctl: the server is not installed"), f"{command}: {output}"
 
 

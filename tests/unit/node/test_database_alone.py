@@ -47,7 +47,7 @@ def test_urls_choose_the_backends(flags: dict[str, str], expected: tuple[str, st
 def test_a_missing_driver_says_how_to_install_it(environment: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     """The message has the command."""
     monkeypatch.setitem(sys.modules, "kvcore_store_cockroach.store", None)
-    with pytest.raises(PluginError, match=r"pip install (-e )?'\.\[postgres\]'"):
+    with pytest.raises(PluginError, match=r"pip install 'kvcore\[postgres\]'"):
         resolve(load_plugins(), environment=environment)
 
 
