@@ -47,13 +47,6 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
 
 
-def pytest_exception_interact(node: pytest.Item | pytest.Collector, report: pytest.TestReport) -> None:
-    """With --verbose, show a failure at once. A part of the long run may go on for an hour."""
-    terminal = node.config.pluginmanager.get_plugin("terminalreporter")
-    if terminal is not None and node.config.get_verbosity() > 0:
-        terminal.write_line(report.longreprtext)
-
-
 def pytest_keyboard_interrupt() -> None:
     """Ignore the second SIGINT that tox sends after Ctrl-C. It would interrupt stopping the servers."""
     if "TOX_ENV_NAME" in os.environ:

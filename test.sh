@@ -1,15 +1,48 @@
 #!/bin/sh
-# Runs the tests.
-#   ./test.sh                 the short run, before each commit
-#   ./test.sh all             the long run: all interpreters, all faults, all slow tests
-#   ./test.sh all api lowest  only these environments of the long run
-#   ./test.sh -e unit         one part, or one environment of tox.ini
-#   ./test.sh -e unit -- -x   arguments after -- go to pytest
+# Installs what the tests need, and runs tox.
+#   ./test.sh                    the short run, before each commit
+#   ./test.sh all                the long run, before a release
+#   ./test.sh -e unit            one environment of tox.ini; all arguments go to tox
+#   ./test.sh -e unit -- --slow  the same with its slow tests; arguments after -- go to pytest
 set -eu
 
 here=$(CDPATH='' cd -- "$(dirname -- "$0")" && pwd -P)
 cd "$here"
 . scripts/environment.sh
+
+# Most tests wait for servers part of the time, so one more environment than cores keeps the machine busy.
+parallel=$(($(getconf _NPROCESSORS_ONLN) + 1))
+case "$*" in
+"") set -- run-parallel --parallel "$parallel" ;;
+all) set -- run-parallel --parallel "$parallel" -m all -- --slow ;;
+*) set -- run "$@" ;;
+esac
+
+needed="redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postgresql nginx:nginx-light chromium:chromium"
+needed="$needed curl:curl wget:wget shasum:perl openssl:openssl"
+case "$*" in
+"run -e lint" | "run -e types" | "run -e audit") needed= ;;
+"run -e speed") needed="$needed valgrind:valgrind cc:gcc" ;;
+*--slow* | *newest-servers*)
+    needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
+    needed="$needed pgbouncer:pgbouncer valgrind:valgrind ccache:ccache cc:gcc mvn:maven"
+    needed="$needed /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
+    ;;
+esac
+prepare_environment "$needed"
+
+# Debian has no packages of these programs. Without micromamba, their tests use what is on PATH.
+tools=$here/.test/tools
+case "$*" in
+*--slow* | *py314* | *matrix*)
+    if [ ! -d "$tools/bin" ] && command -v micromamba >/dev/null; then
+        echo "test.sh: installing OpenTofu, Kubernetes, actionlint and Python 3.14 in .test/tools" >&2
+        micromamba create --yes --quiet --prefix "$tools" --channel conda-forge python=3.14 actionlint \
+            opentofu terraform-provider-aws=6 terraform-provider-random=3 kubernetes-server=1.34 kubernetes-client=1.34 etcd
+    fi
+    ;;
+esac
+PATH=$PATH:$tools/bin
 
 # tox does not find pyenv's interpreters through its shims.
 if command -v pyenv >/dev/null; then
@@ -18,38 +51,7 @@ if command -v pyenv >/dev/null; then
     done
 fi
 
-needed="redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postgresql nginx:nginx-light chromium:chromium curl:curl openssl:openssl"
-case "$*" in
-"") ;;
-"-e lint"* | "-e types"* | "-e audit"*) needed= ;;
-"-e speed"*) needed="$needed valgrind:valgrind cc:gcc" ;;
-*) needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck pgbouncer:pgbouncer"
-    needed="$needed ccache:ccache cc:gcc mvn:maven"
-    needed="$needed /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java" ;;
-esac
-[ "${1:-}" != all ] || needed="$needed valgrind:valgrind"
-prepare_environment "$needed"
-
-case "$*" in
-all | *py314* | *matrix*) install_python 3.14 ;;
-esac
-
-# The parts install nothing, and use the tools of .venv-test.
-export TOX_OVERRIDE=testenv.deps=
+# The environments share the packages of .venv-test. Where CI is set, a missing Python is a failure.
+export TOX_OVERRIDE="testenv.deps=${CI:+;tox.skip_missing_interpreters=false}"
 export TOX_PARALLEL_NO_SPINNER=1
-cores=$(getconf _NPROCESSORS_ONLN)
-parallel=$((cores > 2 ? cores : 2))
-exec </dev/null
-
-case "${1:-} ${2:-}" in
-" ") exec tox run-parallel --parallel $((parallel + 1)) ;; # one more for the parts with a low priority
-"all "*)
-    shift
-    exec python scripts/long_run.py "$@"
-    ;;
-"-e all") exec tox run-parallel --parallel "$parallel" -- --slow ;;
-"-e unit" | "-e api" | "-e servers" | "-e browser" | "-e deployment" | "-e install")
-    exec env TEST_OPTIONS=--slow tox run "$@"
-    ;;
-*) exec tox run "$@" ;;
-esac
+exec tox "$@" </dev/null

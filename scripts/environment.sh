@@ -54,16 +54,6 @@ install_wheels() {
         "$servers"/postgresql-*/bin/psql "$servers/bin"
 }
 
-# Put Python $1 on PATH, if it is missing and micromamba can install it. Otherwise tox skips it.
-install_python() {
-    prefix=$here/.test/python$1
-    PATH=$PATH:$prefix/bin
-    if ! "python$1" -V >/dev/null 2>&1 && command -v micromamba >/dev/null; then
-        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "python=$1" ||
-            echo "${0##*/}: could not install Python $1" >&2
-    fi
-}
-
 # Install the programs in $1, a list of EXECUTABLE:DEBIAN_PACKAGE. Create .venv-test and put it on PATH.
 prepare_environment() {
     # shellcheck disable=SC2086 # lists of words

@@ -4,8 +4,8 @@
 set -eu
 
 if ! command -v micromamba >/dev/null; then
-    echo "skipped: micromamba is not installed" >&2
-    exit
+    echo "micromamba is not installed: see https://mamba.readthedocs.io" >&2
+    exit 1
 fi
 if [ -z "${NEWEST_SERVERS:-}" ]; then
     folder=$(mktemp -d)

@@ -14,7 +14,7 @@ concurrency:
 jobs:
   long:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 90
     # See the job `short` in tests.yml.
     container:
       image: python:3.11-bookworm
@@ -26,7 +26,7 @@ jobs:
           fetch-depth: 0 # the speed guard may have to measure the commit of its baseline
       - name: Let Git read a checkout that another user owns
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install micromamba, for the newest servers, Python 3.14 and actionlint
+      - name: Install micromamba, for the tools that Debian lacks
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -47,7 +47,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: ./test.sh -e compose
+      - run: ./test.sh -e containers
 
   cockroachdb:
     runs-on: ubuntu-24.04
@@ -63,7 +63,7 @@ jobs:
           container=$(docker create "$image")
           sudo docker cp "$container:/cockroach/cockroach" /usr/local/bin/cockroach
           cockroach version
-      - run: ./test.sh -e servers -- -k store_cockroach
+      - run: ./test.sh -e plugins -- --slow -k store_cockroach
 
   checks:
     runs-on: ubuntu-24.04
@@ -71,7 +71,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        environment: [newest, audit, coverage]
+        environment: [newest, newest-servers, encrypted, audit, coverage]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -79,6 +79,12 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
+      - if: ${{ matrix.environment == 'newest-servers' }}
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - if: ${{ matrix.environment == 'newest-servers' }}
+        run: sudo apt-get update && sudo apt-get install -y pgbouncer
       - run: ./test.sh -e ${{ matrix.environment }}
       - if: ${{ !cancelled() && matrix.environment == 'coverage' }}
         uses: actions/upload-artifact@v7

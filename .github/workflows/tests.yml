@@ -41,7 +41,7 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: ./test.sh -e install -- -k "actionlint or shellcheck"
+      - run: ./test.sh -e project -- --slow -k "actionlint or shellcheck"
 
   matrix:
     runs-on: ubuntu-24.04
@@ -62,9 +62,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: ./test.sh -e ${{ matrix.environment }} --skip-missing-interpreters false
+      - run: ./test.sh -e ${{ matrix.environment }}
 
-  # The unit and API tests only, because the tests with real servers need Linux.
+  # Only the tests that need no server, because the others need Linux.
   macos:
     runs-on: macos-15
     timeout-minutes: 30
@@ -78,4 +78,4 @@ jobs:
       - name: Test, with more than the default of 256 open files
         run: |
           ulimit -n 10240
-          ./test.sh -e py313 --skip-missing-interpreters false
+          ./test.sh -e py313

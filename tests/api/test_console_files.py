@@ -12,9 +12,8 @@ import httpx
 import pytest
 
 import kvcore.http
-from deploy.servers.group import find_executable
 from tests.api.calls import send
-from tests.support.fixtures import required, skip_or_fail
+from tests.support.fixtures import require_tool, skip_or_fail
 
 STATIC = Path(kvcore.http.__file__).parent / "static"
 CONSOLE = STATIC / "console"
@@ -90,7 +89,7 @@ def test_the_console_never_makes_markup_from_values(file: Path) -> None:
 @pytest.mark.slow
 def test_the_bundled_editor_comes_from_its_sources(tmp_path: Path) -> None:
     """A build with the pinned versions gives the same files."""
-    npm = required(lambda: find_executable("npm", package="npm"))
+    npm = require_tool("npm")
     project = shutil.copytree(BUILD, tmp_path / "project", ignore=shutil.ignore_patterns("node_modules"))
     install = [npm, "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
     result = subprocess.run(install, cwd=project, capture_output=True, text=True, check=False)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from deploy.servers.nodes import NodeProcess
-from tests.support.fixtures import skip_or_fail
+from tests.support.fixtures import require_tool
 
 PAGE = (Path(__file__).parents[2] / "docs/use/generated-clients.md").read_text(encoding="utf-8")
 FILES = {"typescript": "example.mts", "java": "Example.java", "python": "example.py"}
@@ -43,8 +42,7 @@ def run(script: str, folder: Path) -> str:
 @pytest.mark.parametrize(("language", "tool"), [("typescript", "npm"), ("java", "javac"), ("python", "python3")])
 def test_a_generated_client_works(embedded: NodeProcess, tmp_path: Path, language: str, tool: str) -> None:
     """It puts, gets, lists and deletes, makes a conditional write, and runs a batch of mixed operations."""
-    if not shutil.which(tool):
-        skip_or_fail(f"{tool} is missing")
+    require_tool(tool)
     (section,) = re.findall(rf"^## {language}\n(.*?)(?=^## |\Z)", PAGE, re.DOTALL | re.MULTILINE | re.IGNORECASE)
     page = PAGE.partition("\n## ")[0] + section
     output = ""

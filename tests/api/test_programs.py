@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from deploy.servers.nodes import NodeProcess
+from tests.support.fixtures import require_tool
 
 BODY = '{"data":{"key":"%s","value":"read by %s"}}'
 JAVA = """
@@ -35,11 +35,12 @@ SHELL = {
 }
 
 
-@pytest.mark.parametrize("program", ["curl", "wget", "perl", "node", pytest.param("java", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "program", ["curl", "wget", "perl", *(pytest.param(name, marks=pytest.mark.slow) for name in ("node", "java"))]
+)
 def test_a_client_writes_and_reads_with_its_defaults(embedded: NodeProcess, program: str, tmp_path: Path) -> None:
     """Java's HttpClient and `curl --http2` offer HTTP/2 with each request."""
-    if shutil.which(program) is None:
-        pytest.skip(f"{program} is not installed")
+    require_tool(program)
     source = tmp_path / "Client.java"
     source.write_text(JAVA)
     command = {

@@ -23,7 +23,6 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from typer.testing import CliRunner, Result
 
-from deploy.servers.group import find_executable
 from deploy.servers.nodes import NodeProcess, running_node, running_worker
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import wait_until
@@ -34,7 +33,7 @@ from kvcore.contrib.litestar import KvcoreStore
 from kvcore.errors import RequestError, SettingsError, UnavailableError
 from tests.support.adapters import get_client_ports
 from tests.support.certificates import Authority, node_settings, replace_file
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool
 
 ONCE: Final = Retries(tries=1)
 LIVE: Final = b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -235,7 +234,7 @@ def test_a_client_can_ask_for_short_records(
     with Client(https(tls_node), ssl_context=context) as client:
         client.put("large", LARGE)
     cert_file, key_file = map(str, client_files)
-    command = [required(lambda: find_executable("openssl", package="openssl")), "s_client", "-quiet"]
+    command = [require_tool("openssl"), "s_client", "-quiet"]
     command += ["-maxfraglen", "512", "-cert", cert_file, "-cert_chain", cert_file, "-key", key_file, tls_node.address]
     request = GET_LARGE.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
     output = subprocess.run(command, input=request, capture_output=True, check=True, timeout=30).stdout

@@ -13,10 +13,9 @@ from typing import Any, Final
 import pytest
 from playwright.sync_api import expect
 
-from deploy.servers.group import find_executable
 from kvcore.client import Client, Put
 from tests.browser.console import VIEWS, Console, ConsoleFactory
-from tests.support.fixtures import required, skip_or_fail
+from tests.support.fixtures import require_tool, skip_or_fail
 from tests.support.poison_node import PoisonNode, poison_node
 
 pytestmark = pytest.mark.slow
@@ -38,7 +37,7 @@ LONG: Final = "orders/2026/" + "-a-long-name-without-a-space" * 4
 @pytest.fixture(scope="module")
 def axe(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Provide the source of axe-core, which npm fetches."""
-    npm = required(lambda: find_executable("npm", package="npm"))
+    npm = require_tool("npm")
     folder = tmp_path_factory.mktemp("axe")
     command = [npm, "install", "--ignore-scripts", "--no-audit", "--prefer-offline", "--prefix", str(folder), AXE]
     result = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import secrets
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,11 +16,10 @@ import httpx
 import pytest
 
 from deploy.servers import Database, NginxProxy, RabbitCluster, RedisServers
-from deploy.servers.group import find_executable
 from kvcore.node.auth.tokens import hash_token, new_token
 from tests.api.calls import make_client
 from tests.support.chromium import empty_site, running_chromium
-from tests.support.fixtures import required, skip_or_fail
+from tests.support.fixtures import require_tool, required, skip_or_fail
 from tests.support.topology import Topology
 
 pytestmark = pytest.mark.slow
@@ -97,26 +95,16 @@ def run(script: str, folder: Path, **variables: str) -> str:
     return result.stdout
 
 
-def install(installer: str, *arguments: str) -> None:
-    """Run a package manager, or skip the test."""
-    if shutil.which(installer) is None:
-        pytest.skip(f"{installer} is needed to install {arguments[-1]}")
-    result = subprocess.run([installer, *arguments], capture_output=True, text=True, timeout=200, check=False)
-    if result.returncode:
-        pytest.skip(f"{installer} cannot install {arguments[-1]}: {result.stderr.strip()}")
-
-
 def test_opentofu_keeps_its_state(proxy: NginxProxy, client: httpx.Client, tmp_path: Path) -> None:
     """A run in another folder continues with the state of the first."""
-    if shutil.which("tofu") is None:
-        install("micromamba", "create", "-qy", "--prefix", str(tmp_path / "tofu"), "-c", "conda-forge", "opentofu")
+    require_tool("tofu")
     ids = set()
     for number in (1, 2):
         folder = tmp_path / str(number)
         folder.mkdir()
         resource = f'resource "terraform_data" "a" {{ input = {number} }}\n'
         (folder / "main.tf").write_text(get_lines("OpenTofu", "hcl", proxy) + resource)
-        run(get_lines("OpenTofu", "sh", proxy), folder, PATH=f"{os.environ['PATH']}:{tmp_path}/tofu/bin")
+        run(get_lines("OpenTofu", "sh", proxy), folder)
         attributes = client.get("/kv/tofu/shop").json()["resources"][0]["instances"][0]["attributes"]
         assert attributes["input"]["value"] == number
         ids.add(attributes["id"])
@@ -125,7 +113,8 @@ def test_opentofu_keeps_its_state(proxy: NginxProxy, client: httpx.Client, tmp_p
 
 def test_ccache_shares_its_results(proxy: NginxProxy, tmp_path: Path) -> None:
     """A second machine, with an empty cache of its own, does not compile."""
-    required(lambda: (find_executable("ccache", package="ccache"), find_executable("cc", package="gcc")))
+    require_tool("ccache")
+    require_tool("cc")
     (tmp_path / "hello.c").write_text("int main(void) { return 0; }\n")
     script = get_lines("ccache", "sh", proxy) + "ccache --print-stats"
     for machine, misses in (("first", "1"), ("second", "0")):
@@ -139,7 +128,7 @@ def test_maven_deploys_with_a_password(proxy: NginxProxy, client: httpx.Client, 
 
     The file is large enough for NGINX to check the token.
     """
-    required(lambda: find_executable("mvn", package="maven"))
+    require_tool("mvn")
     if not DEPLOY_PLUGIN.exists():
         skip_or_fail("Maven's deploy plugin is not installed (Debian: apt install libmaven-deploy-plugin-java)")
     jar = secrets.token_bytes(300_000)
@@ -160,7 +149,11 @@ def test_maven_deploys_with_a_password(proxy: NginxProxy, client: httpx.Client, 
 def test_fsspec_reads_a_column_of_a_parquet_file(proxy: NginxProxy, client: httpx.Client, tmp_path: Path) -> None:
     """It downloads less than half of the file."""
     packages = str(tmp_path / "packages")
-    install("uv", "pip", "install", "--python", sys.executable, "--target", packages, "fsspec[http]", "pyarrow")
+    subprocess.run(
+        ["uv", "pip", "install", "--python", sys.executable, "--target", packages, "fsspec[http]", "pyarrow"],
+        check=True,
+        timeout=200,
+    )
     variables = {"PYTHON": sys.executable, "PYTHONPATH": packages}
     run('"$PYTHON" -c "$CODE"', tmp_path, CODE=WRITE_PARQUET, **variables)
     file = (tmp_path / "sales.parquet").read_bytes()
@@ -176,7 +169,7 @@ def test_fsspec_reads_a_column_of_a_parquet_file(proxy: NginxProxy, client: http
 
 def test_curl_continues_a_download(proxy: NginxProxy, client: httpx.Client, tmp_path: Path) -> None:
     """It keeps the bytes that it has."""
-    required(lambda: find_executable("curl", package="curl"))
+    require_tool("curl")
     video, file = secrets.token_bytes(1 << 20), tmp_path / "video.bin"
     client.put("/kv/files/video.bin", content=video).raise_for_status()
     file.write_bytes(bytes(1000))

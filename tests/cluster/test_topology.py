@@ -15,7 +15,6 @@ import httpx
 import psycopg
 import pytest
 
-from deploy.servers.group import find_executable
 from deploy.servers.process import wait_until
 from kvcore.backends import Capability, QueueAdministration, require
 from kvcore.client import Client
@@ -28,7 +27,7 @@ from kvcore.node.service import ReadResult
 from kvcore.registry import load_plugins
 from kvcore.testing.waiting import eventually
 from kvcore_store_cockroach.store import PgwireStore
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool
 from tests.support.topology import Topology
 
 TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
@@ -64,7 +63,7 @@ def test_the_store_is_named_after_its_server(proxy: httpx.Client) -> None:
 
 def test_the_documented_curl_commands_work(topology: Topology) -> None:
     """A value is accepted, read, deleted, and then missing."""
-    required(lambda: find_executable("curl", package="curl"))
+    require_tool("curl")
     url = f"{topology.proxy.url}/kv"
 
     def curl(*arguments: str) -> tuple[int, Any]:

@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST
 from tests.deploy.fake_node import FakeNode
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool
 
 
 @pytest.fixture(scope="session")
@@ -21,7 +20,7 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
     file = folder / "certificate.pem"
     openssl_args = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=localhost"
     files = ["-keyout", str(folder / "key.pem"), "-out", str(file)]
-    openssl = required(lambda: find_executable("openssl", package="openssl"))
+    openssl = require_tool("openssl")
     command = [openssl, *openssl_args.split(), "-addext", f"subjectAltName=DNS:localhost,IP:{HOST}", *files]
     subprocess.run(command, check=True, capture_output=True)
     return file

@@ -3,39 +3,23 @@
 from __future__ import annotations
 
 import secrets
-import shutil
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Final
 
-import pytest
 import yaml
 
 from deploy.servers.ports import HOST, free_port, is_free
 from deploy.servers.process import ServerProcess, clean_environment, run_tool
+from tests.support.fixtures import require_tool
 
-__all__ = ("control_plane", "install")
-
-PACKAGES: Final = ("kubernetes-server=1.34", "kubernetes-client=1.34", "etcd")
-
-
-def install(folder: Path) -> Path:
-    """Install Kubernetes and etcd, and return the folder of their programs. Skip the test if that is not possible."""
-    micromamba = shutil.which("micromamba")
-    if micromamba is None:
-        pytest.skip("micromamba is needed to install kube-apiserver and etcd")
-    command = [micromamba, "create", "--quiet", "--yes", "--prefix", str(folder), "--channel", "conda-forge", *PACKAGES]
-    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
-    if result.returncode:
-        pytest.skip(f"micromamba cannot install kube-apiserver and etcd: {result.stderr.strip()}")
-    return folder / "bin"
+__all__ = ("control_plane",)
 
 
 @contextmanager
-def control_plane(programs: Path, folder: Path, certificate: Path) -> Iterator[dict[str, str]]:
+def control_plane(folder: Path, certificate: Path) -> Iterator[dict[str, str]]:
     """Run etcd, the API server and the controllers, and yield an environment in which kubectl reaches only them."""
+    programs = {name: require_tool(name) for name in ("kubectl", "etcd", "kube-apiserver", "kube-controller-manager")}
     etcd_port, api_port, token = free_port(), free_port(), secrets.token_hex(16)
     etcd_url, key, file = f"http://{HOST}:{etcd_port}", certificate.with_name("key.pem"), folder / "kubeconfig"
     cluster = {"server": f"https://{HOST}:{api_port}", "certificate-authority": str(certificate)}
@@ -48,7 +32,8 @@ def control_plane(programs: Path, folder: Path, certificate: Path) -> Iterator[d
     file.write_text(yaml.safe_dump(kubeconfig), encoding="utf-8")
     (folder / "tokens.csv").write_text(f"{token},test,test,system:masters\n", encoding="utf-8")
     environment = clean_environment(folder)
-    environment |= {"KUBECONFIG": str(file), "PATH": f"{programs}:{environment['PATH']}"}
+    # kubectl supports only servers of nearly its own version, so prefer the one beside the server.
+    environment |= {"KUBECONFIG": str(file), "PATH": f"{Path(programs['kube-apiserver']).parent}:{environment['PATH']}"}
 
     def responds(path: str) -> bool:
         return bool(run_tool(["kubectl", "get", "--raw", path], environment=environment, folder=folder))
@@ -85,7 +70,7 @@ def control_plane(programs: Path, folder: Path, certificate: Path) -> Iterator[d
                 lambda: responds("/api/v1/namespaces/default/serviceaccounts/default"),
             ),
         ):
-            command = [str(programs / name), *options]
+            command = [programs[name], *options]
             server = ServerProcess(name, command, folder=folder, port=port, is_ready=is_ready, start_timeout_s=120)
             stack.callback(server.kill)
             server.start()

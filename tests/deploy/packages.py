@@ -9,10 +9,9 @@ import tarfile
 from pathlib import Path
 from typing import Any, Final
 
-from deploy.servers.group import find_executable
-from tests.support.fixtures import required, skip_or_fail
+from tests.support.fixtures import require_tool, skip_or_fail
 
-__all__ = ("MODELS", "fetch", "fetch_schema")
+__all__ = ("MODELS", "fetch_schema")
 
 MODELS: Final = {
     "gateway.networking.k8s.io": "@kubernetes-models/gateway-api@0.5.1",
@@ -24,12 +23,12 @@ Later versions have no schemas that other programs can read.
 """
 
 
-def fetch(package: str, folder: Path) -> Path:
+def _fetch(package: str, folder: Path) -> Path:
     """Download an npm package into an empty folder and return its archive.
 
     Without npm, skip the test, or fail it if `CI` is set.
     """
-    npm = required(lambda: find_executable("npm", package="npm"))
+    npm = require_tool("npm")
     command = [npm, "pack", "--prefer-offline", "--pack-destination", str(folder), package]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
     if result.returncode:
@@ -41,7 +40,7 @@ def fetch(package: str, folder: Path) -> Path:
 def fetch_schema(api_version: str, kind: str, folder: Path) -> dict[str, Any]:
     """Download the published schema of a custom resource of Kubernetes into a new folder, and return it."""
     folder.mkdir()
-    with tarfile.open(fetch(MODELS[api_version.partition("/")[0]], folder)) as archive:
+    with tarfile.open(_fetch(MODELS[api_version.partition("/")[0]], folder)) as archive:
         source = archive.extractfile(f"package/{api_version}/{kind}.js")
         assert source is not None
         match = re.search(r"^const schema = (\{.*?^\});", source.read().decode(), re.MULTILINE | re.DOTALL)

@@ -1,4 +1,4 @@
-"""The files of deploy/compose are valid and fit kvcore. tests/deploy/containers starts them on a Docker engine."""
+"""The files of deploy/compose are valid and fit kvcore. tests/containers starts them on a Docker engine."""
 
 from __future__ import annotations
 

@@ -15,11 +15,10 @@ import jsonschema  # type: ignore[import-untyped]  # it has no types
 import pytest
 import yaml
 
-from deploy.servers.group import find_executable
 from kvcore.config import resolve
 from kvcore.registry import load_plugins
 from tests.deploy.packages import MODELS, fetch_schema
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool
 
 Resource = dict[str, Any]
 
@@ -44,7 +43,7 @@ def render(name: str, folder: Path) -> list[Resource]:
     for secret in ("redis", "rabbitmq", "database", "database-ca.crt", "backup-token"):
         (secrets / secret).write_text("secret", encoding="utf-8")
     (secrets / "tokens.toml").write_text("tokens = []", encoding="utf-8")
-    kubectl = required(lambda: find_executable("kubectl", package="kubernetes-client"))
+    kubectl = require_tool("kubectl")
     command = [kubectl, "kustomize", str(copy / "overlays" / name)]
     text = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
     additions = [*copy.glob("gateway/*.yaml"), *copy.glob("monitoring/*.yaml")]

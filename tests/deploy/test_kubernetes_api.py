@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from deploy.servers.process import wait_until
-from tests.deploy.control_plane import control_plane, install
+from tests.deploy.control_plane import control_plane
 from tests.deploy.packages import fetch_schema
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -79,7 +79,7 @@ def shell(tmp_path: Path, certificate: Path) -> Iterator[Shell]:
         shutil.copytree(ROOT / name, tmp_path / name, ignore=shutil.ignore_patterns("secrets"))
     definitions = [definition(kind, tmp_path) for kind in CUSTOM_KINDS]
     (tmp_path / "kinds.yaml").write_text(yaml.safe_dump_all(definitions), encoding="utf-8")
-    with control_plane(install(tmp_path / "programs"), tmp_path, certificate) as environment:
+    with control_plane(tmp_path, certificate) as environment:
         environment["PATH"] += f":{Path(sys.executable).parent}"
 
         def run(script: str) -> str:

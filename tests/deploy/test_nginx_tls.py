@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 
 from deploy.servers import NginxProxy
-from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from tests.deploy.fake_node import FakeNode
 from tests.deploy.proxy import request_head, running_proxy, send_raw
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +72,7 @@ def test_requests_have_the_same_rules_over_tls(
 ) -> None:
     """A node gets path and body as they were sent, /admin is closed, and browsers get the HSTS header."""
     before = len(node.requests)
-    curl = required(lambda: find_executable("curl", package="curl"))
+    curl = require_tool("curl")
     options = ["--silent", "--include", "--path-as-is", f"--http{version}", "--cacert", str(certificate)]
     options += ["--write-out", "\n%{http_version} %{http_code}", "--request", "PUT", "--data-binary", "x" * 100_000]
     command = [curl, *options, f"https://{HOST}:{proxy.port}{path}"]

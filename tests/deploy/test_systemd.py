@@ -13,12 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from deploy.servers.group import find_executable
 from deploy.servers.ports import free_port
 from kvcore.config import resolve
 from kvcore.http.server.system import notify_ready
 from kvcore.registry import load_plugins
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +41,7 @@ def values(unit: str, name: str) -> list[str]:
 @pytest.mark.parametrize("is_embedded", [False, True], ids=["production", "embedded"])
 def test_systemd_accepts_the_units(is_embedded: bool, tmp_path: Path) -> None:
     """The units are valid, also with the drop-in for the profile `embedded`, and have few permissions."""
-    tool = required(lambda: find_executable("systemd-analyze", package="systemd"))
+    tool = require_tool("systemd-analyze")
     drop_ins = {"common.conf": "kvcore-.service.d", "embedded.conf": "kvcore-node@.service.d"}
     for path in SYSTEMD.iterdir():
         if path.name == "embedded.conf" and not is_embedded:

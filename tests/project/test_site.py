@@ -1,4 +1,4 @@
-"""The documentation site. The part `lint` builds it too, which checks its links."""
+"""The documentation site. The environment `lint` builds it too, which checks its links."""
 
 from __future__ import annotations
 

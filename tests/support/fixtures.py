@@ -19,6 +19,7 @@ variable `CI` is set, they fail instead.
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Callable, Generator
 from typing import Final, NoReturn, TypeVar, cast
 
@@ -35,7 +36,7 @@ from deploy.servers import (
     database_class,
 )
 
-__all__ = ("database", "rabbitmq_cluster", "redis_servers", "required", "skip_or_fail")
+__all__ = ("database", "rabbitmq_cluster", "redis_servers", "require_tool", "required", "skip_or_fail")
 
 T = TypeVar("T")
 
@@ -47,6 +48,26 @@ _KINDS: Final[dict[str, type[ServerGroup]]] = {  # the slowest to start comes fi
     "redis_servers": RedisServers,
 }
 _SERVER_FIXTURES: Final = {*_KINDS, "start_redis", "stack"}
+_DEBIAN_PACKAGES: Final = {
+    "cc": "gcc",
+    "docker": "docker.io",
+    "java": "default-jdk-headless",
+    "javac": "default-jdk-headless",
+    "kubectl": "kubernetes-client",
+    "mvn": "maven",
+    "node": "nodejs",
+    "promtool": "prometheus",
+    "systemd-analyze": "systemd",
+}
+"""The packages that do not have the name of their program."""
+_CONDA_PACKAGES: Final = {
+    "actionlint": "actionlint",
+    "etcd": "etcd",
+    "kube-apiserver": "kubernetes-server",
+    "kube-controller-manager": "kubernetes-server",
+    "tofu": "opentofu terraform-provider-aws terraform-provider-random",
+}
+"""The packages of the programs that test.sh takes from conda-forge."""
 _LOG_LINES: Final = 8
 _LOG_COLUMNS: Final = 240
 
@@ -69,8 +90,17 @@ def database(pytestconfig: pytest.Config) -> Database:
     return cast("Database", _start_group(pytestconfig, "database"))
 
 
+def require_tool(name: str) -> str:
+    """Return the path of a program. If it is missing, skip the test, or fail it if `CI` is set."""
+    if path := shutil.which(name):
+        return path
+    if name in _CONDA_PACKAGES:
+        skip_or_fail(f"{name} is not installed (micromamba install -c conda-forge {_CONDA_PACKAGES[name]})")
+    skip_or_fail(f"{name} is not installed (Debian: apt install {_DEBIAN_PACKAGES.get(name, name)})")
+
+
 def required(factory: Callable[[], T]) -> T:
-    """Return what `factory` returns. If an executable is missing, skip the test, or fail if `CI` is set."""
+    """Return the server that `factory` creates. If its program is missing, skip the test, or fail it if `CI` is set."""
     try:
         return factory()
     except MissingServerError as error:

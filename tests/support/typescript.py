@@ -8,8 +8,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from deploy.servers.group import find_executable
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool
 
 __all__ = ("ENVIRONMENT", "copy_sources", "install_client", "run")
 
@@ -27,7 +26,7 @@ def run(script: str, folder: Path, **variables: str) -> str:
 
     Without npm, skip the test, or fail it if `CI` is set.
     """
-    required(lambda: find_executable("npm", package="npm"))
+    require_tool("npm")
     environment = os.environ | ENVIRONMENT | variables
     result = subprocess.run(
         ["sh", "-ec", script], cwd=folder, env=environment, capture_output=True, text=True, check=False, timeout=500

@@ -19,7 +19,6 @@ from kvcore.plugin import OverloadedError, UnavailableError
 
 __all__ = (
     "NO_FREE_CONNECTION",
-    "DevelopmentSchemaError",
     "Failure",
     "Retry",
     "StandbyError",
@@ -61,10 +60,6 @@ class Failure(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.reason} ({self.evidence})"
-
-
-class DevelopmentSchemaError(psycopg.errors.InvalidTableDefinition):
-    """Another development version of kvcore has made the schema, and this version cannot migrate it."""
 
 
 class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
@@ -121,8 +116,6 @@ def classify_error(error: psycopg.Error) -> Failure:
     # need not be replaced.
     elif state == "25P03":
         retry, reason = Retry.SAME_CONNECTION, "this node was too slow to finish a transaction"
-    elif isinstance(error, DevelopmentSchemaError):
-        reason = format_error(error)
     elif error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
         retry = Retry.IN_DOUBT
     name = " ".join(filter(None, (type(error).__name__, error.sqlstate)))

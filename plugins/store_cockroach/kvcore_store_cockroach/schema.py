@@ -8,19 +8,16 @@ runs a second time if a migration is interrupted and repeated. A table can then 
 and only its columns show whether it belongs to kvcore.
 
 A release of kvcore needs all migrations that it knows. It can also use a schema that has later migrations, unless one
-of these has recorded an `oldest_version` above this release. Until the first release, a change of the schema edits
-migration 0001 in place. A different checksum then shows that another development version has made the database.
+of these has recorded an `oldest_version` above this release.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from hashlib import sha256
 from importlib import resources
 from typing import Final, LiteralString
 
@@ -30,7 +27,7 @@ from psycopg.sql import SQL, Identifier
 from kvcore.plugin import UnavailableError, may_use_schema, read_oldest_version
 from kvcore_store_cockroach import sql
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_primaries
-from kvcore_store_cockroach.errors import DevelopmentSchemaError, classify_error, format_error
+from kvcore_store_cockroach.errors import classify_error, format_error
 from kvcore_store_cockroach.settings import PgwireSettings
 
 __all__ = ("check", "migrate", "migrations", "tables")
@@ -46,10 +43,6 @@ _COLUMNS: Final = {
     "kvcore_partitions": {"partition_id", "last_id"},
 }
 """The columns that each table has in all versions."""
-_DEVELOPMENT_SCHEMA: Final = (
-    "another development version of kvcore made this database, and it cannot be migrated: run `kvctl export --output "
-    "keys.jsonl` with that version, then `kvctl import keys.jsonl --keep-versions` with this version on a new database"
-)
 _DUPLICATE_NAME_SQLSTATES: Final = ("42P07", "42701", "42710", "42723", "23505")
 _ADVISORY_LOCK_ID: Final = int.from_bytes(b"kvcore")
 _MAX_ATTEMPTS: Final = 20
@@ -77,7 +70,7 @@ async def check(connection: Connection) -> None:
     """Check that this version can use the schema.
 
     Raises:
-        psycopg.Error: A migration is missing, or a later version or another development version has made the schema.
+        psycopg.Error: A migration is missing, or the schema is too new.
     """
     try:
         missing = await _find_missing(connection)
@@ -91,24 +84,13 @@ async def check(connection: Connection) -> None:
 async def _find_missing(connection: Connection) -> dict[str, LiteralString]:
     """Return the migrations that have not been applied. Raise if this release cannot use one that has been."""
     scripts = migrations(connection.server)
-    try:
-        applied = sorted(await connection.run("applied_migrations", prepare=False))
-    except psycopg.errors.UndefinedColumn as error:  # the first development versions lacked columns
-        raise DevelopmentSchemaError(_DEVELOPMENT_SCHEMA) from error
-    for name, checksum, oldest_version in applied:
-        if name.partition("_")[0] > max(scripts):
-            if not may_use_schema(oldest_version):
-                target = f" to {oldest_version} or later" if oldest_version else ""
-                raise psycopg.errors.InvalidTableDefinition(f"the schema has {name}: update kvcore{target}")
-        elif name not in scripts or checksum != _checksum(scripts[name]):
-            raise DevelopmentSchemaError(_DEVELOPMENT_SCHEMA)
-    names = {name for name, *_ in applied}
+    applied = sorted(await connection.run("applied_migrations", prepare=False))
+    for name, oldest_version in applied:
+        if name not in scripts and not may_use_schema(oldest_version):
+            target = f" to {oldest_version} or later" if oldest_version else ""
+            raise psycopg.errors.InvalidTableDefinition(f"the schema has {name}: update kvcore{target}")
+    names = {name for name, _ in applied}
     return {name: script for name, script in scripts.items() if name not in names}
-
-
-def _checksum(script: str) -> str:
-    """Return a checksum that does not depend on comments and layout."""
-    return sha256("".join(re.sub("--.*", "", script).split()).encode()).hexdigest()
 
 
 async def _check_usage(connection: Connection) -> None:
@@ -121,8 +103,7 @@ async def migrate(settings: PgwireSettings) -> Sequence[str]:
     """Apply the missing migrations, and return the names of those that this run applied. Several runs at once are safe.
 
     Raises:
-        UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new or that of
-            another development version.
+        UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new.
     """
     async with connect_to_primaries(settings) as (connection, *_):
         try:
@@ -136,8 +117,6 @@ async def migrate(settings: PgwireSettings) -> Sequence[str]:
 
 def _explain(error: psycopg.Error, settings: PgwireSettings) -> str:
     message, setting = format_error(error), f"store.{settings.backend}.schema"
-    if isinstance(error, DevelopmentSchemaError):
-        return message
     if error.sqlstate in _DUPLICATE_NAME_SQLSTATES:
         return f'{message}, and kvcore did not create it: set {setting} to a new name, such as "kvcore_data"'
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
@@ -215,7 +194,7 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
 
 async def _record(connection: Connection, name: str, script: str) -> bool:
     """Record a migration. Return False if another run has done so."""
-    parameters = {"name": name, "checksum": _checksum(script), "oldest_version": read_oldest_version(script)}
+    parameters = {"name": name, "oldest_version": read_oldest_version(script)}
     return bool(await connection.run("record_migration", parameters))
 
 

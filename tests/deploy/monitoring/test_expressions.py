@@ -14,12 +14,11 @@ from typing import Any
 import pytest
 from prometheus_client import REGISTRY
 
-from deploy.servers.group import find_executable
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.metrics.types import LabelValues
 from tests.deploy.monitoring.expressions import expand_variables, parse_names
 from tests.deploy.monitoring.monitoring import MONITORING, jobs, rules
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool
 from tests.unit.http.nodes import serve_node
 
 TARGET_LABELS = {"job", "instance"}
@@ -105,7 +104,7 @@ def test_failures_of_every_operation_count(record: str) -> None:
 
 def promtool(*arguments: str | Path) -> None:
     """Run promtool, which must find no error."""
-    executable = required(lambda: find_executable("promtool", package="prometheus"))
+    executable = require_tool("promtool")
     result = subprocess.run([executable, *arguments], check=False, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
 

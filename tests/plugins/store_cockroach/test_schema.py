@@ -6,10 +6,8 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial
-from pathlib import Path
 
 import pytest
-from psycopg.rows import TupleRow
 
 from kvcore import __version__
 from kvcore.errors import UnavailableError
@@ -17,25 +15,11 @@ from kvcore.model import ApplyStatus
 from kvcore.testing import eventually
 from kvcore_store_cockroach import CockroachSettings, schema
 from kvcore_store_cockroach.connection import Server, connect
-from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.calls import assert_unavailable, calls, postgresql_only, put, query
-from tests.plugins.store_cockroach.external import database_kind
 
 Execute = Callable[[str], Awaitable[None]]
-
-DEVELOPMENT = (Path(__file__).parent / "development.sql").read_text("utf-8")
-TABLES = "SELECT tablename::text FROM pg_tables WHERE schemaname = 'public'"
-
-
-async def dump(settings: CockroachSettings) -> dict[str, list[TupleRow]]:
-    """Return all tables with their rows."""
-    scans = "SET disallow_full_table_scans = off;" if database_kind() == "cockroachdb" else ""
-    return {
-        table: await query(settings, f"{scans} SELECT * FROM {table}")  # noqa: S608 - names from the catalog
-        for (table,) in await query(settings, TABLES)
-    }
 
 
 async def test_migrations_for_cockroachdb_can_run_twice(empty_db: CockroachSettings) -> None:
@@ -86,52 +70,9 @@ async def test_a_later_migration_is_applied_and_keeps_the_data(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("origin", ["no checksums", "edited", "renamed"])
-async def test_a_development_database_is_refused_untouched(
-    empty_db: CockroachSettings, execute: Execute, monkeypatch: pytest.MonkeyPatch, origin: str
-) -> None:
-    """The migration, the store and the doctor all explain export and import."""
-
-    def earlier(server: Server) -> dict[str, str]:
-        if origin == "renamed":
-            return {name.replace("initial", "begin"): script for name, script in migrations(server).items()}
-        return {name: script.replace("at_us INT8", "at_us FLOAT8") for name, script in migrations(server).items()}
-
-    if origin == "no checksums":
-        for statement in schema._split_statements(DEVELOPMENT):
-            await execute(statement)
-    else:
-        with monkeypatch.context() as patch:
-            patch.setattr(schema, "migrations", earlier)
-            await migrate(empty_db)
-    before, remedy = (
-        await dump(empty_db),
-        "`kvctl export --output keys.jsonl` with that version.*`kvctl import.* new database",
-    )
-    with pytest.raises(UnavailableError, match=remedy):
-        await migrate(empty_db)
-    async with open_store(empty_db) as store:
-        await assert_unavailable(store, remedy)
-    for finding in (await diagnose(empty_db)).findings:
-        assert finding.level == "error"
-        assert re.search(remedy, finding.remedy)
-    assert await dump(empty_db) == before
-
-
-async def test_comments_do_not_change_a_migration(test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nor does its layout."""
-
-    def reworded(server: Server) -> dict[str, str]:
-        return {name: "-- New.\n" + script.replace("\n", "\n  ") for name, script in migrations(server).items()}
-
-    monkeypatch.setattr(schema, "migrations", reworded)
-    assert await migrate(test_db) == []
-
-
-@pytest.mark.slow
 async def test_a_later_schema_is_refused(test_db: CockroachSettings, execute: Execute) -> None:
     """The store and the migration both say what to do."""
-    await execute("INSERT INTO kvcore_migrations (name, checksum) VALUES ('9999_future', '')")
+    await execute("INSERT INTO kvcore_migrations (name) VALUES ('9999_future')")
     async with open_store(test_db) as store:
         await assert_unavailable(store, "9999_future: update")
     with pytest.raises(UnavailableError, match="9999_future: update"):

@@ -34,7 +34,7 @@ UNION SELECT tgname FROM pg_trigger
 SIMILAR = "kvcore_entries (key text PRIMARY KEY, version text, value bytea, media_type text, expires_at_ms int8)"
 PARTIAL_MIGRATION = """
 CREATE TABLE kvcore_migrations (
-    name text PRIMARY KEY, checksum text, oldest_version text, applied_at timestamptz, pinged_at timestamptz
+    name text PRIMARY KEY, oldest_version text, applied_at timestamptz, pinged_at timestamptz
 )
 """
 FOREIGN = {

@@ -3,7 +3,6 @@
 
 CREATE TABLE {if_not_exists} kvcore_migrations (
     name TEXT CONSTRAINT kvcore_migrations_pkey PRIMARY KEY,
-    checksum TEXT NOT NULL, -- the checksum of the statements that were applied
     oldest_version TEXT, -- the oldest release of kvcore that may use the schema with this migration
     applied_at TIMESTAMPTZ NOT NULL DEFAULT now(),
     pinged_at TIMESTAMPTZ -- written by each ping, to check that the database accepts writes

@@ -18,8 +18,7 @@ import httpx
 import pytest
 
 from deploy.servers.process import wait_until
-from tests.deploy.containers.engine import Engine
-from tests.deploy.containers.stack import Stack
+from tests.containers.stack import Stack
 from tests.support.certificates import Authority, replace_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -109,9 +108,9 @@ def test_a_wrong_setting_changes_nothing(stack: Stack, setting: str, advice: str
     assert (stack.containers(), (stack.folder / "ran").exists()) == (before, False)
 
 
-def test_a_second_clone_does_not_take_over(stack: Stack, engine: Engine) -> None:
+def test_a_second_clone_does_not_take_over(stack: Stack, tmp_path: Path) -> None:
     """It can neither update nor delete the stack of the first one."""
-    second, before = Stack(engine, "second"), stack.containers()
+    second, before = Stack(tmp_path), stack.containers()
     for arguments in ("", "down --volumes"):
         result = second.run(f"./start.sh production {arguments}")
         assert (result.returncode, str(stack.folder) in result.stderr) == (1, True), result.stderr
@@ -229,11 +228,10 @@ def test_backup_and_restore(stack: Stack) -> None:
     assert (read(), stack.output) == (("old", 404), output)
 
 
-def test_open_serves_the_examples_to_this_machine_only(stack: Stack, engine: Engine) -> None:
+def test_open_serves_the_examples_to_this_machine_only(stack: Stack) -> None:
     """Without tokens, the port is on the loopback interface, and web pages of other hosts are refused."""
     try:
         stack.start("--open")
-        assert not engine.is_private or stack.url == "http://localhost"
         assert json.loads(stack.paste_commands())["data"]["value"] == "bar"
         assert stack.check("docker compose port nginx 8080").startswith("127.0.0.1:")
         with httpx.Client(base_url=stack.url, trust_env=False) as client:

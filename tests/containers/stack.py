@@ -10,15 +10,16 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 import httpx
 
 from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
-from tests.deploy.containers.engine import REPOSITORY, Engine
 
 __all__ = ("Stack",)
 
+REPOSITORY = Path(__file__).parents[2]
 _FOLDERS = ("deploy", "kvcore", "plugins", "scripts")
 _FILES = (".dockerignore", ".gitignore", "compose.yaml", "constraints.txt", "LICENSE", "pyproject.toml", "start.sh")
 _PORTS = ("KVCORE_PORT", "KVCORE_TLS_PORT", "RABBITMQ_CONSOLE_PORT", "COCKROACH_CONSOLE_PORT")
@@ -34,20 +35,18 @@ class Stack:
         output: Standard output of the last start.
     """
 
-    def __init__(self, engine: Engine, parent: str) -> None:
-        self._engine = engine
-        self.folder = engine.folder / parent / "kvcore-test"
-        self.database = "postgres" if engine.is_private else os.environ.get("COMPOSE_TEST_DATABASE", "cockroach")
+    def __init__(self, parent: Path) -> None:
+        self.folder = parent / "kvcore-test"
+        self.database = os.environ.get("COMPOSE_TEST_DATABASE", "cockroach")
         self.output = ""
         for name in _FOLDERS:
             ignore = shutil.ignore_patterns("__pycache__", "secrets")
             shutil.copytree(REPOSITORY / name, self.folder / name, ignore=ignore)
         for name in (*_FILES, "README.md"):
             shutil.copy(REPOSITORY / name, self.folder)
-        if not engine.is_private:  # the machine may run other things
-            settings = [f"{name}={free_port()}" for name in _PORTS]
-            settings += ["KVCORE_NETWORK=172.30.78", "KVCORE_ADDRESS=127.0.0.1"]
-            (self.folder / ".env").write_text("\n".join(settings) + "\n")
+        settings = [f"{name}={free_port()}" for name in _PORTS]  # the machine may use the default ports
+        settings += ["KVCORE_NETWORK=172.30.78", "KVCORE_ADDRESS=127.0.0.1"]
+        (self.folder / ".env").write_text("\n".join(settings) + "\n")
         self.check("chmod -R go= .")
 
     @property
@@ -56,8 +55,16 @@ class Stack:
         return self.output.partition("Console")[2].split()[0].rstrip("/")
 
     def run(self, script: str, **variables: str) -> subprocess.CompletedProcess[str]:
-        """Run a shell script in the clone."""
-        return self._engine.run(script, self.folder, variables)
+        """Run a shell script in the clone, with umask 077."""
+        return subprocess.run(
+            ["sh", "-ec", f"umask 077\n{script}"],
+            cwd=self.folder,
+            env=os.environ | {"PWD": str(self.folder)} | variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
     def check(self, script: str) -> str:
         """Run a shell script that must succeed, and return what it prints."""

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Iterator
 
 import httpx
 import pytest
 
-from tests.deploy.containers.engine import Engine, open_engine
-from tests.deploy.containers.stack import Stack
+from tests.containers.stack import Stack
+from tests.support.fixtures import require_tool, skip_or_fail
 
 
 @pytest.fixture(scope="session")
-def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    """Provide a Docker engine."""
-    with open_engine(tmp_path_factory.mktemp("clones")) as engine:
-        yield engine
-
-
-@pytest.fixture(scope="session")
-def stack(engine: Engine) -> Iterator[Stack]:
+def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
     """Start the containers with `./start.sh production`. Each test leaves them running, with HTTP and tokens."""
-    stack = Stack(engine, "first")
+    if subprocess.run([require_tool("docker"), "version"], capture_output=True, check=False).returncode:
+        skip_or_fail("no Docker engine responds (Debian: apt install docker.io)")
+    stack = Stack(tmp_path_factory.mktemp("first"))
     try:
         stack.start(*(["--postgres"] if stack.database == "postgres" else []))
         yield stack

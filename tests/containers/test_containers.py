@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from deploy.servers.process import wait_until
-from tests.deploy.containers.stack import Stack
+from tests.containers.stack import Stack
 
 pytestmark = [
     pytest.mark.slow,
