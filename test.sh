@@ -12,9 +12,10 @@ cd "$here"
 
 # Most tests wait for servers part of the time, so one more environment than cores keeps the machine busy.
 parallel=$(($(getconf _NPROCESSORS_ONLN) + 1))
+long_run=plugins,cluster,api,consistency,py314,unit,deploy,browser,project,types,lint,examples # the longest first
 case "$*" in
 "") set -- run-parallel --parallel "$parallel" ;;
-all) set -- run-parallel --parallel "$parallel" -m all -- --slow ;;
+all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow ;;
 *) set -- run "$@" ;;
 esac
 
@@ -25,7 +26,7 @@ case "$*" in
 "run -e speed") needed="$needed valgrind:valgrind cc:gcc" ;;
 *--slow* | *newest-servers*)
     needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
-    needed="$needed pgbouncer:pgbouncer valgrind:valgrind ccache:ccache cc:gcc mvn:maven"
+    needed="$needed pgbouncer:pgbouncer ccache:ccache cc:gcc mvn:maven"
     needed="$needed /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
     ;;
 esac

@@ -33,6 +33,8 @@ jobs:
           micromamba-root-path: /opt/micromamba
           init-shell: none
       - run: ./test.sh all
+      - if: ${{ !cancelled() }}
+        run: ./test.sh -e speed
 
   compose:
     runs-on: ubuntu-24.04

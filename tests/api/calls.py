@@ -8,11 +8,16 @@ import ssl
 from typing import Any, Protocol
 
 import httpx
+import pytest
 
 from deploy.servers import NginxProxy
 
 JSON = {"content-type": "application/json"}
 STORED = {"ack": "stored"}
+production_only = pytest.mark.parametrize(
+    "node", [pytest.param("production", marks=pytest.mark.servers)], indirect=True
+)
+"""Marks a test that takes too long to run on each kind of node."""
 
 
 class Endpoint(Protocol):

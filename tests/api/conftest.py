@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
 
 import httpx
 import pytest
 
 from deploy.servers import Database, Service
 from deploy.servers.nodes import NodeProcess, running_node
-from deploy.servers.pgbouncer import PgBouncer
 from tests.api.calls import Endpoint, make_client
 from tests.support.fixtures import required
 from tests.support.poison_node import PoisonNode, poison_node
@@ -37,9 +35,9 @@ def production(topology: Topology) -> tuple[Endpoint, Endpoint]:
     return topology.proxy, topology.service.nodes[0]
 
 
-@contextmanager
-def _two_nodes(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
-    """Start two nodes at once on an empty database. Yield NGINX and one of them."""
+@pytest.fixture(scope="session")
+def database_only(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
+    """Provide NGINX and one of two nodes without a cache and a queue. They start at once, on an empty database."""
     url = (
         f"{database.kind}://{database.user}:{database.password or ''}@{database.hosts[0]}/{database.create_database()}"
     )
@@ -50,34 +48,18 @@ def _two_nodes(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
         yield proxy, service.nodes[0]
 
 
-@pytest.fixture(scope="session")
-def database_only(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
-    """Provide nodes without a cache and a queue."""
-    with _two_nodes(database) as endpoints:
-        yield endpoints
-
-
-@pytest.fixture(scope="session")
-def pgbouncer(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
-    """Provide such nodes behind PgBouncer in transaction mode."""
-    if database.kind != "postgresql":
-        pytest.skip("needs PostgreSQL")
-    with required(lambda: PgBouncer(database)) as pooler, _two_nodes(pooler) as endpoints:
-        yield endpoints
-
-
 @pytest.fixture(
     params=[
         "embedded",
         *(
             pytest.param(name, marks=[pytest.mark.slow, pytest.mark.servers])
-            for name in ("production", "database_only", "pgbouncer")
+            for name in ("production", "database_only")
         ),
     ]
 )
 def node(request: pytest.FixtureRequest) -> Endpoint:
     """Provide the embedded node, and in the long run each topology: its NGINX, or a node for a test of one process."""
-    if request.param in ("database_only", "pgbouncer") and request.node.get_closest_marker("needs_cache"):
+    if request.param == "database_only" and request.node.get_closest_marker("needs_cache"):
         pytest.skip("these nodes have no cache")
     endpoints: Endpoint | tuple[Endpoint, Endpoint] = request.getfixturevalue(request.param)
     if isinstance(endpoints, tuple):

@@ -20,9 +20,9 @@ from kvcore.client._batch_operations import parse_results
 from kvcore.contrib.django import KvcoreCache, SessionStore
 from kvcore.contrib.litestar import KvcoreStore
 from kvcore.errors import ForbiddenError, UnauthenticatedError, UnavailableError, ValueTooLargeError
-from kvcore.node.auth.tokens import new_token
 from tests.api.test_auth import format_token_entry
 from tests.support.adapters import set_up_django
+from tests.support.tokens import new_token
 
 TOKEN, READ_TOKEN = new_token(), new_token()
 LARGE: Final = bytes((1 << 20) + 1)

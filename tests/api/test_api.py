@@ -125,6 +125,14 @@ def test_of_two_writes_on_one_version_the_first_wins(request_key: KeyRequest) ->
     assert loser.headers["etag"] == winner.headers["etag"] == request_key("GET").headers["etag"]
     assert request_key("DELETE", headers={"If-Match": etag}).status_code == 412
     assert request_key("DELETE", headers={"If-Match": winner.headers["etag"]}).status_code == 200
+    late = request_key("PUT", 4, {"If-Match": winner.headers["etag"]})
+    assert (late.status_code, "etag" in late.headers) == (412, False)
+
+
+def test_deleting_a_missing_key_succeeds(request_key: KeyRequest) -> None:
+    """Each delete has a new version."""
+    first, second = (request_key("DELETE").json()["data"]["version"] for _ in range(2))
+    assert (second > first, request_key("GET").status_code) == (True, 404)
 
 
 def test_a_condition_on_existence(request_key: KeyRequest) -> None:

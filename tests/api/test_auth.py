@@ -13,8 +13,8 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
-from kvcore.node.auth.tokens import hash_token, new_token
 from tests.api.calls import JSON, make_client, metric, parse_problem, send
+from tests.support.tokens import hash_token, new_token
 
 TOKENS = {
     "reader": (["read"], [""]),

@@ -21,9 +21,9 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
-from kvcore.node.auth.tokens import new_token
 from tests.api.calls import JSON, make_client, metric
 from tests.api.test_auth import format_token_entry
+from tests.support.tokens import new_token
 
 SMALL_BUDGET = {"profile": "memory", "limits.buffered_bytes": str(32 << 20), "http.send_timeout_s": "3"}
 STREAM = {"Accept": "text/event-stream"}

@@ -27,10 +27,10 @@ from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client, Retries
 from kvcore.contrib.django import KvcoreCache
 from kvcore.errors import ForbiddenError, WrongTypeError
-from kvcore.node.auth.tokens import new_token
 from tests.api.calls import Endpoint
 from tests.api.test_auth import format_token_entry
 from tests.support.adapters import get_client_ports, read_configuration, set_up_django
+from tests.support.tokens import new_token
 
 
 @pytest.fixture

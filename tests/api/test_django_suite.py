@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.calls import Endpoint
+from tests.api.calls import Endpoint, production_only
 from tests.support.fixtures import skip_or_fail
 
 SETTINGS = """
@@ -112,11 +112,13 @@ def run_tests(module: str, node: Endpoint, suite: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("module", ["suite_tests", "suite_near_cache_tests"])
+@production_only
 def test_the_cache_tests_of_django_pass(node: Endpoint, suite: Path, module: str) -> None:
     """All of `BaseCacheTests` pass, except those of culling: kvcore never drops a key to make room."""
     assert run_tests(module, node, suite) == ['"Culling isn\'t implemented."'] * 3
 
 
+@production_only
 def test_the_session_tests_of_django_pass(node: Endpoint, suite: Path) -> None:
     """All tests that Django has for every engine pass, and those of its middleware."""
     assert run_tests("suite_session_tests", node, suite) == ["'It reads the table of the database engine.'"]

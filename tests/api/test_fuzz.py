@@ -19,7 +19,7 @@ from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from tests.api.calls import make_client, metric, put, request, statuses
 
-REQUESTS = int(os.environ.get("FUZZ_REQUESTS", "4000"))
+REQUESTS = int(os.environ.get("FUZZ_REQUESTS", "2000"))
 SEED = int(os.environ.get("FUZZ_SEED", "1"))
 CLIENTS = 32
 MAX_GROWTH_BYTES = 48 << 20

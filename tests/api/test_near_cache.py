@@ -33,10 +33,10 @@ from kvcore.errors import (
     UnavailableError,
     VersionNotReachedError,
 )
-from kvcore.node.auth.tokens import new_token
 from tests.api.calls import Endpoint
 from tests.api.test_auth import format_token_entry
 from tests.support.poison_node import PoisonNode
+from tests.support.tokens import new_token
 
 
 @pytest.fixture

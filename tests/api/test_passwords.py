@@ -11,7 +11,7 @@ import pytest
 
 from deploy.servers.nodes import running_node, running_worker
 from deploy.servers.production import production_settings
-from kvcore.node.auth.tokens import hash_token, new_token
+from tests.support.tokens import hash_token, new_token
 from tests.support.topology import Topology
 
 

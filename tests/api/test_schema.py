@@ -11,7 +11,7 @@ import httpx
 import pytest
 from openapi_spec_validator import validate
 
-from tests.api.calls import Endpoint
+from tests.api.calls import Endpoint, production_only
 
 HOOKS = Path(__file__).parent / "schema_hooks.py"
 EXAMPLES = os.environ.get("SCHEMA_EXAMPLES", "25")
@@ -19,6 +19,7 @@ EXAMPLES = os.environ.get("SCHEMA_EXAMPLES", "25")
 
 
 @pytest.mark.slow
+@production_only
 def test_the_description_is_valid_openapi(client: httpx.Client) -> None:
     """A node describes itself in a valid document of OpenAPI 3.1."""
     schema = client.get("/docs/openapi.json").json()
@@ -46,6 +47,7 @@ def test_responses_are_as_described(embedded: Endpoint, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
+@production_only
 def test_all_responses_are_as_described(node: Endpoint, tmp_path: Path) -> None:
     """The same with more requests, the edge cases of every parameter, and sequences along the links."""
     check(node, tmp_path, "--max-examples", EXAMPLES)

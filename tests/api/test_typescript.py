@@ -19,9 +19,9 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
 from kvcore.errors import LockTimeoutError
-from kvcore.node.auth.tokens import hash_token, new_token
 from tests.api.calls import Endpoint
 from tests.support.certificates import Authority, node_settings
+from tests.support.tokens import hash_token, new_token
 from tests.support.typescript import ENVIRONMENT, copy_sources, install_client, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
-from kvcore.node.auth.tokens import hash_token, new_token
+from tests.support.tokens import hash_token, new_token
 
 pytestmark = pytest.mark.slow
 

@@ -15,9 +15,9 @@ from deploy.servers import NginxProxy
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from kvcore.client import Client
-from kvcore.node.auth.tokens import hash_token, new_token
 from tests.browser.console import Console, get_text
 from tests.support.chromium import empty_site
+from tests.support.tokens import hash_token, new_token
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,8 @@ from playwright.sync_api import expect
 
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
-from kvcore.node.auth.tokens import hash_token, new_token
 from tests.browser.console import Console, ConsoleFactory
+from tests.support.tokens import hash_token, new_token
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import Browser
 
 from deploy.servers.nodes import running_node
-from kvcore.node.auth.tokens import hash_token, new_token
+from tests.support.tokens import hash_token, new_token
 from tests.support.typescript import install_client, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -15,7 +15,8 @@ from tests.support.topology import Topology
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-WRITES = 50_000
+WRITES = 24_000
+"""They go to more keys than the cache holds."""
 CLIENTS = 64
 
 

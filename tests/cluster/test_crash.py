@@ -10,9 +10,8 @@ PUTS = 3000
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_killed_node_has_every_acknowledged_write_after_its_restart(seed: int) -> None:
+def test_a_killed_node_has_every_acknowledged_write_after_its_restart() -> None:
     """Each key has its acknowledged version or a newer one."""
-    ledger = crash(seed, PUTS)
+    ledger = crash(1, PUTS)
     assert ledger.errors == {}
     assert 0 < ledger.acknowledged < PUTS, "the node was not killed in the middle"

@@ -16,10 +16,10 @@ import httpx
 import pytest
 
 from deploy.servers import Database, NginxProxy, RabbitCluster, RedisServers
-from kvcore.node.auth.tokens import hash_token, new_token
 from tests.api.calls import make_client
 from tests.support.chromium import empty_site, running_chromium
 from tests.support.fixtures import require_tool, required, skip_or_fail
+from tests.support.tokens import hash_token, new_token
 from tests.support.topology import Topology
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,6 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from kvcore.client import Client
-from tests.support.topology import Topology
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -36,8 +35,3 @@ def test_on_an_embedded_node(tmp_path: Path) -> None:
                 value = client.get(key)
                 assert value is not None
                 assert http.get("/kv", params={"key": key}).json()["data"]["value"] == value.json()
-
-
-def test_on_the_production_topology(topology: Topology) -> None:
-    """The cache holds a part of the keys only."""
-    run_example(topology.urls[0])

@@ -10,8 +10,8 @@ import pytest
 from deploy.servers import NginxProxy
 from deploy.servers.nodes import running_node
 from deploy.servers.ports import HOST, free_port
-from kvcore.node.auth.tokens import hash_token
 from tests.deploy.proxy import Response, request_head, running_proxy, send_raw
+from tests.support.tokens import hash_token
 
 pytestmark = pytest.mark.slow
 

@@ -57,7 +57,7 @@ def test_opentofu_accepts_the_configuration(tofu: Tofu) -> None:
 def test_tasks_get_valid_settings(tofu: Tofu) -> None:
     """After an apply with mocked providers, kvcore accepts the environment of each task."""
     lines = tofu("test", "-json", "-verbose", "-var-file=terraform.tfvars.example").splitlines()
-    states = [message["test_state"] for message in map(json.loads, lines) if message["type"] == "test_state"]
+    states = [message["test_state"]["values"] for message in map(json.loads, lines) if message["type"] == "test_state"]
     resources: list[dict[str, Any]] = [resource for state in states for resource in state["root_module"]["resources"]]
     definitions = [item["values"] for item in resources if item["type"] == "aws_ecs_task_definition"]
     assert {task["family"] for task in definitions} == {"kvcore-node", "kvcore-worker", "kvcore-migrate"}

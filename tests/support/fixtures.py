@@ -92,11 +92,12 @@ def database(pytestconfig: pytest.Config) -> Database:
 
 def require_tool(name: str) -> str:
     """Return the path of a program. If it is missing, skip the test, or fail it if `CI` is set."""
-    if path := shutil.which(name):
-        return path
-    if name in _CONDA_PACKAGES:
-        skip_or_fail(f"{name} is not installed (micromamba install -c conda-forge {_CONDA_PACKAGES[name]})")
-    skip_or_fail(f"{name} is not installed (Debian: apt install {_DEBIAN_PACKAGES.get(name, name)})")
+    path = shutil.which(name)
+    if path is None:
+        if name in _CONDA_PACKAGES:
+            skip_or_fail(f"{name} is not installed (micromamba install -c conda-forge {_CONDA_PACKAGES[name]})")
+        skip_or_fail(f"{name} is not installed (Debian: apt install {_DEBIAN_PACKAGES.get(name, name)})")
+    return path
 
 
 def required(factory: Callable[[], T]) -> T:

@@ -23,9 +23,9 @@ from kvcore.client import AsyncClient, Client
 from kvcore.config import resolve_mapping
 from kvcore.errors import RequestError, SettingsError
 from kvcore.hookspecs import hookimpl
-from kvcore.node.auth.tokens import hash_token, new_token
 from kvcore.registry import load_plugins
 from tests.support.mounted import mount, serve
+from tests.support.tokens import hash_token, new_token
 
 TOKEN = new_token()
 AUTHORIZATION = {"authorization": f"Bearer {TOKEN}"}

@@ -2,21 +2,55 @@
 
 mock_provider "aws" {
   mock_resource "aws_mq_broker" {
-    defaults = { instances = [{ endpoints = ["amqps://queue.example.com:5671"] }] }
+    defaults = { instances = [{ endpoints = ["amqps://queue.example.com:5671"], console_url = "", ip_address = "" }] }
   }
 
   mock_resource "aws_acm_certificate" {
     defaults = {
-      domain_validation_options = [{ resource_record_name = "_a.kvcore.example.com.", resource_record_type = "CNAME", resource_record_value = "_b.example.com." }]
+      arn                       = "arn:aws:acm:eu-central-1:000000000000:certificate/new"
+      domain_validation_options = [{ domain_name = "kvcore.example.com", resource_record_name = "_a.kvcore.example.com.", resource_record_type = "CNAME", resource_record_value = "_b.example.com." }]
     }
   }
 
   mock_resource "aws_db_instance" {
-    defaults = { endpoint = "store.example.com:5432" }
+    defaults = { endpoint = "store.example.com:5432", arn = "arn:aws:rds:eu-central-1:000000000000:db:kvcore" }
+  }
+
+  # The provider checks the form of each ARN, so the random strings of a mock would fail.
+  mock_resource "aws_ecs_cluster" {
+    defaults = { arn = "arn:aws:ecs:eu-central-1:000000000000:cluster/kvcore" }
+  }
+
+  mock_resource "aws_ecs_task_definition" {
+    defaults = { arn = "arn:aws:ecs:eu-central-1:000000000000:task-definition/kvcore:1" }
+  }
+
+  mock_resource "aws_iam_role" {
+    defaults = { arn = "arn:aws:iam::000000000000:role/kvcore" }
+  }
+
+  mock_resource "aws_lb" {
+    defaults = { arn = "arn:aws:elasticloadbalancing:eu-central-1:000000000000:loadbalancer/net/kvcore/1" }
+  }
+
+  mock_resource "aws_lb_target_group" {
+    defaults = { arn = "arn:aws:elasticloadbalancing:eu-central-1:000000000000:targetgroup/kvcore/1" }
+  }
+
+  mock_resource "aws_service_discovery_service" {
+    defaults = { arn = "arn:aws:servicediscovery:eu-central-1:000000000000:service/srv-1" }
+  }
+
+  mock_resource "aws_sns_topic" {
+    defaults = { arn = "arn:aws:sns:eu-central-1:000000000000:kvcore" }
   }
 }
 
-mock_provider "random" {}
+mock_provider "random" {
+  mock_resource "random_password" {
+    defaults = { result = "0123456789abcdefghijklmnopqrstuv" }
+  }
+}
 
 run "apply" {
   assert {

@@ -16,6 +16,8 @@ from tests.consistency.servers.rounds import MAX_STALENESS_S, Round
 from tests.support.links import Direction, LinkedTopology
 from tests.support.topology import Topology
 
+pytestmark = pytest.mark.slow
+
 
 async def test_without_faults(topology: Topology, seed: int) -> None:
     """Every write gets a definite result, and no read or condition misses what it must see."""
@@ -28,7 +30,6 @@ async def test_without_faults(topology: Topology, seed: int) -> None:
     assert [name for name in load.transactions.counts if name.endswith(("unknown", "not-applied"))] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

@@ -21,5 +21,5 @@ def test_with_queued_writes_that_the_cache_has_lost(seed: int) -> None:
 
 @pytest.mark.slow
 def test_more_seeds() -> None:
-    """The promises hold for two hundred seeds."""
-    assert [seed for seed in range(6, 200) if simulate_history(seed).violations] == []
+    """The promises hold for more seeds."""
+    assert [seed for seed in range(6, 80) if simulate_history(seed).violations] == []

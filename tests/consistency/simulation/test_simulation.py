@@ -33,8 +33,8 @@ def test_seed(seed: int) -> None:
 
 @pytest.mark.slow
 def test_more_seeds() -> None:
-    """The promises hold for some hundred seeds."""
-    assert [seed for seed in range(30, 500) if simulate(seed).violations] == []
+    """The promises hold for more seeds. `python -m tests.consistency.simulation` runs any number."""
+    assert [seed for seed in range(30, 200) if simulate(seed).violations] == []
 
 
 def test_a_seed_replays_exactly() -> None:

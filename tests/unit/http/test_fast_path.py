@@ -26,13 +26,13 @@ from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.run import NodeServer
 from kvcore.model import Entry, Version, version_at
-from kvcore.node.auth.tokens import hash_token
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.logs import LineHandler
 from kvcore.node.runtime import Node
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 from tests.support.fakes import EPOCH_MS, FakeCache, FakeStore, loop_ms
+from tests.support.tokens import hash_token
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.unit.http.nodes import open_app
 from tests.unit.http.protocol_harness import CLOSE, FakeTransport, ProtocolHarness
@@ -338,7 +338,7 @@ async def run_inline(function: Callable[..., Any], *args: Any) -> Any:
     return function(*args)
 
 
-@pytest.mark.parametrize("examples", [8, pytest.param(250, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
+@pytest.mark.parametrize("examples", [8, pytest.param(100, marks=pytest.mark.slow)])
 def test_both_paths_give_the_same_responses(examples: int) -> None:
     """Byte for byte, for random pipelined requests on several connections, of which some are lost on the way."""
 

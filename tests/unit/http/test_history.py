@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from kvcore.backends import KeyRange, ScanPage
 from kvcore.errors import DiskFullError, OverloadedError, RequestError, SettingsError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
-from kvcore.node.auth.tokens import hash_token
 from kvcore.node.history.rows import DELETIONS, row_bytes
 from kvcore.node.requester import CURRENT_REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import PRESENT, Patch, Write
 from kvcore_store_memory.store import MemoryStore
 from tests.support.fakes import loop_ms
+from tests.support.tokens import hash_token
 from tests.unit.http.nodes import serve_node
 
 GRANTS: dict[str, dict[str, Any]] = {

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Any
 
 import pytest
 
+from kvcore.http.routes.kv import build_read_response
+from kvcore.model import Entry, version_at
+from kvcore.node.service import ReadResult
 from tests.unit.http.protocol_harness import CHUNKED, GET, PUT, FakeTransport, ProtocolHarness
 
 HEAD = b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -86,3 +90,13 @@ async def test_no_100_continue_follows_a_refusal(caplog: pytest.LogCaptureFixtur
     await harness.finish_requests()
     assert len(transport.writes) == transport.count_responses(400) == 1
     assert [record for record in caplog.records if record.exc_info] == []
+
+
+def test_the_response_to_a_read_does_not_copy_a_large_value() -> None:
+    """The connection gets the bytes that the cache has."""
+    value = json.dumps("x" * 100_000).encode()
+    parts = build_read_response(ReadResult(Entry(version_at(1), value), "hit"), False, 0).encode(b"", True)
+    head, _, body = b"".join(parts).partition(b"\r\n\r\n")
+    assert any(part is value for part in parts)
+    assert body == b'{"data":{"value":%s}}' % value
+    assert b"content-length: %d" % len(body) in head.splitlines()

@@ -16,9 +16,9 @@ import httpx
 import pytest
 
 from kvcore.errors import SettingsError
-from kvcore.node.auth.tokens import hash_token, new_token
 from kvcore.wire.problems import PROBLEMS
 from tests.plugins.auth_jwt.test_jwt import CLAIMS, Key, Provider
+from tests.support.tokens import hash_token, new_token
 from tests.unit.http.test_web_pages import BROWSER, FOREIGN, FRIEND, PUBLIC, build_plugin, serve
 
 WITH_TOKENS, WITHOUT_TOKENS = ["not set, with a file", "tokens", "jwt"], ["not set", "none"]

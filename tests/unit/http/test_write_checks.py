@@ -19,13 +19,13 @@ from kvcore.http.app import build_routes
 from kvcore.http.routing import KEY_PATH
 from kvcore.http.server.fast_path import FastPath
 from kvcore.model import Entry, Mutation, version_at
-from kvcore.node.auth.tokens import hash_token
 from kvcore.node.runtime import Node, open_node
 from kvcore.node.service import TransactionRequest
 from kvcore.plugin import DeadLetter, KeyValueService, Patch, ProposedWrite, RefusedByPluginError, Write, hookimpl
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS
+from tests.support.tokens import hash_token
 from tests.unit.http.nodes import open_app, serve_node
 from tests.unit.http.protocol_harness import ProtocolHarness
 from tests.unit.http.test_fast_path import HOST, JSON_TYPE, batch_body, request

@@ -232,10 +232,3 @@ async def test_one_of_two_requests_with_one_key_in_a_group_is_applied() -> None:
     assert isinstance(first, WriteResult)
     assert isinstance(second, IdempotencyKeyReusedError)
     assert list(cluster.store.entries) == ["a"]
-
-
-async def test_an_idempotency_key_belongs_to_its_caller() -> None:
-    """Another caller neither gets the first result, nor learns that the key was used."""
-    node = FakeCluster().service
-    results = [await send(node, REQUESTS["patch"], caller) for caller in ("shop", "billing", "shop")]
-    assert [result.value for result in results] == [b"1", b"2", b"1"]

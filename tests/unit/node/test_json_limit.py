@@ -11,12 +11,19 @@ import pytest
 
 from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import ConditionFailedError, OverloadedError, TooMuchWorkError, unwrap
+from kvcore.errors import (
+    ConditionFailedError,
+    CounterOverflowError,
+    OverloadedError,
+    TooMuchWorkError,
+    WrongTypeError,
+    unwrap,
+)
 from kvcore.http.routes.batch import parse_batch
-from kvcore.model import Entry
+from kvcore.model import LARGE_VALUE_BYTES, Entry
 from kvcore.node.service import ABSENT, Check, Operation, Patch, Write
 from kvcore.node.transactions import evaluation, groups
-from kvcore.node.transactions.json_values import JsonWork
+from kvcore.node.transactions.json_values import JsonWork, increment_counter
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import FakeStore
 
@@ -149,3 +156,49 @@ async def test_a_merge_patch_of_a_request_is_checked_once(
     operations, _ = parse_batch(b'{"operations":[{"op":"patch","key":"a","merge":{"y":1}}]}', LimitSettings())
     (result,) = await (await serve(store)).patch(operations)
     assert unwrap(result).value == SMALL_MERGE
+
+
+@pytest.mark.parametrize("value", [b"{", b'{"\\ud800":1}', b'{"\xff":1}', pytest.param(b'{"a":' * 100_000, id="deep")])
+def test_a_merge_refuses_a_broken_value(value: bytes) -> None:
+    """Any other exception would fail the whole group."""
+    with pytest.raises(WrongTypeError):
+        JsonWork(1 << 30).merge(value, b'{"a":1}')
+
+
+def test_a_comparison_with_a_smaller_document_parses_nothing() -> None:
+    """The caller must send as much as the node parses."""
+    work, value = JsonWork(1 << 30), b"[%s]" % b",".join([b"[[]]"] * 1000)
+    assert not work.is_same(value, b"[1]")
+    assert work.parsed_bytes == 0
+
+
+def test_work_beyond_the_limit_does_not_begin() -> None:
+    """This includes the digits of a number."""
+    work = JsonWork(1000)
+    with pytest.raises(TooMuchWorkError):
+        work.is_same(b"0." + b"1" * 1000, b"1")
+    with pytest.raises(TooMuchWorkError):
+        work.merge(b'{"a":"%s"}' % (b"x" * 1000), b"{}")
+    assert work.parsed_bytes == 0
+
+
+def test_a_comparison_parses_no_large_value() -> None:
+    """Its Python objects could exhaust the memory, however high the limit of the request is."""
+    work, large = JsonWork(1 << 30), b"[%s0]" % (b"0," * (LARGE_VALUE_BYTES // 2))
+    assert not work.is_same(large, b"1")
+    for value in (b"1", large + b" "):
+        with pytest.raises(TooMuchWorkError, match="too large to compare"):
+            work.is_same(value, large)
+
+
+def test_values_that_only_a_plugin_can_store_cause_no_other_error() -> None:
+    """HTTP refuses them as JSON, but a plugin can write any bytes with that media type."""
+    work = JsonWork(1 << 30)
+    assert work.merge(b'{"b": 1, "\\u0062": 2}', b'{"b": null}') == b"{}"
+    assert not work.is_same(b"1", b"1e-99999999999999999999999")
+    assert not work.is_same(b"1", b"\xff")
+    for value in (b"", b"01", b"+1", b"1_0"):
+        with pytest.raises(WrongTypeError):
+            increment_counter(value, 1)
+    with pytest.raises(CounterOverflowError):
+        increment_counter(b"9" * 5000, 0)

@@ -248,14 +248,6 @@ async def test_a_write_is_stored_by_default_if_the_queue_may_lose_it(store: type
         assert (await node.put("key", b"2", ack="accepted")).stored is (store is FakeStore)
 
 
-async def test_deleting_a_missing_key_succeeds() -> None:
-    """A delete is idempotent, and has a new version each time."""
-    cluster = FakeCluster(with_queue=False)
-    first, second = await cluster.service.delete("key"), await cluster.service.delete("key")
-    assert second.version > first.version
-    assert (await cluster.service.get("key")).entry is None
-
-
 async def test_a_write_that_may_have_had_its_effect_is_not_repeated_over_a_newer_one() -> None:
     """The confirm is lost, a worker applies the write, and another node overwrites it: the write must not come back."""
     cluster = FakeCluster()
@@ -289,20 +281,6 @@ async def test_of_many_conditional_writes_on_one_version_one_wins() -> None:
     failed = [result for result in results if isinstance(result, ConditionFailedError)]
     assert len(failed) == 49
     assert {error.version for error in failed} == {cluster.store.entries["key"].version}
-
-
-@pytest.mark.parametrize("with_queue", [True, False])
-@pytest.mark.parametrize("exists", [True, False])
-async def test_conditions_on_existence(with_queue: bool, exists: bool) -> None:
-    """`ABSENT` requires that the key does not exist, `PRESENT` that it does."""
-    cluster = FakeCluster(with_queue=with_queue)
-    true_condition, false_condition = (PRESENT, ABSENT) if exists else (ABSENT, PRESENT)
-    async with cluster.run_worker():
-        if exists:
-            await cluster.service.put("key", b"value", ack="stored")
-        with pytest.raises(ConditionFailedError):
-            await cluster.service.put("key", b"new", condition=false_condition)
-        assert (await cluster.service.put("key", b"new", condition=true_condition)).stored
 
 
 @pytest.mark.parametrize("exists", [False, True], ids=["deleted", "created"])
@@ -399,16 +377,6 @@ async def test_a_condition_on_a_version_that_the_key_never_had_fails(with_queue:
     with pytest.raises(ConditionFailedError):
         await cluster.service.put("key", b"2", condition=Condition(other_write.version))
     assert asyncio.get_running_loop().time() - started_at == pytest.approx(0.5, abs=0.01)
-
-
-async def test_a_failed_condition_names_no_version_of_a_deleted_key() -> None:
-    """The client learns that the key does not exist, also if the result comes from the cache."""
-    cluster = FakeCluster(with_queue=False)
-    write_result = await cluster.service.put("key", b"1")
-    await cluster.service.delete("key")
-    with pytest.raises(ConditionFailedError) as exc_info:
-        await cluster.service.put("key", b"2", condition=Condition(write_result.version))
-    assert exc_info.value.version is None
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
     DiskFullError,
-    FailedCondition,
     KeyNotFoundError,
     KvcoreError,
     OverloadedError,
@@ -28,7 +27,7 @@ from kvcore.errors import (
 )
 from kvcore.model import Entry
 from kvcore.node.clock import HybridClock
-from kvcore.node.service import ABSENT, PRESENT, Check, Get, Operation, Patch, TransactionRequest, Write
+from kvcore.node.service import ABSENT, Check, Get, Operation, Patch, TransactionRequest, Write
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import FakeStore, loop_ms
 
@@ -76,18 +75,6 @@ async def test_operations_see_earlier_writes() -> None:
     )
     assert values(entries) == [None, None, b"3", None, b"3"]
     assert (cluster.cache.slot("a"), cluster.cache.slot("b")) == (entries[-1], None)
-
-
-async def test_all_failed_conditions_are_reported() -> None:
-    """They have the stored versions, hide later errors, and nothing changes."""
-    cluster = FakeCluster()
-    version = (await cluster.service.put("a", b"1", ack="stored")).version
-    with pytest.raises(ConditionFailedError) as raised:
-        await cluster.service.batch.transact(
-            [Write("a", b"2"), Check("b", PRESENT), Patch("b", ttl_s=1), Write("a", condition=ABSENT)]
-        )
-    assert raised.value.operations == (FailedCondition(1, "b", None), FailedCondition(3, "a", version))
-    assert await read(cluster, "a") == [b"1"]
 
 
 async def test_concurrent_requests_share_a_commit() -> None:

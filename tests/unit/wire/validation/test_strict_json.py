@@ -5,7 +5,9 @@ from __future__ import annotations
 import gc
 import json
 import math
+import time
 import tracemalloc
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -123,3 +125,16 @@ def test_a_large_document_is_not_decoded_at_once() -> None:
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak_bytes < 2 * len(body)
+
+
+@pytest.mark.parametrize("part", [b"[],", b"[[]],", b"[" * 60 + b"]" * 60 + b","], ids=len)
+def test_checking_many_brackets_costs_less_than_parsing_them(part: bytes) -> None:
+    """Otherwise a value of 1 MiB would keep all other requests waiting."""
+    document = b"[" + part * (200_000 // len(part)) + b"1]"
+
+    def cpu_s(parse: Callable[[bytes], object]) -> float:
+        started_at = time.process_time()
+        parse(document)
+        return time.process_time() - started_at
+
+    assert min(cpu_s(check_json) for _ in range(3)) < min(cpu_s(json.loads) for _ in range(3))
