@@ -65,8 +65,9 @@ class Application:
         async with open_node(self._resolved, self._plugins) as node:
             app = build_app(node, self._plugins, is_mounted=True)
             async with run_plugins(node, self._plugins):
+                await node.health()
                 self._app = app
-                node.phase = "ready"
+                node.become_ready()
                 try:
                     yield
                 finally:

@@ -35,9 +35,9 @@ class NodeProcess(ServerProcess):
         name: See `ServerProcess`.
         arguments: The arguments of `kvctl`, starting with the command.
         folder: See `ServerProcess`.
-        port: The port to listen on. The process is then ready when /health/ready succeeds. By default, the settings
-            choose the port, and the startup message tells the port and readiness. No request then appears in the
-            metrics.
+        port: The port to listen on. `start` then waits for /health/live, so that a process can be started while its
+            store is down. By default, the settings choose the port, and `start` reads it from the log. No request then
+            appears in the metrics.
         environment: See `ServerProcess`.
     """
 
@@ -102,13 +102,13 @@ class NodeProcess(ServerProcess):
                 raise ServerError(f"{path}: {error!r}") from error
 
     def _check_readiness(self) -> bool:
-        status, _ = self.get("/health/ready")
+        status, _ = self.get("/health/live")
         return status == HTTPStatus.OK
 
     def _read_startup_message(self) -> bool:
-        """Return True if the process has logged that it is ready, and set `port`."""
+        """Return True if the process has logged the end of its start, and set `port`."""
         log = "".join(self.lines)
-        if f" is ready, process {self.pid}" not in log:
+        if not re.search(rf" is (ready|waiting for its store), process {self.pid}\b", log):
             return False
         self.port = int(_HEALTH_URL.findall(log)[-1])
         return True

@@ -14,7 +14,7 @@ backend that is opened without a tracker works with any store. With a tracker, t
   else fail. The cache also saves the newest identity of each store id, and passes it to `observe`. In this way a
   process learns of a failover that only other processes have seen.
 * A **queue** belongs to the first store id that uses it, and refuses all others. A failover does not change the store
-  id, so the queue stays in use.
+  id, so the queue stays in use. The queue reports a refusal in `objection`.
 """
 
 from __future__ import annotations
@@ -78,6 +78,8 @@ class IdentityTracker:
         known: Set as soon as `newest` is not None.
         compared: Set unless a cache has yet to compare `newest` with the identity that it has saved. A cache that is
             opened before `known` is set clears this event, and sets it after its first attempt, even if that fails.
+        objection: Why the queue does not accept the store, or an empty string. A process does not become ready while
+            there is an objection, because its settings may name the wrong database.
     """
 
     def __init__(self) -> None:
@@ -85,6 +87,7 @@ class IdentityTracker:
         self.known = asyncio.Event()
         self.compared = asyncio.Event()
         self.compared.set()
+        self.objection = ""
         self._known_at_ms = 0
 
     def observe(self, identity: StoreIdentity) -> None:

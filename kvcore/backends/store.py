@@ -125,7 +125,7 @@ class Store(Protocol):
 
     @abstractmethod
     async def ping(self) -> str:
-        """Return the server's name, as `Cache.ping`.
+        """Return the server's name, as `Cache.ping`. A process is not ready until a ping has succeeded.
 
         Raises:
             UnavailableError: the store cannot read and write.

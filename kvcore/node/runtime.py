@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Sequence
+import logging
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, ClassVar, Final, Literal, NamedTuple
@@ -45,11 +46,14 @@ from kvcore.wire.health import ComponentHealth, Health
 
 __all__ = ("Instance", "Node", "Phase", "WorkerInstance", "open_node", "open_worker", "run_plugins")
 
+logger = logging.getLogger(__name__)
+
 _CENTURY_MS: Final = 100 * 365 * 86_400_000
 """Replaces `clock.max_ahead_s` if no other node uses the store, because there are no other clocks to agree with."""
 _INVALIDATOR_START_TIMEOUT_S: Final = 2.0
 _FIRST_MIGRATION_TIMEOUT_S: Final = 5.0
 _IDENTITY_TIMEOUT_S: Final = 5.0
+_READINESS_INTERVAL_S: Final = 1.0
 
 Phase = Literal["starting", "ready", "draining"]
 
@@ -67,12 +71,17 @@ class Components(NamedTuple):
     tasks: BackgroundTasks
     migration: Migration
     cache: CacheCoordinator
+    identity: IdentityTracker
 
 
 class Instance:
     """A running node or worker, with its tiers, health and metrics.
 
     Without an `authenticator`, requests need no token. Without a `tracer`, there are no spans.
+
+    Attributes:
+        phase: "starting" until the process serves and has reached its store, and "draining" once it is told to stop.
+        start_problem: Why the process has not reached its store yet. Once empty, it stays empty.
     """
 
     role: ClassVar[Literal["node", "worker"]]
@@ -85,6 +94,8 @@ class Instance:
         self.tasks, self._migration = components.tasks, components.migration
         self.memory = MemoryBudget(self.settings.limits, self.metrics)
         self.phase: Phase = "starting"
+        self.start_problem = "the store has not replied yet"
+        self._identity = components.identity
         self.lifespans: Sequence[Lifespan] = ()
         self.metrics.ready.set_function(lambda: self.phase == "ready")
         # Concurrent requests share one ping of each tier.
@@ -101,6 +112,33 @@ class Instance:
     async def health(self) -> Health:
         """Ping every tier, and return the result."""
         return await self._health.fresh()
+
+    def become_ready(self, on_ready: Callable[[], None] = lambda: None) -> None:
+        """Become ready and call `on_ready`: now if a health check has reached the store, or else as soon as one does.
+
+        A process that has never reached its store may have wrong settings, so it must not replace processes that work.
+        """
+
+        def finish_start() -> None:
+            if self.phase == "starting":
+                self.phase = "ready"
+                on_ready()
+
+        async def wait_for_store() -> None:
+            logged: set[str] = set()
+            while self.start_problem:
+                if self.start_problem not in logged:
+                    logged.add(self.start_problem)
+                    logger.warning("not ready: %s", self.start_problem)
+                await asyncio.sleep(_READINESS_INTERVAL_S)  # a store does not say when it is back
+                await self.health()
+            finish_start()
+            await asyncio.Event().wait()  # a background task that ends counts as crashed
+
+        if self.start_problem:
+            self.tasks.start("readiness", wait_for_store)
+        else:
+            finish_start()
 
     async def store_error(self) -> str:
         """Return what is wrong with a store that only this process uses, or an empty string.
@@ -133,6 +171,9 @@ class Instance:
         if "cache" in up:
             components["cache"] = msgspec.structs.replace(components["cache"], detail=self.invalidator.limitation)
         store_problem = components["store"].detail if "store" in up else self._migration.problem
+        if self.start_problem:
+            failure = f"cannot use the store: {store_problem or components['store'].detail}"
+            self.start_problem = redact(self._identity.objection if "store" in up else failure)
         problems = [self.detail, store_problem, self.tasks.problem, self.invalidator.problem]
         detail = "; ".join(filter(None, problems + [lifespan.problem for lifespan in self.lifespans]))
         is_operational = self.is_operational(up) and not self.tasks.is_crash_looping
@@ -351,7 +392,8 @@ async def _open_components(
         tasks.start("migration", partial(migration.run, partial(migrate, resolved.backends["store"])))
         with suppress(TimeoutError):
             await asyncio.wait_for(migration.attempted.wait(), _FIRST_MIGRATION_TIMEOUT_S)
-    tiers = await _open_tiers(stack, resolved, plugins, metrics, tracer, tuning)
+    tracker = IdentityTracker()
+    tiers = await _open_tiers(stack, resolved, plugins, metrics, tracer, tuning, tracker)
     cache_tier = tiers.get("cache") or Tier[Any]("cache", NoCache(), settings.cache)
     cache = CacheCoordinator(settings, cache_tier, tiers["store"], metrics, clock.tag, tuning)
     if "cache" in tiers:
@@ -360,7 +402,7 @@ async def _open_components(
     with suppress(TimeoutError):
         async with asyncio.timeout(_INVALIDATOR_START_TIMEOUT_S):
             await cache.invalidator.started.wait()  # so that the first requests can use the cache
-    return Components(resolved, clock, tuning, tiers, metrics, authenticator, tracer, tasks, migration, cache)
+    return Components(resolved, clock, tuning, tiers, metrics, authenticator, tracer, tasks, migration, cache, tracker)
 
 
 async def _open_tiers(
@@ -370,11 +412,11 @@ async def _open_tiers(
     metrics: Metrics,
     tracer: Tracer | None,
     tuning: Tuning,
+    tracker: IdentityTracker,
 ) -> dict[Kind, Tier[Any]]:
     """Open the store, and then the other tiers. Return them in the order in which `/health` shows them."""
     tiers: dict[Kind, Tier[Any]] = {}
     has_identity = Capability.IDENTITY in plugins.choose("store", resolved.settings.store.backend).capabilities
-    tracker = IdentityTracker()
     for kind in ("store", "cache", "queue"):
         if kind not in resolved.backends:
             continue

@@ -47,7 +47,7 @@ def accept(settings: Mapping[str, str]) -> str:
 def test_services_that_share_the_servers_keep_apart(
     other: str, redis_servers: RedisServers, rabbitmq_cluster: RabbitCluster, database: Database, tmp_path: Path
 ) -> None:
-    """Both use the cache. The second writes past the queue, until it is accepted in place of the first."""
+    """Both use the cache. The second is not ready and avoids the queue, until it is accepted in place of the first."""
     name = f"shared_{secrets.token_hex(4)}"
     settings = production_settings(redis_servers, rabbitmq_cluster, database, name=name) | WORKER
     if other == "database":
@@ -69,6 +69,7 @@ def test_services_that_share_the_servers_keep_apart(
                 assert second.put(f"/kv/key/{number}", json="second").status_code == 200
                 assert (read(first, f"key/{number}"), read(second, f"key/{number}")) == ("first", "second")
             assert "queue.rabbitmq.prefix" in second.get("/health").json()["components"]["queue"]["detail"]
+            assert "belong to another database" in second.get("/health/ready").json()["detail"]
             wait_until(
                 lambda: all(read(first, f"key/{number}", FROM_STORE) == "first" for number in range(20)),
                 timeout_s=30,
@@ -80,6 +81,7 @@ def test_services_that_share_the_servers_keep_apart(
             node.kill()
             assert "belong to this database" in accept(others)
             wait_for_tier(second, "queue")
+            wait_until(lambda: second.get("/health/ready").is_success, timeout_s=30, what="the second node is ready")
 
 
 def test_a_new_process_learns_of_a_failover_from_the_cache(
@@ -108,6 +110,7 @@ def test_a_new_process_learns_of_a_failover_from_the_cache(
             response = started.put("/kv/counter?ack=stored", json=300)
             assert (response.status_code, response.json()["outcome"]) == (503, "not-applied")
             assert "former primary" in started.get("/health").json()["components"]["store"]["detail"]
+            assert "former primary" in started.get("/health/ready").json()["detail"]
         with running_node(settings) as node, make_client(node) as client:
             assert read(client, "counter") == 2
             assert client.get("/health").json()["status"] == "degraded"

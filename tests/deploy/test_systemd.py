@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import signal
 import socket
 import subprocess
 import sys
-import urllib.request
 from pathlib import Path
 
+import httpx
 import pytest
 
+from deploy.servers import Database
 from deploy.servers.ports import free_port
 from kvcore.config import resolve
 from kvcore.http.server.system import notify_ready
 from kvcore.registry import load_plugins
+from tests.support.fake_node import kvctl
 from tests.support.fixtures import require_tool
 
 pytestmark = pytest.mark.slow
@@ -30,7 +33,7 @@ cache.redis.url = "redis://127.0.0.1:1"
 queue.rabbitmq.hosts = ["127.0.0.1:1"]
 store.cockroach.hosts = ["127.0.0.1:1"]
 """
-"""Settings whose servers do not respond. Nodes and workers start anyway."""
+"""Settings whose servers do not respond."""
 
 
 def values(unit: str, name: str) -> list[str]:
@@ -71,26 +74,37 @@ def test_the_units_wait_until_a_process_has_stopped(tmp_path: Path) -> None:
     assert int(worker_timeout_s) > settings.worker.shutdown_s
 
 
+def test_the_units_wait_for_the_store_without_a_restart() -> None:
+    """A start timeout would restart a process again and again while its store is down."""
+    assert [values(f"kvcore-{name}@.service", "TimeoutStartSec") for name in ("node", "worker")] == [["infinity"]] * 2
+
+
 @pytest.mark.parametrize(
     ("name", "options"),
     [("node", "--set=http.host=127.0.0.1 --set=http.drain_s=0"), ("worker", "--set=worker.host=127.0.0.1")],
     ids=["node", "worker"],
 )
-def test_a_process_notifies_systemd_when_it_is_ready(name: str, options: str, tmp_path: Path) -> None:
-    """After the notification the process serves on the port of its unit. After SIGTERM it ends with exit code 0."""
+def test_a_process_notifies_systemd_when_it_is_ready(
+    name: str, options: str, tmp_path: Path, database: Database
+) -> None:
+    """The notification comes only when the store has its tables. After SIGTERM the process ends with exit code 0."""
     port = free_port()
     (tmp_path / "kvcore.toml").write_text(NO_SERVERS, encoding="utf-8")
+    store = f"--store={database.url(database.create_database())}"
     command = values(f"kvcore-{name}@.service", "ExecStart")[0].replace("%i", str(port))
     command = command.replace("/opt/kvcore/bin", str(Path(sys.executable).parent))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
-        manager.settimeout(60)
         environment = {"KVCORE_CONFIG": str(tmp_path / "kvcore.toml"), "NOTIFY_SOCKET": str(tmp_path / "notify")}
-        process = subprocess.Popen([*command.split(), *options.split()], env=os.environ | environment)
+        process = subprocess.Popen([*command.split(), *options.split(), store], env=os.environ | environment)
         try:
-            assert manager.recv(100) == b"READY=1"
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/health/ready", timeout=60) as response:
-                assert response.status == 200
+            with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=httpx.HTTPTransport(retries=8)) as client:
+                assert "kvctl store migrate" in client.get("/health/ready").json()["detail"]
+                assert select.select([manager], [], [], 0)[0] == []
+                assert kvctl("store", "migrate", store).exit_code == 0
+                manager.settimeout(60)
+                assert manager.recv(100) == b"READY=1"
+                assert client.get("/health/ready").status_code == 200
             process.send_signal(signal.SIGTERM)
             assert process.wait(60) == 0
         finally:

@@ -73,8 +73,14 @@ class HealthController(Controller):
     async def ready(self, instance: Instance) -> Ready | Response:
         """Return 200 if the node is ready for requests.
 
-        The status is 503 while the node starts or stops, and if it cannot write to a store of its own.
+        The status is 503 until the node has reached its store once, while it stops, and if it cannot write to a store
+        of its own. A later outage of a shared store leaves the node ready.
         """
+        if instance.phase == "starting" and instance.start_problem:
+            # This route needs no token, and the reason may name servers and users.
+            is_public = instance.authenticator is None or instance.settings.auth.open_health
+            reason = instance.start_problem if is_public else "this process has not reached its store: see its log"
+            return problem("unavailable", reason, _RETRY_AFTER + NO_STORE, outcome="not-applied")
         if instance.phase != "ready":
             return problem(
                 "draining", f"this process is {instance.phase}", _RETRY_AFTER + NO_STORE, outcome="not-applied"

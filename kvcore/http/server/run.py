@@ -172,7 +172,7 @@ class InstanceServer(UvicornServer):
         self._instance = instance
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Begin to listen, and print the tiers, the pages, and that the process is ready."""
+        """Begin to listen, and print the tiers, the pages, and whether the process is ready."""
         health = await self._instance.health()
         await super().startup(sockets)
         self._timeout_task = asyncio.create_task(self.connections.enforce_timeouts(), name="connections")
@@ -181,8 +181,6 @@ class InstanceServer(UvicornServer):
         gc.collect()
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
-        if self._instance.phase == "starting":
-            self._instance.phase = "ready"
         for kind, tier in health.components.items():
             announce(f"{kind:8} {tier.backend}: {tier.server if tier.status == 'up' else f'down, {tier.detail}'}")
             for warning in tier.warnings:
@@ -191,6 +189,11 @@ class InstanceServer(UvicornServer):
         self._instance.reporter.set_address(host, port, self._scheme)
         for name, path in self.pages:
             announce(f"{name:8} {self._scheme}://{f'[{host}]' if ':' in host else host}:{port}{path}")
+        if self._instance.start_problem:
+            announce(f"{self.title} is waiting for its store, process {os.getpid()}; Ctrl-C stops it")
+        self._instance.become_ready(self._announce_ready)
+
+    def _announce_ready(self) -> None:
         announce(f"{self.title} is ready, process {os.getpid()}; Ctrl-C stops it")
         notify_ready()
 

@@ -121,7 +121,7 @@ def limit_unsent_bytes(transport: asyncio.BaseTransport) -> None:
 
 
 def notify_ready() -> None:
-    """Tell systemd that the process serves, if it was started with `Type=notify`: see sd_notify(3)."""
+    """Tell systemd that the process is ready, if it was started with `Type=notify`: see sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return

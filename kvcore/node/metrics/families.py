@@ -49,7 +49,7 @@ class Metrics:
             python="the version of Python",
         ).labels(__version__, platform.python_version()).set(1)
         self.ready = families.gauge(
-            "kvcore_ready", "1 if the process accepts requests, 0 while it starts or drains."
+            "kvcore_ready", "1 if the process is ready, 0 until it has reached its store and while it drains."
         ).labels()
         self.clock_ahead = families.gauge(
             "kvcore_clock_ahead_seconds",

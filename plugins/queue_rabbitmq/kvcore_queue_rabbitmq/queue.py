@@ -51,6 +51,7 @@ _CONFIRM_VALID_S: Final = 1.0
 """For this long after a confirmed message, `ping` assumes that the queue accepts messages, and publishes nothing."""
 _MAX_PING_BACKLOG: Final = 100
 """If this many messages wait, `ping` publishes nothing. Otherwise pings would fill a queue that has no workers."""
+_NOT_ASKED: Final = "RabbitMQ has not confirmed yet that its queues belong to this database"
 
 T = TypeVar("T")
 
@@ -105,6 +106,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
     async def stay_connected(self) -> None:
         """Keep a connection until cancelled. Whenever the connection is lost, go on to the next host."""
+        self._object_to_store(_NOT_ASKED)
         if self._tracker is not None and self._store_id is None:
             self.opened.set()
             await self._tracker.known.wait()
@@ -112,6 +114,8 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         for self._attempts, host in enumerate(itertools.cycle(hosts)):
             if self._attempts == len(hosts):
                 self.opened.set()
+                if self._tracker is not None and self._tracker.objection == _NOT_ASKED:
+                    self._object_to_store("")  # no broker replies, and a process can work without its queue
             try:
                 await self._run_session(host)
             except (UnavailableError, TimeoutError) as error:
@@ -123,11 +127,16 @@ class RabbitQueue(Queue, QueueAdministration, Status):
                     logger.warning("no connection to RabbitMQ at %s: %s", host, problem)
                     self._host_errors[host] = problem
                 if isinstance(error, ForeignQueueError):
+                    self._object_to_store(problem)
                     self.opened.set()
                     await asyncio.sleep(_FOREIGN_RETRY_DELAY_S)  # retry slowly: only an operator can resolve this
             except Exception:  # the task must go on, or nothing would connect any more
                 logger.exception("unexpected error of the connection to RabbitMQ at %s", host)
             await asyncio.sleep(random.uniform(0, _MAX_RECONNECT_DELAY_S))  # noqa: S311 - spreads the load
+
+    def _object_to_store(self, objection: str) -> None:
+        if self._tracker is not None:
+            self._tracker.objection = objection
 
     async def _run_session(self, host: str) -> None:
         """Connect to a host, and use it until a connection is lost.
@@ -146,6 +155,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             publisher_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
             if store_id is not None:
                 await run_step(claim(publisher_connection.control, settings, store_id))
+                self._object_to_store("")
             consumer_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
             if self._has_declared:
                 await run_step(self._guard.warn_about_deleted_queues(consumer_connection))

@@ -16,7 +16,7 @@ from kvcore.plugin import Diagnosis, Finding, IdentityTracker, SettingsError
 from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, classify_error
-from kvcore_store_cockroach.schema import tables
+from kvcore_store_cockroach.schema import check_privileges, tables
 from kvcore_store_cockroach.servers import describe_mismatch, identify, observe
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import ServerAddress, Target
@@ -198,16 +198,12 @@ class _Doctor:
         await identify(connection)
         observe(connection, self._tracker)
         self._reached[connection.address] = connection
-        if missing := await connection.run("privileges"):
-            privileges = ", ".join(f"{privilege} on {table}" for table, privilege in missing)
-            raise psycopg.errors.InsufficientPrivilege(f"missing: {privileges}")
+        await check_privileges(connection)
         ((_, names, _),) = await connection.run("ping")
         for danger in describe_dangers(self._settings, names):
             self._add_finding(danger.level, danger.subject, danger.summary, danger.evidence, danger.remedy)
         if connection.server.kind == "PostgreSQL":
             await self._check_postgresql(connection)
-        elif await connection.run("may_log") != [(True,)]:
-            raise psycopg.errors.InsufficientPrivilege("missing: UPDATE on kvcore_partitions")
         else:
             await connection.run("log_watermarks")
 

@@ -30,7 +30,7 @@ from kvcore_store_cockroach.connection import Connection, Server, connect_to_pri
 from kvcore_store_cockroach.errors import classify_error, format_error
 from kvcore_store_cockroach.settings import PgwireSettings
 
-__all__ = ("check", "migrate", "migrations", "tables")
+__all__ = ("check", "check_privileges", "migrate", "migrations", "tables")
 
 _COLUMNS: Final = {
     "kvcore_migrations": {"name", "applied_at", "pinged_at"},
@@ -79,6 +79,19 @@ async def check(connection: Connection) -> None:
         missing = migrations(connection.server)
     if missing:
         raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(missing)}: run `kvctl store migrate`")
+
+
+async def check_privileges(connection: Connection) -> None:
+    """Check that the user may read and write all tables.
+
+    Raises:
+        psycopg.Error: A privilege or a table is missing.
+    """
+    missing = [f"{privilege} on {table}" for table, privilege in await connection.run("privileges", prepare=False)]
+    if connection.server.kind == "CockroachDB" and await connection.run("may_log") != [(True,)]:
+        missing.append("UPDATE on kvcore_partitions")
+    if missing:
+        raise psycopg.errors.InsufficientPrivilege(f"missing: {', '.join(missing)}")
 
 
 async def _find_missing(connection: Connection) -> dict[str, LiteralString]:

@@ -43,6 +43,7 @@ from kvcore_store_cockroach.fence import fence
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.purge import Purger
 from kvcore_store_cockroach.scan import scan
+from kvcore_store_cockroach.schema import check_privileges
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import Int8Array, TextArray
 from kvcore_store_cockroach.transact import TransactionRunner
@@ -75,6 +76,7 @@ class PgwireStore(Store, Status):
     def __init__(self, database: Database, settings: PgwireSettings) -> None:
         self._settings = settings
         self._dangers: Sequence[str] = ()
+        self._has_privileges = False
         self._database = database
         self._purger = Purger(database)
 
@@ -161,6 +163,10 @@ class PgwireStore(Store, Status):
         return [*self._database.servers.warnings(), *(f"{danger.summary}: see `kvctl doctor`" for danger in dangers)]
 
     async def ping(self) -> str:
+        # The first successful ping makes the process ready, so it must prove more than access to the table of the ping.
+        if not self._has_privileges:
+            await self._database.call(check_privileges, on_in_doubt=lambda: None, writes=False)
+            self._has_privileges = True
         ((version, self._dangers, accepted_at_ms),) = await self._database.run("ping")
         self._database.servers.observe_acceptance(accepted_at_ms)
         return str(Server.parse(version))
