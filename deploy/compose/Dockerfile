@@ -8,7 +8,7 @@ WORKDIR /source
 COPY constraints.txt LICENSE pyproject.toml README.md ./
 COPY kvcore kvcore
 COPY plugins plugins
-# The environment has no pip, so nothing can be added to it. Bytecode is compiled now because the file system is read-only later.
+# The environment has no pip, so no package can be added later. Bytecode is compiled now because the file system is read-only later.
 # constraints.txt pins all versions.
 # hadolint ignore=DL3013
 RUN python -m venv --without-pip /opt/kvcore \
@@ -29,7 +29,7 @@ LABEL org.opencontainers.image.title="kvcore" \
     org.opencontainers.image.version="${VERSION}" \
     org.opencontainers.image.revision="${REVISION}"
 
-# Kubernetes needs the number of a user to check that it is not root.
+# The user has a fixed number, because Kubernetes cannot tell from a name that a user is not root.
 RUN groupadd --gid 10001 kvcore \
     && useradd --uid 10001 --gid 10001 --no-log-init --home-dir /var/lib/kvcore --create-home --shell /usr/sbin/nologin kvcore
 COPY --from=files /deploy/compose/image/kvcore.toml /etc/kvcore/kvcore.toml

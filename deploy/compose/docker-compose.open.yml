@@ -3,6 +3,9 @@
 x-open: &open
   environment:
     KVCORE_AUTH__MODE: none
+    # Without this list, a web page could point its own name at this machine and read all keys. localhost and addresses are
+    # always allowed. The smoke test uses the name nginx, and Prometheus uses the names of the nodes.
+    KVCORE_HTTP__HOSTS: '["nginx", "api-1", "api-2", "api-3", "api-4", "api-5", "api-6", "api-7", "api-8"]'
 
 services:
   api-1: *open

@@ -42,7 +42,7 @@ services:
       POSTGRES_PASSWORD_FILE: /run/secrets/database_password
       POSTGRES_INITDB_ARGS: --encoding=UTF8 --data-checksums
     entrypoint: [sh, -c, 'until [ -e /config/ready ]; do sleep 1; done; exec docker-entrypoint.sh "$$@"', wait]
-    command: [postgres, -c, max_connections=200] # 8 for each node and worker
+    command: [postgres, -c, max_connections=200] # 8 connections for each node and worker
     volumes: ["config:/config:ro", "database-secrets:/run/secrets:ro", "postgresql:/var/lib/postgresql"]
     shm_size: 128m
     mem_limit: 1g

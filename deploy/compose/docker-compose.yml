@@ -1,7 +1,7 @@
 # kvcore on one machine: docs/deploy/compose.md. The other compose files add a database and a transport. .env has the defaults.
 #
-# No container mounts a file of the clone, where it would depend on the umask and keep the old content after `git pull`. The
-# image contains these files, and the job `setup` copies them into the volume `config`.
+# The image contains the scripts and settings of the servers, and the job `setup` copies them into the volume `config`. They are
+# not mounted from the clone, because a strict umask would make them unreadable, and a mount would not follow `git pull`.
 
 x-service: &service
   restart: unless-stopped
@@ -40,7 +40,7 @@ x-service: &service
     - cockroach-3:${KVCORE_NETWORK}.53
     - postgresql:${KVCORE_NETWORK}.61
 
-# A server waits for its files. With depends_on, Compose 2.26 would restart all servers whenever `setup` gets a new image.
+# A server waits until `setup` has written its files. With depends_on instead, Compose 2.26 would restart all servers whenever `setup` gets a new image.
 x-server: &server
   <<: *service
   entrypoint: [sh, -c, 'until [ -e /config/ready ]; do sleep 1; done; exec "$$@"', wait]
@@ -70,7 +70,7 @@ x-job: &job
   healthcheck: {disable: true}
   depends_on: {}
 
-# No mem_limit: it would have to follow CACHE_MAX_MEMORY.
+# Redis has no mem_limit, because CACHE_MAX_MEMORY already limits its memory.
 x-redis: &redis
   <<: *server
   image: redis:8.10.2-trixie
@@ -94,7 +94,7 @@ x-sentinel: &sentinel
     interval: 10s
     start_period: 300s
 
-# The nodes must not depend on each other: after a stop of the whole cluster, none becomes healthy alone.
+# The nodes must not depend on each other: after a stop of the whole cluster, no node becomes healthy until a second node runs.
 x-rabbitmq: &rabbitmq
   <<: *server
   image: rabbitmq:4.3.8-management
@@ -122,7 +122,7 @@ services:
     <<: *job
     user: root # the owner of new volumes
     working_dir: /secrets/admin
-    # production.sh reads these too, so that only Compose has to parse .env.
+    # production.sh reads these variables from `docker compose config`, so that only Compose has to parse .env.
     environment:
       <<: *settings
       CACHE_MAX_MEMORY: ${CACHE_MAX_MEMORY}

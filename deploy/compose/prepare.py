@@ -147,7 +147,7 @@ def _create_token(file: Path, name: str, *options: str) -> None:
 
 
 def _write(file: Path, content: bytes) -> None:
-    """Replace a file in one step. An unchanged file keeps its time, by which production.sh finds outdated servers."""
+    """Replace a file in one step. Skip an unchanged file, because production.sh finds outdated servers by its time."""
     if file.exists() and file.read_bytes() == content:
         return
     file.parent.mkdir(parents=True, exist_ok=True)

@@ -82,7 +82,7 @@ choose_nodes() {
 
 # Save the options, and the variables from the environment. Otherwise the next start would undo them, and turn off TLS, for example.
 save_settings() {
-    export COMPOSE_PROJECT_NAME="$project" # the folder may get another name
+    export COMPOSE_PROJECT_NAME="$project" # so that the stack keeps its name if the folder is renamed
     for name in COMPOSE_PROJECT_NAME $(sed -n 's/^\([A-Z_]*\)=.*/\1/p' deploy/compose/.env); do
         value=$(printenv "$name") || continue
         case $value in
@@ -110,7 +110,7 @@ print_addresses() {
         url=http://localhost:$(published_port nginx 8080)
         url=${url%:80} curl=curl token='none. Only this machine can connect. To require tokens: ./start.sh production --plain'
         ;;
-    tls) # these two options make the command work before the name is in DNS, and with any authority
+    tls) # --cacert and --resolve make the command work with a private CA, and before the name is in DNS
         authority=$(setting TLS_NAME):$(published_port nginx 8443)
         url=https://${authority%:443}
         curl="$curl --cacert '$PWD/deploy/compose/secrets/tls_certificate' --resolve '$authority:$address'"
@@ -148,7 +148,7 @@ prepare() {
     fetch_images
     check_ports
     say "checking the settings"
-    [ "$(setting TRANSPORT)" != tls ] || mkdir -p deploy/compose/secrets # Docker would create it for root
+    [ "$(setting TRANSPORT)" != tls ] || mkdir -p deploy/compose/secrets # otherwise Docker creates it, owned by root
     in_setup python -m deploy.compose.prepare --keep-nginx </dev/null || fail "the check failed, see above. No container was changed"
     save_settings
     claim_stack

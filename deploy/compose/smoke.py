@@ -6,11 +6,13 @@ import os
 import ssl
 import sys
 import time
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
+from urllib3.exceptions import InsecureRequestWarning
 
 from kvcore.client import Client
 from kvcore.errors import KvcoreError, UnauthenticatedError
@@ -23,10 +25,12 @@ def main() -> None:
     """Run the job. Exit with the reason if a step still fails after two minutes."""
     url, context = "http://nginx:8080", None
     if os.environ["TRANSPORT"] == "tls":
-        # This container does not know the user's authority. So it expects exactly the user's certificate.
+        # This container does not know who has signed the user's certificate, so it cannot verify the certificate in the
+        # usual way. It checks instead that NGINX serves exactly that certificate.
         _wait_until(_serves_certificate, "NGINX serves the certificate")
         url, context = "https://nginx:8443", ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        warnings.simplefilter("ignore", InsecureRequestWarning)
     token = Path("/secrets/admin/api_token").read_text(encoding="utf-8").strip()
     key = f"smoke-test/{time.time_ns()}"
     with Client(url, token=token, ssl_context=context) as client:

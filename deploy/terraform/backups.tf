@@ -1,7 +1,8 @@
 # Daily snapshots of the database. Unlike the automated backups of RDS, they remain if the instance is deleted.
 
 resource "aws_backup_vault" "this" {
-  name = var.name
+  name          = var.name
+  force_destroy = !var.deletion_protection # AWS does not delete a vault that has snapshots
 }
 
 resource "aws_backup_plan" "this" {

@@ -96,10 +96,28 @@ resource "aws_db_instance" "this" {
   backup_window             = "01:00-02:00" # these windows must not overlap the snapshot of backups.tf
   maintenance_window        = "sun:02:30-sun:03:30"
   copy_tags_to_snapshot     = true
-  deletion_protection       = true
-  final_snapshot_identifier = "${var.name}-final"
+  deletion_protection       = var.deletion_protection
+  final_snapshot_identifier = "${var.name}-final-${random_id.final_snapshot.hex}"
 
   enabled_cloudwatch_logs_exports = ["postgresql"]
+
+  # Terraform destroys in the reverse order, so the password stays if the database cannot be deleted.
+  depends_on = [aws_secretsmanager_secret_version.passwords]
+}
+
+# The final snapshot of an earlier installation may still exist, and a second snapshot with its name would fail.
+resource "random_id" "final_snapshot" {
+  byte_length = 4
+}
+
+# AWS refuses only the deletion of the database and the load balancer, and by then Terraform has destroyed much of the rest.
+# This resource makes `terraform destroy` fail while it plans, before it deletes anything.
+resource "terraform_data" "deletion_protection" {
+  count = var.deletion_protection ? 1 : 0
+
+  lifecycle {
+    prevent_destroy = true # to remove the installation, see "Remove" in docs/deploy/aws.md
+  }
 }
 
 # --- passwords --------------------------------------------------------------------------------------------------------
@@ -111,8 +129,9 @@ resource "random_password" "this" {
   special = false
 }
 
+# A deleted secret can be restored for 30 days, and blocks its name meanwhile. So each installation gets a new name.
 resource "aws_secretsmanager_secret" "passwords" {
-  name = "${var.name}/passwords"
+  name_prefix = "${var.name}/passwords-"
 }
 
 resource "aws_secretsmanager_secret_version" "passwords" {

@@ -2,11 +2,12 @@
 
 locals {
   processes = {
-    node   = { port = 8000, min = var.nodes, max = var.max_nodes }
-    worker = { port = 8001, min = var.workers, max = var.max_workers }
+    node   = { command = "serve", port = 8000, min = min(var.nodes, var.max_nodes), max = var.max_nodes }
+    worker = { command = "worker", port = 8001, min = min(var.workers, var.max_workers), max = var.max_workers }
   }
 
-  commands = { node = ["serve"], worker = ["worker"], migrate = ["store", "migrate"] }
+  # How long a new task may take to migrate the schema and reach the store. After that, ECS replaces it.
+  start_period_s = 300
 
   settings = {
     KVCORE_PROFILE            = "production"
@@ -27,6 +28,9 @@ locals {
     KVCORE_STORE__POSTGRES__USERNAME    = "kvcore"
     KVCORE_STORE__POSTGRES__TLS         = "verify-full"
     KVCORE_STORE__POSTGRES__TLS_CA_FILE = "/etc/kvcore/rds.pem" # from the Dockerfile in this folder
+
+    # A task is not ready without its tables. With a separate migration, the first deployment would fail before that ran.
+    KVCORE_STORE__AUTO_MIGRATE = "true"
   }
 
   passwords = {
@@ -46,7 +50,7 @@ resource "aws_cloudwatch_log_group" "this" {
 }
 
 resource "aws_ecs_task_definition" "this" {
-  for_each = local.commands
+  for_each = local.processes
 
   family                   = "${var.name}-${each.key}"
   requires_compatibilities = ["FARGATE"]
@@ -58,18 +62,18 @@ resource "aws_ecs_task_definition" "this" {
   container_definitions = jsonencode([{
     name                   = "kvcore"
     image                  = var.image
-    command                = each.value
+    command                = [each.value.command]
     readonlyRootFilesystem = true
     stopTimeout            = 30 # longer than http.drain_s and http.shutdown_s together
-    portMappings           = each.key == "migrate" ? [] : [{ containerPort = local.processes[each.key].port }]
+    portMappings           = [{ containerPort = each.value.port }]
     environment            = [for name, value in local.settings : { name = name, value = value } if value != null]
     secrets = [for name, key in local.passwords : {
       name = name, valueFrom = "${aws_secretsmanager_secret_version.passwords.arn}:${key}::"
     }]
-    healthCheck = each.key == "migrate" ? null : {
+    healthCheck = {
       command     = ["CMD", "python", "-I", "/opt/kvcore/is_ready.py"]
       interval    = 10
-      startPeriod = 60
+      startPeriod = local.start_period_s
     }
     logConfiguration = {
       logDriver = "awslogs"
@@ -91,6 +95,11 @@ resource "aws_ecs_service" "this" {
   launch_type                   = "FARGATE"
   desired_count                 = each.value.min
   availability_zone_rebalancing = "ENABLED"
+
+  # An old task stops only when a new task is ready. If new tasks keep failing, ECS goes back to the previous definition.
+  deployment_minimum_healthy_percent = 100
+  health_check_grace_period_seconds  = each.key == "node" ? local.start_period_s : null # for the load balancer
+  wait_for_steady_state              = true
 
   deployment_circuit_breaker {
     enable   = true
@@ -131,7 +140,7 @@ resource "aws_appautoscaling_target" "this" {
   service_namespace  = "ecs"
   scalable_dimension = "ecs:service:DesiredCount"
   resource_id        = "service/${aws_ecs_cluster.this.name}/${aws_ecs_service.this[each.key].name}"
-  min_capacity       = min(each.value.min, each.value.max)
+  min_capacity       = each.value.min
   max_capacity       = each.value.max
 }
 
@@ -163,7 +172,7 @@ resource "aws_lb" "this" {
   subnets                          = [for zone in var.zones : aws_subnet.public[zone].id]
   security_groups                  = [aws_security_group.load_balancer.id]
   enable_cross_zone_load_balancing = true
-  enable_deletion_protection       = true
+  enable_deletion_protection       = var.deletion_protection
 }
 
 resource "aws_lb_target_group" "nodes" {
@@ -206,7 +215,8 @@ resource "aws_service_discovery_private_dns_namespace" "this" {
 resource "aws_service_discovery_service" "this" {
   for_each = local.processes
 
-  name = each.key
+  name          = each.key
+  force_destroy = true # records of stopping tasks would block the deletion
 
   dns_config {
     namespace_id = aws_service_discovery_private_dns_namespace.this.id

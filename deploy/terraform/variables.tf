@@ -68,6 +68,12 @@ variable "tokens" {
   type        = list(object({ name = string, sha256 = string, scopes = list(string), prefixes = list(string) }))
 }
 
+variable "deletion_protection" {
+  description = "Refuse to destroy the installation. With false, `terraform destroy` also deletes the daily snapshots."
+  type        = bool
+  default     = true
+}
+
 variable "nodes" {
   description = "Minimum number of API nodes. Each uses one core."
   type        = number

@@ -238,6 +238,7 @@ def test_open_serves_the_examples_to_this_machine_only(stack: Stack) -> None:
             assert [client.get(path).status_code for path in ("/", "/docs", "/metrics")] == [200] * 3
             page = {"Host": "evil.example", "Origin": "http://evil.example", "Sec-Fetch-Site": "same-origin"}
             assert client.delete("/kv?key=foo", headers=page).is_client_error
+            assert client.get("/kv?key=foo", headers={"Host": "evil.example"}).status_code == 421
             assert client.delete("/kv?key=foo").is_success
     finally:
         stack.start("--plain")

@@ -118,6 +118,12 @@ def test_each_node_has_the_same_settings(stack: dict[str, Any], transport: str) 
     assert mounts == (["./secrets:/tls:ro,z"] if transport == "tls" else [])
 
 
+def test_nodes_without_tokens_serve_only_the_names_of_the_stack(stack: dict[str, Any]) -> None:
+    """Without `http.hosts`, a node would serve any name to a client that does not look like a browser."""
+    hosts = json.loads(read("docker-compose.open.yml")["services"]["api-1"]["environment"]["KVCORE_HTTP__HOSTS"])
+    assert set(hosts) == {name for name in stack["services"] if name.startswith(("api-", "nginx"))}
+
+
 def test_a_certificate_is_checked(tmp_path: Path) -> None:
     """Its name may have a wildcard. A missing file, another name and an expired certificate are refused."""
 

@@ -119,6 +119,14 @@ def test_pods_get_valid_settings(overlay: list[Resource], tmp_path: Path) -> Non
         assert pod["terminationGracePeriodSeconds"] > shutdown_s
 
 
+def test_no_pod_starves_and_a_rollout_keeps_the_old_pods(overlay: list[Resource]) -> None:
+    """Every container requests CPU and memory, and an old pod stops only when its successor is ready."""
+    for pod in pods(overlay):
+        assert all(item["resources"]["requests"].keys() == {"cpu", "memory"} for item in pod["spec"]["containers"])
+    strategies = [item["spec"]["strategy"] for item in overlay if item["kind"] == "Deployment"]
+    assert [strategy["rollingUpdate"]["maxUnavailable"] for strategy in strategies] == [0, 0]
+
+
 def test_the_settings_for_the_operators_are_valid(tmp_path: Path) -> None:
     """A node accepts the settings for the servers of the operators."""
     for name in ("redis", "rabbitmq", "database"):

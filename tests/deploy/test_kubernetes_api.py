@@ -40,6 +40,9 @@ kubectl() {
         "kvcore-servers exec") cat > /dev/null ;;
         *" rollout") command kubectl -n "$2" get "$5" ;;
         *" wait" | *" exec" | *" port-forward") command kubectl -n "$2" get "$4" ;;
+        "-k deploy/kubernetes/overlays/production") # no rollout ends here, so the old pods still need their Secrets
+            case "$*" in *--prune*) set -- "$@" --dry-run=server ;; esac
+            command kubectl --warnings-as-errors "$@" ;;
         *) command kubectl --warnings-as-errors "$@" ;;
     esac
 }

@@ -60,7 +60,7 @@ def test_tasks_get_valid_settings(tofu: Tofu) -> None:
     states = [message["test_state"]["values"] for message in map(json.loads, lines) if message["type"] == "test_state"]
     resources: list[dict[str, Any]] = [resource for state in states for resource in state["root_module"]["resources"]]
     definitions = [item["values"] for item in resources if item["type"] == "aws_ecs_task_definition"]
-    assert {task["family"] for task in definitions} == {"kvcore-node", "kvcore-worker", "kvcore-migrate"}
+    assert {task["family"] for task in definitions} == {"kvcore-node", "kvcore-worker"}
     for definition in definitions:
         (container,) = json.loads(definition["container_definitions"])
         environment = {item["name"]: item["value"] for item in container["environment"]}

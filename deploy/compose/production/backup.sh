@@ -20,7 +20,7 @@ back_up() {
     [ ! -e "$folder" ] || fail "$folder exists. Name a new folder"
     statuses 'postgresql|cockroach-1' | grep -q '(healthy)' || fail "the database is not running. Start it with ./start.sh production"
     umask 077
-    # Only a complete backup gets its name.
+    # Write to a temporary folder, so that an incomplete backup never has the final name.
     mkdir -p -- "$(dirname -- "$folder")"
     partial=$(mktemp -d "$folder.partial-XXXXXX") || fail "cannot create $folder"
     trap 'rm -rf -- "$partial"' EXIT
@@ -34,7 +34,8 @@ back_up() {
             quietly docker compose cp "cockroach-1:$extern/backup" "$partial/cockroach" && clear_extern
         ;;
     esac || fail "could not save the database, see above"
-    # Each stack has its own passwords for its servers. The rest of the folder kvcore may have the user's keys for encryption.
+    # Leave out the passwords of the servers, because each stack has its own. Save the rest of the folder kvcore, because it may
+    # contain the user's encryption keys.
     in_setup tar --create --directory=/secrets --exclude=redis_password --exclude=rabbitmq_password --exclude=database_password \
         --exclude=ca.crt admin/api_token prometheus kvcore >"$partial/tokens.tar" </dev/null || fail "could not save the tokens, see above"
     mv -- "$partial" "$folder"

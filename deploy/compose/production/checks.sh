@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # production.sh reads this file, and shares its variables
-# The checks before a start. They change no container. prepare.py has those that need kvcore.
+# The checks before a start. They change no container. The checks that need kvcore itself are in prepare.py.
 
 no_docker() {
     fail "$1
@@ -20,7 +20,8 @@ check_docker() {
         no_docker "install Docker Compose 2.24 or later${version:+ instead of $version}: https://docs.docker.com/compose/install/linux/"
 }
 
-# Two clones in folders of the same name would share one stack. The label of an empty volume says whose it is, even after `down`.
+# Two clones in folders of the same name would share one stack. So an empty volume, which survives `down`, has a label
+# with the folder that owns the stack.
 check_owner() {
     [ -z "$take_over" ] || return 0
     owner=
@@ -38,7 +39,7 @@ claim_stack() {
     docker volume create --label "folder=$PWD" "${project}_clone" >/dev/null
 }
 
-# The volumes say which database has the data, even if .env is lost. The other one would start empty.
+# The volumes say which database has the data, even if .env is lost. The other database would start empty.
 choose_database() {
     existing=
     ! has_volume postgresql || existing=postgres
@@ -59,7 +60,7 @@ run ./start.sh production down --volumes, start again, and import them" ;;
 
 # A machine with 4 GB reports about 3.7 GiB. With PostgreSQL, the containers use about 1.1 GB.
 check_memory() {
-    [ -z "$(containers '.*')" ] || return 0 # do not stand in the way of an update
+    [ -z "$(containers '.*')" ] || return 0 # check only a first start, so that an update is never refused
     memory_mb=$(($(docker info --format '{{.MemTotal}}') / 1000000))
     advice="Give Docker more memory"
     case $database in
@@ -82,7 +83,7 @@ check_network() {
     docker network rm "${project}_check" >/dev/null
 }
 
-# Only the engine knows which ports it can use, so let it try each one that the stack does not have yet.
+# Only the engine knows which ports it can use, so let it try each port that the stack has not published yet.
 check_ports() {
     twice=$(ports | cut -d ' ' -f 4 | sort | uniq -d)
     [ -z "$twice" ] || fail "the port $twice is set twice. Change one of them in .env"

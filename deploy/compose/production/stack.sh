@@ -35,12 +35,12 @@ services() {
     printf '%s\n' "$config" | sed -n '/^services:/,/^[a-z]/s/^  \([a-z0-9-]*\):$/\1/p' | grep -xE "$1" || true
 }
 
-# Print those services as one pattern. Unlike the argument, it does not match a container that the settings no longer have.
+# Narrow a pattern to the services in the current settings. With 4 nodes, api-[0-9] becomes api-1|api-2|api-3|api-4.
 configured() {
     services "$1" | paste -s -d '|' -
 }
 
-# Print a line for each published port: the service, the address, the port in the container and that on this machine.
+# Print a line for each published port: the service, the address, the port in the container and the port on this machine.
 ports() {
     printf '%s\n' "$config" | tr -d "\"'" | awk '
         /^  [a-z0-9-]+:$/ { service = substr($1, 1, length($1) - 1) }
@@ -60,7 +60,7 @@ statuses() {
         --format '{{.Label "com.docker.compose.service"}} {{.Names}} {{.Status}}' | grep -E "^($1) " | sort || true
 }
 
-# Print the names of those containers.
+# Print the names of the containers of the services that match a pattern.
 containers() {
     statuses "$1" | cut -d ' ' -f 2
 }

@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2046,SC2086,SC2154 # production.sh reads this file, and shares its variables
-# Starts the containers that are missing, and replaces outdated ones one at a time. A first start is an update of nothing.
+# Starts the containers that are missing, and replaces outdated ones one at a time. A first start takes the same steps.
 # `docker compose up` alone would replace them all at once.
 
 servers='(redis|sentinel|rabbitmq|cockroach)-[0-9]|postgresql|prometheus|grafana'
@@ -27,7 +27,8 @@ outdated() {
     done
 }
 
-# Print the servers that are outdated, or whose files have changed since they started. NGINX has the volume with these files.
+# Print the servers that are outdated, or whose files have changed since they started. `find` runs in the container of
+# NGINX, because that container mounts the volume with these files.
 outdated_servers() {
     {
         outdated "$servers|nginx"
@@ -78,7 +79,7 @@ remove() {
     [ $# = 0 ] || quietly docker rm --volumes "$@"
 }
 
-# Outdated containers that serve nobody need not wait for their turn.
+# Remove the containers that are both outdated and unhealthy. They serve nobody, so they need not be replaced one at a time.
 remove_broken() {
     broken=$(statuses "$1" | grep -v '(healthy)' | cut -d ' ' -f 2)
     [ -z "$broken" ] || remove $(outdated "$1" | grep -xF "$broken")
@@ -110,7 +111,7 @@ start_servers() {
     wait_until_healthy "$(configured "$servers")"
 }
 
-# Keep the number that `docker compose up --scale` has set, unless the settings have one.
+# Use the number of workers in the settings. If there is none, keep the current number, which `docker compose up --scale` may have set.
 count_workers() {
     workers=$(setting CHOSEN_WORKERS)
     : "${workers:=$(containers worker | grep -c . | sed 's/^0$/2/')}"
@@ -125,7 +126,7 @@ has_other_ports() {
 update_nodes() {
     count_workers
     nginx=$(containers nginx)
-    # The old NGINX may listen on a public address, and the new nodes ask for no tokens.
+    # Stop the old NGINX first, because it may listen on a public address and the new nodes will ask for no tokens.
     if [ "$(setting TRANSPORT)" = open ] && [ -n "$nginx" ] && has_other_ports "$nginx"; then
         remove "$nginx"
         nginx=
@@ -137,7 +138,7 @@ update_nodes() {
     start "$wanted"
     wait_until_healthy "$wanted"
     for pattern in worker "$(configured 'api-[0-9]')"; do
-        old=$(outdated "$pattern") # in an argument, a failure would pass as "nothing is outdated"
+        old=$(outdated "$pattern") # as an argument of `replace`, a failure would pass as "nothing is outdated"
         replace $old
     done
 

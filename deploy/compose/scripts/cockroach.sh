@@ -1,9 +1,9 @@
 #!/bin/sh
-# Usage: cockroach.sh certificates|node|init|back_up NAME|load_backup NAME|use_backup. The first three can run again.
+# Usage: cockroach.sh certificates|node|init|back_up NAME|load_backup NAME|use_backup. The first three are safe to repeat.
 set -eu
 umask 077
 
-# Passwords need TLS. The keys of the authority and of the user root stay in /certs, which nodes do not get.
+# CockroachDB accepts passwords only over TLS. The keys of the CA and of the user root stay in a volume that the nodes do not mount.
 certificates() {
     [ -e /certs/ca.crt ] || cockroach cert create-ca --certs-dir=/certs --ca-key=/certs/ca.key --allow-ca-key-reuse
     [ -e /certs/client.root.key ] || cockroach cert create-client root --certs-dir=/certs --ca-key=/certs/ca.key --overwrite

@@ -15,7 +15,7 @@ find_master() {
     done
 }
 
-# A server saves nothing, not even its role: there may have been a failover while it was down.
+# A server asks the Sentinels for its role at each start, because there may have been a failover while it was down.
 server() {
     until master=$(find_master); do
         sleep 1

@@ -5,7 +5,7 @@ metadata:
   name: kvcore-migrate
   labels: {app.kubernetes.io/component: kvcore-migrate}
 spec:
-  backoffLimit: 10 # the database may still be starting
+  backoffLimit: 10 # retries for about half an hour, because the database may still be starting
   template:
     metadata:
       labels: {app.kubernetes.io/name: kvcore, app.kubernetes.io/component: kvcore-migrate}

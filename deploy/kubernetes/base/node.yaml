@@ -5,6 +5,7 @@ metadata:
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: kvcore, app.kubernetes.io/component: kvcore-node}
+  # An old pod stops only when a new pod is ready. So settings that cannot reach the store stall the rollout.
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
   template:
@@ -53,5 +54,6 @@ metadata:
   name: kvcore-node
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # a pod that never becomes ready must not block the drain of its machine
   selector:
     matchLabels: {app.kubernetes.io/component: kvcore-node}

@@ -7,7 +7,7 @@ spec:
   template:
     spec:
       automountServiceAccountToken: false
-      # Variables that Kubernetes adds for Services can begin with KVCORE_, which is how settings begin.
+      # For the Service kvcore, Kubernetes would add variables such as KVCORE_PORT, which kvcore would take for settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true

@@ -5,6 +5,9 @@ metadata:
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: kvcore, app.kubernetes.io/component: kvcore-worker}
+  # An old pod stops only when a new pod is ready. So settings that cannot reach the store stall the rollout.
+  strategy:
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
   template:
     metadata:
       labels: {app.kubernetes.io/name: kvcore, app.kubernetes.io/component: kvcore-worker}
@@ -23,6 +26,7 @@ spec:
             - {name: http, containerPort: 8001}
           readinessProbe:
             httpGet: {path: /health/ready, port: http}
+            periodSeconds: 2
           livenessProbe:
             httpGet: {path: /health/live, port: http}
             initialDelaySeconds: 60
@@ -37,5 +41,6 @@ metadata:
   name: kvcore-worker
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # a pod that never becomes ready must not block the drain of its machine
   selector:
     matchLabels: {app.kubernetes.io/component: kvcore-worker}

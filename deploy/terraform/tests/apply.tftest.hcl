@@ -52,6 +52,10 @@ mock_provider "random" {
   }
 }
 
+variables {
+  deletion_protection = false # the test destroys what it has applied
+}
+
 run "apply" {
   assert {
     condition     = aws_lb_listener.https.certificate_arn == aws_acm_certificate.this[0].arn

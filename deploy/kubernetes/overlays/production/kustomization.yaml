@@ -6,6 +6,9 @@ resources:
   - namespace.yaml
   - ../../base
   - backup.yaml
+# Each change of a file creates a Secret with a new name. The label lets `kubectl apply --prune` delete the old Secrets.
+generatorOptions:
+  labels: {app.kubernetes.io/component: kvcore-secret}
 secretGenerator:
   - name: kvcore
     files:

@@ -12,8 +12,9 @@ patches:
   - target: {kind: HorizontalPodAutoscaler}
     patch: |
       - {op: replace, path: /spec/maxReplicas, value: 3}
-  - target: {kind: Deployment}
+  # Small enough for 2 cores, and below the requests of the servers, so that starting pods cannot starve the servers.
+  - target: {kind: Deployment|Job}
     patch: |
       - op: replace
         path: /spec/template/spec/containers/0/resources/requests
-        value: {cpu: 100m, memory: 192Mi}
+        value: {cpu: 50m, memory: 192Mi}

@@ -13,6 +13,8 @@ spec:
     - name: redis
       image: redis:8.10.2-trixie
       args: [--maxmemory, 100mb, --maxmemory-policy, volatile-ttl]
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
 ---
 apiVersion: v1
 kind: Service
@@ -28,13 +30,15 @@ metadata:
   name: rabbitmq
   labels: {app: rabbitmq}
 spec:
-  enableServiceLinks: false # RABBITMQ_PORT and the like mean something else to RabbitMQ
+  enableServiceLinks: false # RabbitMQ would take variables such as RABBITMQ_PORT for settings
   containers:
     - name: rabbitmq
       image: rabbitmq:4.3.8
       env:
         - {name: RABBITMQ_DEFAULT_USER, value: kvcore}
         - {name: RABBITMQ_DEFAULT_PASS, value: trial}
+      resources:
+        requests: {cpu: 250m, memory: 384Mi}
 ---
 apiVersion: v1
 kind: Service
@@ -56,6 +60,8 @@ spec:
       env:
         - {name: POSTGRES_USER, value: kvcore}
         - {name: POSTGRES_PASSWORD, value: trial}
+      resources:
+        requests: {cpu: 250m, memory: 256Mi}
 ---
 apiVersion: v1
 kind: Service
