@@ -64,6 +64,7 @@ from kvcore.backends import (
     require,
     slots,
 )
+from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.tracer import Span, SpanKind, Tracer, TracerFactory
@@ -110,14 +111,13 @@ from kvcore.node.writes.checks import ProposedWrite
 from kvcore.node.writes.requests import ABSENT, PRESENT, Condition, Write, WriteResult
 from kvcore.system.backoff import exponential_delays
 from kvcore.system.certificates import load_tls_context
-from kvcore.system.environment import LOCAL_URL
 from kvcore.system.reloading import ReloadedFile, ReloadedFiles
 from kvcore.system.secret import Secret
 from kvcore.wire.decoding import convert, json_decoder, msgpack_decoder
 from kvcore.wire.idempotency import RESULT_TTL_S
 
 if TYPE_CHECKING:
-    from kvcore.cli._connection import TokenFile, Url, open_client
+    from kvcore.cli._connection import Connection, connected
     from kvcore.cli._output import AsJson, format_table, print_message, progress_bar, show
     from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
     from kvcore.config.settings import Settings
@@ -128,11 +128,12 @@ __all__ = (
     "ABSENT",
     "JSON",
     "LARGE_VALUE_BYTES",
-    "LOCAL_URL",
     "MAX_KEY_BYTES",
     "MAX_READ_BYTES",
+    "MUST_AGREE",
     "PRESENT",
     "RESULT_TTL_S",
+    "SHOULD_AGREE",
     "STORE_UNKNOWN",
     "ZERO",
     "AcceptedWrites",
@@ -157,6 +158,7 @@ __all__ = (
     "Condition",
     "ConditionFailedError",
     "ConfigFile",
+    "Connection",
     "DeadLetter",
     "Delivery",
     "Diagnosis",
@@ -219,7 +221,6 @@ __all__ = (
     "Store",
     "StoreIdentity",
     "StoreWrapper",
-    "TokenFile",
     "Tracer",
     "TracerFactory",
     "Transaction",
@@ -227,11 +228,11 @@ __all__ = (
     "UnreadableEntry",
     "UnreadableValueError",
     "UnsupportedError",
-    "Url",
     "Version",
     "Write",
     "WriteResult",
     "build_change_record",
+    "connected",
     "convert",
     "derive_store_id",
     "evaluate_mutation",
@@ -246,7 +247,6 @@ __all__ = (
     "may_use_schema",
     "msgpack_decoder",
     "oldest_write_ms",
-    "open_client",
     "print_message",
     "progress_bar",
     "read_oldest_version",
@@ -260,9 +260,8 @@ __all__ = (
 )
 
 _LAZY: Final = {
-    "TokenFile": "kvcore.cli._connection",
-    "Url": "kvcore.cli._connection",
-    "open_client": "kvcore.cli._connection",
+    "Connection": "kvcore.cli._connection",
+    "connected": "kvcore.cli._connection",
     "AsJson": "kvcore.cli._output",
     "format_table": "kvcore.cli._output",
     "print_message": "kvcore.cli._output",

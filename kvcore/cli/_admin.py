@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvcore.cli._arguments import Yes, confirm
-from kvcore.cli._connection import TokenFile, Url, format_error, open_client
+from kvcore.cli._connection import Connection, connected, format_error
+from kvcore.cli._options import Yes, confirm
 from kvcore.cli._output import (
     AsJson,
     ExitCode,
@@ -25,7 +25,6 @@ from kvcore.cli._output import (
     show,
 )
 from kvcore.errors import UnavailableError
-from kvcore.system.environment import LOCAL_URL
 
 if TYPE_CHECKING:
     from kvcore.client import Client, DeadLetter
@@ -44,9 +43,10 @@ dead_letters = typer.Typer(
 )
 
 
-def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+@connected
+def health(connection: Connection, as_json: AsJson = False) -> None:
     """Show the health of a node and its tiers. If it is unhealthy, the exit code is 1."""
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         state = client.health()
     heading = escape_line(f"{state.status}: node {state.node}, profile {state.profile}, kvcore {state.version}")
     rows = [
@@ -60,21 +60,23 @@ def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
         raise typer.Exit(ExitCode.FAILED)
 
 
-def purge(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+@connected
+def purge(connection: Connection, as_json: AsJson = False) -> None:
     """Remove expired values and old tombstones from the store.
 
     Nodes also do this every second. A deleted or expired key leaves a tombstone, which is kept for up to
     store.retention_s. The token needs the scope admin.
     """
-    with open_client(url, token_file) as client, progress_bar("values and tombstones removed") as update_progress:
+    with connection.open() as client, progress_bar("values and tombstones removed") as update_progress:
         removed = client.admin.purge(update_progress)
     show({"removed": removed}, f"removed {removed}", as_json=as_json)
 
 
 @cache.command("stats")
-def cache_stats(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+@connected
+def cache_stats(connection: Connection, as_json: AsJson = False) -> None:
     """Show the size and the hit rate of the cache."""
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         stats = client.cache_stats()
     rows = [
         ("keys", _format_usage(stats.keys_count, stats.max_keys_limit)),
@@ -96,26 +98,28 @@ def _format_hit_rate(hits: int, misses: int, rate: float) -> str:
 
 
 @cache.command("clear")
-def clear_cache(url: Url = LOCAL_URL, token_file: TokenFile = None, yes: Yes = False, as_json: AsJson = False) -> None:
+@connected
+def clear_cache(connection: Connection, yes: Yes = False, as_json: AsJson = False) -> None:
     """Clear the cache of all nodes that share it.
 
     No data is lost, but reads go to the store until the cache is full again. The token needs the scope admin.
     """
-    confirm(f"Clear the cache of {url}? Reads will go to the store until it is full again.", yes=yes)
-    with open_client(url, token_file) as client:
+    confirm(f"Clear the cache of {connection.url}? Reads will go to the store until it is full again.", yes=yes)
+    with connection.open() as client:
         client.admin.clear_cache()
     show({"detail": "cleared"}, "cleared", as_json=as_json)
 
 
 @queue.command("stats")
-def queue_stats(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+@connected
+def queue_stats(connection: Connection, as_json: AsJson = False) -> None:
     """Show the messages in the queue, the workers, the dead letters and the lag.
 
     The lag is the time that an accepted write takes from the node to the store. If it cannot be measured within 5
     seconds, the exit code is 1: no worker is running, or the store is down. The token needs the scope admin.
     """
     lag_s, failure = None, ""
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         stats = client.admin.queue()
         try:
             lag_s = client.admin.lag()
@@ -148,14 +152,14 @@ All = Annotated[bool, typer.Option("--all", help="All dead letters.")]
 
 
 @dead_letters.command("list")
+@connected
 def list_dead_letters(
+    connection: Connection,
     limit: Annotated[int, typer.Option(metavar="N", min=1, max=_MAX_DEAD_LETTERS, help="Print at most N.")] = 100,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """List the dead letters with the reasons, the oldest first. The token needs the scope admin."""
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         letters = client.admin.dead_letters(limit)
     rows = [("ID", "KEY", "OP", "BYTES", "VERSION", "REASON")]
     rows += [
@@ -173,15 +177,15 @@ def list_dead_letters(
 
 
 @dead_letters.command("show")
+@connected
 def show_dead_letter(
+    connection: Connection,
     id: Annotated[str, typer.Argument(metavar="ID", show_default=False)],  # noqa: A002 - the name in the API
     output: ValueFile = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Show a dead letter with its value. If it does not exist, the exit code is 3."""
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         letter = client.admin.dead_letter(id)
     if letter is None:
         print_message(f"the dead letter {id!r} does not exist; it may have been replayed or discarded")
@@ -195,11 +199,11 @@ def show_dead_letter(
 
 
 @dead_letters.command()
+@connected
 def replay(
+    connection: Connection,
     ids: Ids = None,
     select_all: All = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Put dead letters back on the queue.
@@ -212,24 +216,24 @@ def replay(
     kvctl dead-letters replay --all
     """
     _require_ids_or_all(ids, select_all=select_all)
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         _settle(client, client.admin.replay, "replayed", ids, as_json=as_json)
 
 
 @dead_letters.command()
+@connected
 def discard(
+    connection: Connection,
     ids: Ids = None,
     select_all: All = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     yes: Yes = False,
     as_json: AsJson = False,
 ) -> None:
     """Delete dead letters. Their values are lost."""
     _require_ids_or_all(ids, select_all=select_all)
     description = "ALL dead letters" if select_all else f"{len(ids or ())} dead letters"
-    confirm(f"Delete {description} at {url}? Their values will be lost.", yes=yes)
-    with open_client(url, token_file) as client:
+    confirm(f"Delete {description} at {connection.url}? Their values will be lost.", yes=yes)
+    with connection.open() as client:
         _settle(client, client.admin.discard, "discarded", ids, as_json=as_json)
 
 
@@ -258,9 +262,9 @@ def _settle(
 
 
 def _all_ids(client: Client) -> Iterator[Sequence[str]]:
-    """Yield the ids of all dead letters in parts, each of which the caller settles before the next.
+    """Yield the ids of all dead letters in pages. The caller must replay or discard a page before it takes the next.
 
-    A letter that comes back because the store rejects it again is yielded only once, or this might never end.
+    If the store rejects a replayed write again, its new dead letter is skipped, because the loop would never end.
     """
     seen: set[tuple[str, str]] = set()
     while letters := [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +12,7 @@ from itertools import pairwise
 from typing import Annotated, Any, Final
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from kvcore import __version__
 from kvcore.cli import (
@@ -27,59 +28,62 @@ from kvcore.cli import (
     _prefixes,
     _store,
     _token,
-    _top,
     _transfer,
     _watch,
 )
-from kvcore.cli._arguments import FreeTextCommand
-from kvcore.cli._habits import COMMAND_HINTS, OPTION_HINTS, SYNONYMS, refuse_host_option, translate_command
-from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
+from kvcore.cli._output import ExitCode, escape_controls, print_message, write
 from kvcore.cli._status import status
-from kvcore.cli._tls import TLS_OPTIONS, add_tls_options
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError, NotInHistoryError, copy_error
 from kvcore.system.environment import get_kvcore_variables
 from kvcore.system.secret import Secret, redact, register_secrets
 
 __all__ = ("app",)
 
-_LEADING_OPTIONS: Final = {"--url": 2, "--token-file": 2, "--json": 1} | {option.opts[0]: 2 for option in TLS_OPTIONS}
-"""The options that can also come before their command, with the number of words that each has."""
+_ALIASES: Final = {"set": "put", "del": "delete", "ls": "list"}
+_KEY_COMMANDS: Final = {
+    "get",
+    "put",
+    "delete",
+    "increment",
+    "merge",
+    "expire",
+    "list",
+    "du",
+    "watch",
+    "history",
+    "revert",
+    "erase-history",
+}
+_NEGATIVE_NUMBER: Final = re.compile(r"-\.?[0-9][0-9.eE+-]*")
 
 
 @contextmanager
-def _edit_usage_errors(ctx: Any) -> Iterator[None]:
-    """Add hints to the errors that typer prints itself, and hide passwords in the arguments that they quote."""
+def _hide_passwords() -> Iterator[None]:
+    """Hide passwords and escape control characters in the usage errors that Typer prints, which quote arguments."""
     try:
         yield
     except Exception as error:  # the class is Click's or Typer's, depending on the version of Typer
         if hasattr(error, "format_message") and hasattr(error, "message"):
-            message = escape_controls(redact(error.message))
-            if ctx.meta.get("kvcore.may_have_password") and "unexpected extra argument" in message:
-                message = "Got unexpected extra arguments. They may have a password, so they are not shown."
-            if message.startswith("No such option") and (hint := OPTION_HINTS.get(getattr(error, "option_name", ""))):
-                raise copy_error(error, message=f"{message.rstrip('.')}. {hint}", possibilities=None) from None
-            raise copy_error(error, message=message) from None
+            raise copy_error(error, message=escape_controls(redact(error.message))) from None
         raise
 
 
-def _only_selects(command: Any) -> bool:
-    """Return True for a group that passes nothing to its commands.
+class NumberCommand(TyperCommand):
+    """A command whose argument can be a negative number, as in `kvctl increment stock -5`."""
 
-    The group of a plugin can have options of its own.
-    """
-    return isinstance(command, RootGroup) or (isinstance(command, TyperGroup) and not command.params)
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Take a negative number for an argument. A mistyped option is then refused as one argument too many."""
+        ctx.ignore_unknown_options = any(map(_NEGATIVE_NUMBER.fullmatch, args))
+        ctx.help_option_names = ["--help"]  # `kvctl put key -h` must not exit with 0 without having written
+        return super().parse_args(ctx, args)
 
 
 class RootGroup(TyperGroup):
     """The command `kvctl` itself.
 
-    It loads plugins only to list all commands, or to find one that is not its own. So a broken or slow plugin does not
-    affect the other commands.
+    It loads plugins only to list all commands, or to find a command that is not built in. So a broken or slow plugin
+    does not affect the built-in commands.
     """
-
-    def __init__(self, **kwargs: Any) -> None:
-        super().__init__(**kwargs)
-        add_tls_options(self)
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command. Errors of kvcore are printed as one line."""
@@ -96,51 +100,21 @@ class RootGroup(TyperGroup):
             sys.exit(ExitCode.USAGE)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Remember the passwords in the arguments, and refuse arguments that are not valid UTF-8."""
+        """Register the passwords in the arguments, so that no message shows them. Refuse invalid UTF-8."""
         register_secrets(get_kvcore_variables(os.environ))
-        if not ctx.resilient_parsing:  # which is set during shell completion
-            args = self._translate(ctx, args)
-        if args and not isinstance(self.commands.get(args[0]), FreeTextCommand):  # a key may look like user:name@host
+        if args and _ALIASES.get(args[0], args[0]) not in _KEY_COMMANDS:  # a key may look like user:name@host
             for previous, text in pairwise(["", *args]):
-                register_secrets(Secret(text) if previous.endswith(("password", "password=")) else text)
-        ctx.meta["kvcore.may_have_password"] = any("://" in text or "password" in text for text in args)
+                # If a password has a space and no quotes, the shell splits it, and its end is the next argument.
+                follows_password = "password" in previous or ("://" in previous and "@" in text and "://" not in text)
+                register_secrets(Secret(text) if follows_password and not text.startswith("--") else text)
         for text in args:
             text.encode()
-        with _edit_usage_errors(ctx):
+        with _hide_passwords():
             return super().parse_args(ctx, args)
-
-    def _translate(self, ctx: Any, args: list[str]) -> list[str]:
-        """Return the arguments with the command's own name first, followed by the options that came before it."""
-        command: Any = self
-        names: list[str] = []
-        options: list[str] = []
-        while args and _only_selects(command):
-            word, name = args[0], args[0].lower()
-            if length := _LEADING_OPTIONS.get(word.partition("=")[0]):
-                length = 1 if "=" in word else length
-                options, args = options + args[:length], args[length:]
-            elif word == "--" and options:
-                args = args[1:]
-            elif word.startswith("-"):
-                if word == "-h" and args[1:] and (args[2:] or args[1] not in command.commands):
-                    refuse_host_option(ctx, args[1])
-                break
-            elif command is self and name in SYNONYMS:
-                args = translate_command(ctx, name, args[1:])
-            elif subcommand := command.get_command(ctx, name):
-                command, names, args = subcommand, [*names, name], args[1:]
-            elif subcommand := command.get_command(ctx, word):  # of a plugin, with capitals
-                command, names, args = subcommand, [*names, word], args[1:]
-            elif command is self and name in COMMAND_HINTS:
-                ctx.fail(f"No such command {name!r}. {COMMAND_HINTS[name]}")
-            else:
-                break
-        # A group has none of these options. Without them, typer names the unknown or missing command.
-        return [*names, *args] if _only_selects(command) else [*names, *options, *args]
 
     def invoke(self, ctx: Any) -> Any:
         """Run the subcommand."""
-        with _edit_usage_errors(ctx):
+        with _hide_passwords():
             return super().invoke(ctx)
 
     def list_commands(self, ctx: Any) -> list[str]:
@@ -148,15 +122,15 @@ class RootGroup(TyperGroup):
         return [*super().list_commands(ctx), *sorted(self._plugin_commands)]
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """Return a command, or None if it does not exist."""
-        return super().get_command(ctx, cmd_name) or self._plugin_commands.get(cmd_name)
+        """Return the command with this name or alias, or None."""
+        return super().get_command(ctx, _ALIASES.get(cmd_name, cmd_name)) or self._plugin_commands.get(cmd_name)
 
     @cached_property
     def _plugin_commands(self) -> dict[str, TyperGroup]:
         from kvcore.registry import PluginRegistry
 
         registry = PluginRegistry()  # calls no hooks, so that `kvctl --help` works even if a node would not start
-        commands = _config.build_plugin_commands(registry, {*self.commands, *SYNONYMS})
+        commands = _config.build_plugin_commands(registry, {*self.commands, *_ALIASES})
         for broken in registry.broken:
             print_message(str(broken))
         return commands
@@ -174,10 +148,9 @@ app = typer.Typer(
     kvctl serve                          run a node at 127.0.0.1:8000
     kvctl put greeting hello             write a key; set, del and ls work too
     kvctl get greeting                   read it
-    kvctl --url 10.0.0.1:8000 list       list the keys of another node
+    kvctl list --url 10.0.0.1:8000       list the keys of another node
     kvctl config show                    show all settings
     kvctl status                         show all nodes, workers and servers
-    kvctl top                            measure what a node does
     kvctl doctor --profile production    check the servers of cache, queue and store
     """,
     no_args_is_help=True,
@@ -187,26 +160,25 @@ app = typer.Typer(
 )
 app.command()(_node.serve)
 app.command()(_node.worker)
-app.command(cls=FreeTextCommand)(_keys.get)
-app.command(cls=FreeTextCommand)(_keys.put)
-app.command(cls=FreeTextCommand)(_keys.delete)
-app.command(cls=FreeTextCommand)(_patches.increment)
-app.command(cls=FreeTextCommand)(_patches.merge)
-app.command(cls=FreeTextCommand)(_patches.expire)
-app.command("list", cls=FreeTextCommand)(_keys.list_keys)
-app.command(cls=FreeTextCommand)(_prefixes.du)
-app.command(cls=FreeTextCommand)(_watch.watch)
+app.command()(_keys.get)
+app.command(cls=NumberCommand)(_keys.put)
+app.command()(_keys.delete)
+app.command(cls=NumberCommand)(_patches.increment)
+app.command()(_patches.merge)
+app.command()(_patches.expire)
+app.command("list")(_keys.list_keys)
+app.command()(_prefixes.du)
+app.command()(_watch.watch)
 app.command()(_history.undo)
-app.command(cls=FreeTextCommand)(_history.history)
-app.command(cls=FreeTextCommand)(_history.revert)
-app.command(cls=FreeTextCommand)(_history.erase_history)
+app.command()(_history.history)
+app.command()(_history.revert)
+app.command()(_history.erase_history)
 app.command()(_batch.batch)
 app.command()(_lock.lock)
 app.command()(_transfer.export)
 app.command("import")(_transfer.import_keys)
 app.command()(status)
 app.command()(_admin.health)
-app.command()(_top.top)
 app.command()(_doctor.doctor)
 app.command()(_admin.purge)
 app.command()(_config.plugins)
@@ -218,19 +190,9 @@ app.add_typer(_config.app)
 app.add_typer(_token.app)
 
 
-@app.command()
-def version(as_json: AsJson = False) -> None:
-    """Print the version of kvcore.
-
-    \b
-    kvctl version
-    """
-    show({"version": __version__}, f"kvcore {__version__}", as_json=as_json)
-
-
 def _print_version(enabled: bool) -> None:
     if enabled:
-        version()
+        write(f"kvcore {__version__}\n".encode())
         raise typer.Exit
 
 

@@ -11,11 +11,10 @@ import msgspec
 import typer
 from msgspec import UNSET
 
-from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
-from kvcore.cli._key_options import Ack, IdempotencyKey, NoCache, describe_write, resolve_idempotency_key
+from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, Connection, connected, format_error
+from kvcore.cli._options import Ack, IdempotencyKey, NoCache, describe_write, resolve_idempotency_key
 from kvcore.cli._output import ExitCode, print_message, progress_bar, show, value_to_dict
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, ValueGoneError
-from kvcore.system.environment import LOCAL_URL
 from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
@@ -31,14 +30,14 @@ _UNKNOWN_OUTCOME_HINT: Final = (
 )
 
 
+@connected
 def batch(
+    connection: Connection,
     file: Annotated[str, typer.Argument(metavar="FILE", show_default=False, help="The file, or '-' for stdin.")],
     atomic: Annotated[bool, typer.Option("--atomic", help="Run all lines as one transaction.")] = False,
     idempotency_key: IdempotencyKey = None,
     ack: Ack = None,
     no_cache: NoCache = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
 ) -> None:
     """Run many operations from a file.
 
@@ -64,14 +63,14 @@ def batch(
         if ack == "accepted":
             raise typer.BadParameter("a transaction is always stored", param_hint="--ack")
         with Source(file) as source:
-            _run_transaction(list(read_lines(source.text)), idempotency_key, url, token_file)
+            _run_transaction(list(read_lines(source.text)), idempotency_key, connection)
         return
     if idempotency_key is not None:
         raise typer.BadParameter("it needs --atomic", param_hint="--idempotency-key")
     failures = total = last_line = 0
     with (
         Source(file) as source,
-        open_client(url, token_file, unknown_outcome_hint=_UNKNOWN_OUTCOME_HINT) as client,
+        connection.open(unknown_outcome_hint=_UNKNOWN_OUTCOME_HINT) as client,
         progress_bar("operations done", hidden=sys.stdout.isatty()) as update_progress,
     ):
         records = read_lines(source.text)
@@ -84,7 +83,7 @@ def batch(
                     show(_result_to_dict(operation, result), "", as_json=True)
                     failures += isinstance(result, KvcoreError) and not isinstance(result, ValueGoneError)
                 update_progress(total)
-        except BaseException:  # also if `head` has closed the pipe, which causes no other message
+        except BaseException:  # includes a pipe that `head` has closed, for which nothing else is printed
             print_message(f"stopped after {total:,} operations; continue with line {last_line + 1}")
             raise
     if failures:
@@ -92,13 +91,13 @@ def batch(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _run_transaction(records: list[Record], idempotency_key: str | None, url: str, token_file: TokenFile) -> None:
+def _run_transaction(records: list[Record], idempotency_key: str | None, connection: Connection) -> None:
     from kvcore.client import Check, Get
 
     operations = [_parse_operation(record) for record in records]
     is_write = any(not isinstance(operation, Get | Check) for operation in operations)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=is_write)
-    with open_client(url, token_file, unknown_outcome_hint=hint) as client:
+    with connection.open(unknown_outcome_hint=hint) as client:
         try:
             results: Sequence[Any] = client.transaction(operations, idempotency_key=effective_key)
         except ValueGoneError as error:

@@ -15,8 +15,8 @@ import typer
 from typer.core import TyperGroup
 from typer.main import get_group
 
-from kvcore.cli._output import AsJson, format_table, print_message, show
-from kvcore.cli._tls import add_tls_options
+from kvcore.cli._output import AsJson, format_table, print_message, show, write
+from kvcore.cli.files import is_stdout, is_stream
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError, PluginError, SettingsError
 from kvcore.system.extras import require_server
@@ -101,7 +101,7 @@ async def _open_authenticator(resolved: ResolvedSettings, plugins: PluginRegistr
 
 @app.command()
 def init(
-    file: Annotated[Path, typer.Argument(help="The file to create.")] = Path("kvcore.toml"),
+    file: Annotated[Path, typer.Argument(help="The file to create, or '-' for stdout.")] = Path("kvcore.toml"),
     profile: Annotated[str, typer.Option(help="The profile: memory, embedded or production.")] = "embedded",
     force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
     as_json: AsJson = False,
@@ -113,8 +113,11 @@ def init(
     kvctl config init /etc/kvcore.toml --profile production
     """
     text = _build_template(profile)
+    if is_stdout(file):
+        write(text.encode())
+        return
     try:
-        with file.open("w" if force else "x", encoding="utf-8") as out:
+        with file.open("w" if force or is_stream(file) else "x", encoding="utf-8") as out:
             out.write(text)
     except FileExistsError:
         raise SettingsError(f"{file} exists already. Overwrite it with --force, or choose another name") from None
@@ -139,7 +142,7 @@ def _build_template(profile: str) -> str:
     values = resolve(plugins, file=Path(os.devnull), environment={}, flags={"profile": profile}).flatten()
     lines = [_HEADER, f"profile = {format_toml(profile)}"]
     for section, settings in groupby(describe(plugins)[1:], lambda setting: setting.path.rpartition(".")[0]):
-        # The table of a plugin turns it on, even if it is empty.
+        # Even an empty table would turn its plugin on, so the table is commented out.
         lines += ["", f"# [{section}]" if section.startswith("plugins.") else f"[{section}]"]
         for setting in settings:
             lines += textwrap.wrap(setting.description, 110, initial_indent="# ", subsequent_indent="# ")
@@ -171,7 +174,7 @@ def format_toml(value: Any) -> str:
 
 
 def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) -> dict[str, TyperGroup]:
-    """Return the command groups of plugins by name. Invalid ones are marked as broken and left out."""
+    """Return the command groups of plugins by name. Invalid groups are marked as broken and left out."""
     commands: dict[str, TyperGroup] = {}
     try:
         groups = registry.collect("kvcore_commands")
@@ -184,7 +187,6 @@ def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) ->
             continue
         try:
             commands[name] = get_group(group)
-            add_tls_options(commands[name])
         except Exception as error:  # noqa: BLE001 - Typer evaluates the plugin's annotations
             registry.add_broken(plugin, f"the command {name!r} is invalid: {error}")
     return commands

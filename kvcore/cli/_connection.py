@@ -1,19 +1,20 @@
-"""The connection to a node: its URL, the token, and errors that say what to do."""
+"""The connection to a node: its options, and errors that say what to do."""
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
+from dataclasses import dataclass
+from functools import cached_property, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 from urllib.parse import urlsplit
 
 import typer
 
-from kvcore.cli._tls import load_ssl_context
 from kvcore.errors import (
     AccessError,
     KvcoreError,
@@ -23,31 +24,31 @@ from kvcore.errors import (
     UnsupportedError,
     WrongTypeError,
 )
-from kvcore.system.environment import LOCAL_URL, TOKEN_VARIABLE, URL_VARIABLE, decode_text
-
-if TYPE_CHECKING:
-    from kvcore.client import Client, Retries
-
-__all__ = (
-    "READ_FIRST_HINT",
-    "RETRY_HINT",
-    "TokenFile",
-    "Url",
-    "complete_urls",
-    "format_error",
-    "open_client",
-    "read_token",
+from kvcore.system.environment import (
+    CLIENT_CERT_VARIABLE,
+    CLIENT_KEY_VARIABLE,
+    LOCAL_URL,
+    TOKEN_VARIABLE,
+    URL_VARIABLE,
+    decode_text,
 )
 
+if TYPE_CHECKING:
+    from kvcore.client import Client, Retries, TlsContext
+
+__all__ = ("READ_FIRST_HINT", "RETRY_HINT", "Connection", "complete_url", "connected", "format_error")
+
+RETRY_HINT: Final = "it is safe to send it again"
+READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
+"""What to do if a conditional write without an idempotency key has an unknown outcome."""
 _ADDRESS: Final = re.compile(r"(?P<host>\[[^\]]+\]|[^:/]*)(?::(?P<port>[0-9]+))?(?P<path>/.*)?")
 
 
 def complete_url(text: str) -> str:
     """Return the URL for an address without a scheme, such as `host:9000`, `host` or `:9000`.
 
-    Return other text unchanged.
-
-    The default host and port are those of `kvctl serve`. The scheme is https for port 443, and http otherwise.
+    The default host and port are those of `kvctl serve`. The scheme is https for port 443, and http otherwise. Text
+    that is not such an address is returned unchanged.
     """
     match = _ADDRESS.fullmatch(f":{text}" if text.isdigit() else text)
     if match is None or not (match["host"] or match["port"]):
@@ -57,59 +58,106 @@ def complete_url(text: str) -> str:
     return f"{scheme}://{match['host'] or local.hostname}:{match['port'] or local.port}{match['path'] or ''}"
 
 
-def complete_urls(texts: list[str] | None) -> list[str]:
-    """Return `complete_url` of each value of a repeated option."""
-    return [complete_url(text) for text in texts or ()]
+def _file_option(text: str, variable: str | None = None) -> Any:
+    return typer.Option(metavar="FILE", help=text, envvar=variable)
 
 
-Url = Annotated[
-    str, typer.Option("--url", envvar=URL_VARIABLE, callback=complete_url, help="The URL or HOST:PORT of the node.")
-]
-TokenFile = Annotated[
-    Path | None,
-    typer.Option(
-        "--token-file",
-        metavar="FILE",
-        help=f"A file that contains the token for the node. Default: the token in {TOKEN_VARIABLE}, if it is set.",
-    ),
-]
+@dataclass(frozen=True, kw_only=True)
+class Connection:
+    """How to reach a node. Each field is an option of the commands that have the decorator `connected`."""
 
-RETRY_HINT: Final = "it is safe to send it again"
-READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
-"""What to do if a conditional write without an idempotency key has an unknown outcome."""
+    url: Annotated[
+        str, typer.Option("--url", envvar=URL_VARIABLE, callback=complete_url, help="The URL or HOST:PORT of the node.")
+    ] = LOCAL_URL
+    # No option takes the token itself, because every user of the machine can see the arguments of a process.
+    token_file: Annotated[
+        Path | None, _file_option(f"A file with the token. Default: the token in {TOKEN_VARIABLE}.")
+    ] = None
+    ca_file: Annotated[str | None, _file_option("The certificate of the node's CA. Default: SSL_CERT_FILE.")] = None
+    client_cert_file: Annotated[str | None, _file_option("A client certificate.", CLIENT_CERT_VARIABLE)] = None
+    client_key_file: Annotated[str | None, _file_option("Its private key.", CLIENT_KEY_VARIABLE)] = None
 
+    @contextmanager
+    def open(
+        self, *, unknown_outcome_hint: str | Callable[[], str] = RETRY_HINT, retries: Retries | None = None
+    ) -> Iterator[Client]:
+        """Yield a client of the node, and add advice to the errors that leave the context.
 
-@contextmanager
-def open_client(
-    url: str,
-    token_file: Path | None,
-    *,
-    unknown_outcome_hint: str | Callable[[], str] = RETRY_HINT,
-    retries: Retries | None = None,
-) -> Iterator[Client]:
-    """Yield a client of the node. Errors in the context get a hint, for `unknown_outcome_hint` see `format_error`.
+        `unknown_outcome_hint` is the advice for a write that may have been applied. Pass a function if the advice
+        depends on a request that the command chooses later.
+        """
+        from kvcore.client import Client
 
-    A function returns that hint after the error, for a command that chooses its request in the context.
-    """
-    from kvcore.client import Client
+        with Client(self.url, token=self.token, retries=retries, ssl_context=self.load_tls(self.url)) as client:
+            try:
+                yield client
+            except KvcoreError as error:
+                hint = unknown_outcome_hint if isinstance(unknown_outcome_hint, str) else unknown_outcome_hint()
+                text = format_error(error, unknown_outcome_hint=hint)
+                if isinstance(error, UnauthenticatedError) and self.token is not None:
+                    source = self.token_file or TOKEN_VARIABLE
+                    text = f"the node does not accept the token from {source}: it is wrong, expired or revoked"
+                raise error.with_message(text) from error.__cause__
 
-    token = read_token(token_file)
-    with Client(url, token=token, retries=retries, ssl_context=load_ssl_context(url)) as client:
+    @cached_property  # a command may open two clients, but a pipe can be read only once
+    def token(self) -> str | None:
+        """The token. Raises SettingsError if its file cannot be read, or does not contain text."""
+        if self.token_file is None:
+            return os.environ.get(TOKEN_VARIABLE) or None
         try:
-            yield client
-        except KvcoreError as error:
-            hint = unknown_outcome_hint if isinstance(unknown_outcome_hint, str) else unknown_outcome_hint()
-            text = format_error(error, unknown_outcome_hint=hint)
-            if isinstance(error, UnauthenticatedError) and token is not None:
-                text = f"the node does not accept the token from {token_file or TOKEN_VARIABLE}: it is wrong, expired or revoked"
-            raise error.with_message(text) from error.__cause__
+            return decode_text(self.token_file.read_bytes()).encode("ascii").decode().strip()
+        except OSError as error:
+            raise SettingsError(f"cannot read the token file {self.token_file}: {error.strerror}") from None
+        except UnicodeError:
+            raise SettingsError(f"the token file {self.token_file} must contain a token and nothing else") from None
+
+    def load_tls(self, url: str) -> TlsContext | None:
+        """Return the certificates for a URL, or None if the URL has no TLS or no option names a certificate.
+
+        Raises:
+            SettingsError: a file cannot be used, or there is `--ca-file` for a URL without TLS.
+        """
+        if url.lower().startswith("https:"):
+            return self._tls
+        if self.ca_file:  # the user expects TLS, but the token would go out in clear text
+            raise SettingsError("--ca-file needs a URL that begins with https://")
+        return None
+
+    @cached_property
+    def _tls(self) -> TlsContext | None:
+        from kvcore.client import TlsContext
+
+        if not (self.ca_file or self.client_cert_file or self.client_key_file):
+            return None
+        return TlsContext(ca_file=self.ca_file, cert_file=self.client_cert_file, key_file=self.client_key_file)
+
+
+_OPTIONS: Final = inspect.signature(Connection, eval_str=True).parameters
+
+
+def connected(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options of `Connection`. The command gets their values as its parameter `connection`.
+
+    If the command has its own parameter with the name of such an option, that parameter replaces the option.
+    """
+    own = dict(inspect.signature(command, eval_str=True).parameters)
+    del own["connection"]
+    added = {name: option for name, option in _OPTIONS.items() if name not in own}
+
+    @wraps(command)
+    def run(**values: Any) -> None:
+        connection = Connection(**{name: values.pop(name) for name in added})
+        command(connection=connection, **values)
+
+    # Typer builds the options from the signature and the annotations.
+    parameters = own | added
+    vars(run)["__signature__"] = inspect.Signature(list(parameters.values()))
+    run.__annotations__ = {name: parameter.annotation for name, parameter in parameters.items()}
+    return run
 
 
 def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) -> str:
-    """Return an error with what the user can do.
-
-    `unknown_outcome_hint` says that for a write whose outcome is unknown.
-    """
+    """Return the message of an error with advice. `unknown_outcome_hint` is for a write that may have been applied."""
     # The client's message for a 401 names its own argument, which kvctl does not have.
     text = "the node requires a valid token" if isinstance(error, UnauthenticatedError) else str(error)
     if error.outcome == "unknown":
@@ -125,23 +173,3 @@ def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) 
     if isinstance(error, WrongTypeError):
         return f"{text}. `kvctl put` stores text: add --json-value to store a number or an object"
     return text
-
-
-def read_token(file: Path | None) -> str | None:
-    """Return the token. It is never an argument, because all users of the machine can see these.
-
-    Raises:
-        SettingsError: the file cannot be read, or does not contain text.
-    """
-    if file is None:
-        return os.environ.get(TOKEN_VARIABLE) or None
-    try:
-        content = _read_pipe(file) if file.is_fifo() else file.read_bytes()
-        return decode_text(content).encode("ascii").decode().strip()
-    except OSError as error:
-        raise SettingsError(f"cannot read the token file {file}: {error.strerror}") from None
-    except UnicodeError:
-        raise SettingsError(f"the token file {file} must contain a token and nothing else") from None
-
-
-_read_pipe: Final = cache(Path.read_bytes)  # a command may open two clients, but a pipe can be read only once

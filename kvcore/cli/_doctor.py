@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvcore.cli._connection import TokenFile, complete_urls, read_token
+from kvcore.cli._connection import Connection, complete_url, connected
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.system.secret import redact_all
@@ -19,17 +19,18 @@ if TYPE_CHECKING:
 __all__ = ("doctor",)
 
 
+@connected
 def doctor(
+    connection: Connection,
     url: Annotated[
         list[str] | None,
         typer.Option(
             "--url",
             metavar="URL",
-            callback=complete_urls,
+            parser=complete_url,
             help="A running node or worker to check. Can be repeated. Settings are compared among those that you name.",
         ),
     ] = None,
-    token_file: TokenFile = None,
     store: StoreUrl = None,
     cache: CacheUrl = None,
     queue: QueueUrl = None,
@@ -44,8 +45,8 @@ def doctor(
     It does not change any data, and no node has to run.
 
     With --url it checks running nodes and workers: their health, whether their settings and clocks agree, and whether
-    writes reach the store. With a token of the scope admin it checks more, also the other processes of the cluster
-    view. Add --store, --profile, --config or --set to check the servers too.
+    writes reach the store. With a token of the scope admin, it checks every process that `kvctl status` shows.
+    Add --store, --profile, --config or --set to check the servers too.
 
     \b
     kvctl doctor --profile production
@@ -64,7 +65,7 @@ def doctor(
         from kvcore.cli._snapshots import take_snapshots
 
         print_message("checking nodes and workers")
-        sections += diagnose(asyncio.run(take_snapshots(url, read_token(token_file))))
+        sections += diagnose(asyncio.run(take_snapshots(url, connection)))
     sections = redact_all(sections)
     show(sections, escape_controls("\n".join(map(_format_section, sections))), as_json=as_json)
     errors = sum(finding.level == "error" for section in sections for finding in section.findings)

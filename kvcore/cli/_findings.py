@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from itertools import chain
+from typing import Final, Literal
 
 import msgspec
 
@@ -21,16 +21,8 @@ __all__ = ("NodeFindings", "diagnose")
 
 _HIGH_LAG_S: Final = 10.0
 _HIGH_SKEW_S: Final = 1.0
-_CLUSTER_WIDE_SETTINGS: Final = re.compile(
-    r"limits\.(max_key_bytes|max_value_bytes|batch_operations|batch_bytes)"
-    r"|cache\.(missing_)?ttl_s|store\.\w+_retention_s|clock\.max_ahead_s|auth\.mode"
-)
-"""Settings that must be the same on all nodes, because otherwise the response depends on which node is asked."""
-_DATA_LOCATION_SETTINGS: Final = re.compile(
-    r"(cache|queue|store)\.(backend"
-    r"|\w+\.(?!hosts?$|urls?$|path$|sentinels$|tls$|heartbeat_s$|\w*(username|password|connections|timeout_s|_file)$)\w+)"
-)
-"""Settings that say where data is stored. Those about the connection may differ from node to node."""
+_LEVELS: Final[dict[str, Literal["error", "warning"]]] = {"required": "error", "recommended": "warning"}
+"""The level of a finding about a setting that differs between nodes, by the setting's `agreement`."""
 
 
 class NodeFindings(msgspec.Struct, frozen=True):
@@ -41,15 +33,16 @@ class NodeFindings(msgspec.Struct, frozen=True):
 
 
 def diagnose(snapshots: Sequence[NodeSnapshot]) -> list[NodeFindings]:
-    """Return the findings about each node and worker, also those that only the cluster view shows, and about all."""
+    """Return the findings about each named process, each other process of the cluster view, and the whole cluster."""
     asked = {snapshot.health.node for snapshot in snapshots if isinstance(snapshot.health, Health)}
     urls = {snapshot.url for snapshot in snapshots}
+    processes = find_processes(snapshot.cluster for snapshot in snapshots)
     others = {
         url: process
-        for process in find_processes(snapshot.cluster for snapshot in snapshots).values()
+        for process in processes.values()
         if process.id not in asked and (url := f"{process.scheme}://{process.address}") not in urls
     }
-    sections = [NodeFindings(snapshot.url, list(_check_node(snapshot))) for snapshot in snapshots]
+    sections = [NodeFindings(snapshot.url, list(_check_node(snapshot, processes))) for snapshot in snapshots]
     max_ahead_s = min(snapshot.max_ahead_s for snapshot in snapshots)
     sections += [NodeFindings(url, list(_check_report(process, max_ahead_s))) for url, process in others.items()]
     running = {url: process for url, process in others.items() if process.metrics is not None}
@@ -60,7 +53,7 @@ def diagnose(snapshots: Sequence[NodeSnapshot]) -> list[NodeFindings]:
 # --- one node or worker -----------------------------------------------------------------------------------------------
 
 
-def _check_node(snapshot: NodeSnapshot) -> Iterator[Finding]:
+def _check_node(snapshot: NodeSnapshot, processes: Mapping[str, ClusterProcess]) -> Iterator[Finding]:
     if isinstance(snapshot.health, RequestError | UnavailableError):
         is_down = isinstance(snapshot.health, UnavailableError)
         yield Finding(
@@ -72,7 +65,8 @@ def _check_node(snapshot: NodeSnapshot) -> Iterator[Finding]:
         )
         return
     yield from _check_health(snapshot)
-    metrics = snapshot.metrics if isinstance(snapshot.metrics, ProcessMetrics) else ProcessMetrics(duration_s=0.0)
+    process = processes.get(snapshot.health.node) if isinstance(snapshot.health, Health) else None
+    metrics = (process and process.metrics) or ProcessMetrics(duration_s=0.0)
     tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
     open_tiers = {tier for tier, component in tiers.items() if component.breaker not in ("", "closed")}
     yield from _check_breakers({*open_tiers, *metrics.open_breakers})
@@ -82,7 +76,7 @@ def _check_node(snapshot: NodeSnapshot) -> Iterator[Finding]:
 
 
 def _check_report(process: ClusterProcess, max_ahead_s: float) -> Iterator[Finding]:
-    """Check a process that was not asked itself, from what the cluster view shows."""
+    """Check a process that no --url names, from its report in the cluster view."""
     summary = f"{process.role} {process.id}, kvcore {process.version}, is {process.status}"
     if process.status in ("healthy", "starting", "draining"):
         yield Finding(level="ok", subject="health", summary=summary)
@@ -174,9 +168,13 @@ def _check_lag(snapshot: NodeSnapshot) -> Iterator[Finding]:
 
 def _list_skipped_checks(snapshot: NodeSnapshot) -> Iterator[Finding]:
     """Say what could not be read. A worker has no settings and no /admin."""
-    responses: dict[str, object] = {"/health": snapshot.health, "/metrics/process": snapshot.metrics}
+    responses: dict[str, object] = {"/health": snapshot.health}
     if not snapshot.is_worker:
-        responses |= {"/admin/config": snapshot.settings, "/admin/queue": snapshot.queue}
+        responses |= {
+            "the cluster view": snapshot.cluster,
+            "/admin/config": snapshot.settings,
+            "/admin/queue": snapshot.queue,
+        }
     for path, response in responses.items():
         if isinstance(response, KvcoreError) and not isinstance(response, UnsupportedError):
             yield Finding(
@@ -219,16 +217,16 @@ def _check_versions(snapshots: Sequence[NodeSnapshot], others: Mapping[str, Clus
 
 def _check_settings(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     nodes = {snapshot.url: snapshot.settings for snapshot in snapshots if isinstance(snapshot.settings, list)}
-    values: dict[str, dict[str, str]] = defaultdict(dict)
-    for url, settings in nodes.items():
-        for entry in settings:
-            values[entry.setting][url] = json.dumps(entry.value)
-    for setting, by_url in values.items():
-        is_data = bool(_DATA_LOCATION_SETTINGS.fullmatch(setting))
-        urls = _group_by_value(by_url)
-        if (is_data or _CLUSTER_WIDE_SETTINGS.fullmatch(setting)) and len(by_url) == len(nodes) and len(urls) > 1:
+    levels = {entry.setting: _LEVELS[entry.agreement] for entry in chain(*nodes.values()) if entry.agreement in _LEVELS}
+    values = {url: {entry.setting: json.dumps(entry.value) for entry in settings} for url, settings in nodes.items()}
+    for setting, level in levels.items():
+        urls = _group_by_value({url: by_setting.get(setting, "not set") for url, by_setting in values.items()})
+        # A node lacks the settings of the backends that it does not use. A different backend is a finding of its own.
+        if not setting.startswith("plugins."):
+            urls.pop("not set", None)
+        if len(urls) > 1:
             yield Finding(
-                level="error" if is_data else "warning",
+                level=level,
                 subject=f"setting {setting}",
                 summary="the nodes have different values",
                 evidence=_format_groups(urls),
@@ -329,9 +327,8 @@ def _check_dead_letters(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
 
 
 def _has_worker(snapshot: NodeSnapshot) -> bool:
-    """Return True for a worker, and for a node that runs one. Only workers have the metric."""
-    has_metric = isinstance(snapshot.metrics, ProcessMetrics) and snapshot.metrics.queue_messages is not None
-    return snapshot.is_worker or has_metric or bool(snapshot.get_setting("worker.in_node"))
+    """Return True for a worker, and for a node that runs a worker."""
+    return snapshot.is_worker or bool(snapshot.get_setting("worker.in_node"))
 
 
 def _get_queue_stats(snapshots: Sequence[NodeSnapshot]) -> dict[str, QueueStats]:

@@ -1,4 +1,4 @@
-"""The commands for what the node keeps: `undo`, `history`, `revert` and `erase-history`."""
+"""The commands for earlier versions and deleted keys: `undo`, `history`, `revert` and `erase-history`."""
 
 from __future__ import annotations
 
@@ -8,16 +8,18 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvcore.cli._arguments import Yes, confirm
-from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._key_options import (
+from kvcore.cli._connection import Connection, connected
+from kvcore.cli._options import (
     IdempotencyKey,
     IfMatch,
     IfNoneMatch,
     Key,
+    Yes,
     check_conditions,
     check_version,
+    confirm,
     describe_write,
+    read_key,
     resolve_idempotency_key,
 )
 from kvcore.cli._output import (
@@ -32,7 +34,6 @@ from kvcore.cli._output import (
 )
 from kvcore.cli._prefixes import confirm_prefix
 from kvcore.errors import NotInHistoryError
-from kvcore.system.environment import LOCAL_URL
 
 if TYPE_CHECKING:
     from kvcore.client import Client, Deletion, KeptVersion, UndoCounts
@@ -42,13 +43,13 @@ __all__ = ("erase_history", "history", "revert", "undo")
 _REASONS: Final = {"changed": "written or deleted since", "expired": "expired"}
 
 
+@connected
 def undo(
+    connection: Connection,
     deletion_id: Annotated[str | None, typer.Argument(metavar="[ID]", show_default=False)] = None,
     last: Annotated[bool, typer.Option("--last", help="Undo the newest deletion that this token has made.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would happen.")] = False,
     yes: Yes = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """List the recent deletions by prefix, or undo one.
@@ -67,15 +68,15 @@ def undo(
         raise typer.BadParameter("give either ID or --last", param_hint="ID")
     if deletion_id is None and not last and (dry_run or yes):
         raise typer.BadParameter("say which deletion to undo: give ID or --last", param_hint="ID")
-    # Not "run the command again": by then, --last can be another deletion.
-    with open_client(url, token_file, unknown_outcome_hint="undo the same id again to restore the rest") as client:
+    # The hint names the id, because --last may mean another deletion when the user repeats the command.
+    with connection.open(unknown_outcome_hint="undo the same id again to restore the rest") as client:
         if deletion_id is None and not last:
             deletions = client.deletions(limit=sys.maxsize)
             show(deletions, _format_deletions(deletions), as_json=as_json)
             return
         deletion = _find_last(client) if deletion_id is None else client.deletion(deletion_id)
         print_message(_describe_deletion(deletion))
-        confirm(f"Restore these keys at {url}?", yes=yes or dry_run)
+        confirm(f"Restore these keys at {connection.url}?", yes=yes or dry_run)
         try:
             with progress_bar(f"of {deletion.keys:,} keys", deletion.keys) as update_progress:
                 counts = client.undo(deletion.id, dry_run=dry_run, progress=lambda done: update_progress(done, done))
@@ -89,7 +90,8 @@ def undo(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def history(key: Key, url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+@connected
+def history(connection: Connection, key: Key, as_json: AsJson = False) -> None:
     """List the versions of a key with their times and authors, newest first.
 
     Only keys under the setting history.prefixes keep earlier versions. If the key has no version, the exit code is 3.
@@ -98,7 +100,7 @@ def history(key: Key, url: Url = LOCAL_URL, token_file: TokenFile = None, as_jso
     kvctl history config/limits
     kvctl get config/limits --version 0198f3a7c2d10000a1b2c3d4
     """
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         result = client.history(key)
     if result.versions or as_json:
         rows = [("VERSION", "TIME", "AUTHOR", "BYTES", "MEDIA TYPE", ""), *map(_format_version, result.versions)]
@@ -111,14 +113,14 @@ def history(key: Key, url: Url = LOCAL_URL, token_file: TokenFile = None, as_jso
         raise typer.Exit(ExitCode.NOT_FOUND)
 
 
+@connected
 def revert(
+    connection: Connection,
     key: Key,
     version: Annotated[str, typer.Argument(metavar="VERSION", show_default=False, callback=check_version)],
     if_match: IfMatch = None,
     if_none_match: IfNoneMatch = False,
     idempotency_key: IdempotencyKey = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Write an earlier version of a key again, and print the new version.
@@ -130,21 +132,21 @@ def revert(
     kvctl revert config/limits 0198f3a7c2d10000a1b2c3d4
     """
     check_conditions(if_match, if_none_match)
-    # A revert can push its own version out of the history, so a plain retry could fail.
+    # A revert can push the version that it restores out of the history. Without an idempotency key, a retry would fail.
     effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-    with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
+    with connection.open(unknown_outcome_hint=unknown_outcome_hint) as client:
         result = client.revert(key, version, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key)
     show(*describe_write(result, "stored"), as_json=as_json)
 
 
+@connected
 def erase_history(
-    key: Annotated[str | None, typer.Argument(metavar="KEY", show_default=False)] = None,
+    connection: Connection,
+    key: Annotated[str | None, typer.Argument(metavar="KEY", show_default=False, parser=read_key)] = None,
     prefix: Annotated[
         str | None, typer.Option(metavar="TEXT", help="Erase for all keys that begin with this text; '' is every key.")
     ] = None,
     yes: Yes = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Erase the earlier versions of keys, and their values in deletions.
@@ -158,12 +160,12 @@ def erase_history(
     """
     if (key is None) == (prefix is None):
         raise typer.BadParameter("give either KEY or --prefix", param_hint="KEY")
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         if prefix is None:
-            confirm(f"Erase the history of {key!r} at {url}? You cannot undo this.", yes=yes)
+            confirm(f"Erase the history of {key!r} at {connection.url}? You cannot undo this.", yes=yes)
         else:
             remark = "Deleted keys are not counted, but they lose their history too. You cannot undo this."
-            confirm_prefix(client, prefix, "Erase the history of", url, lambda: remark, yes=yes)
+            confirm_prefix(client, prefix, "Erase the history of", connection.url, lambda: remark, yes=yes)
         with progress_bar("values erased") as update_progress:
             erased = client.admin.erase_history(key=key, prefix=prefix, progress=update_progress)
     show({"erased": erased}, f"erased {erased}", as_json=as_json)

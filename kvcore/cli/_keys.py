@@ -12,20 +12,21 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
-from kvcore.cli._arguments import Yes
-from kvcore.cli._connection import TokenFile, Url, format_error, open_client
-from kvcore.cli._habits import hint_at_pattern, hint_at_prefix
-from kvcore.cli._key_options import (
+from kvcore.cli._connection import Connection, connected, format_error
+from kvcore.cli._options import (
     Ack,
     IdempotencyKey,
     IfMatch,
     IfNoneMatch,
     Key,
     NoCache,
+    Prefix,
+    Yes,
     check_conditions,
     check_version,
     describe_write,
     parse_ttl,
+    read_key,
     resolve_idempotency_key,
 )
 from kvcore.cli._output import (
@@ -35,6 +36,8 @@ from kvcore.cli._output import (
     format_key,
     format_table,
     format_text,
+    hint_at_pattern,
+    hint_at_prefix,
     print_message,
     save_value,
     show,
@@ -43,7 +46,6 @@ from kvcore.cli._output import (
 )
 from kvcore.cli._prefixes import delete_prefix
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError
-from kvcore.system.environment import LOCAL_URL
 from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
@@ -57,10 +59,12 @@ _PAGE_SIZE: Final = 1000
 _CHECK_TIMEOUT_S: Final = 2.0
 
 
-Keys = Annotated[list[str] | None, typer.Argument(metavar="KEY", show_default=False)]
+Keys = Annotated[list[str] | None, typer.Argument(metavar="KEY", show_default=False, parser=read_key)]
 
 
+@connected
 def get(
+    connection: Connection,
     keys: Keys = None,
     prefix: Annotated[
         str | None, typer.Option(metavar="TEXT", help="Print all keys that begin with this text.")
@@ -87,8 +91,6 @@ def get(
     ] = None,
     head: Annotated[bool, typer.Option("--head", help="Print only the version, size, media type and expiry.")] = False,
     no_cache: NoCache = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Print the values of keys.
@@ -115,7 +117,7 @@ def get(
             if_none_match=if_none_match,
             head=head,
         )
-        with open_client(url, token_file) as client:
+        with connection.open() as client:
             if prefix is None:
                 _get_several(client, keys, from_store=no_cache, as_json=as_json)
             else:
@@ -128,7 +130,7 @@ def get(
         )
     if head and (output or if_none_match):
         raise typer.BadParameter("it cannot be combined with --output or --if-none-match", param_hint="--head")
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         if head:
             entry = _exit_if_missing(key, client.head(key, min_version=min_version, wait_s=wait, from_store=no_cache))
             show(entry, _format_metadata(entry), as_json=as_json)
@@ -145,7 +147,9 @@ def get(
     _show_value(key, _exit_if_missing(key, result), output, as_json=as_json)
 
 
+@connected
 def put(
+    connection: Connection,
     key: Key,
     value: Annotated[
         str | None,
@@ -171,13 +175,11 @@ def put(
     if_match: IfMatch = None,
     if_none_match: IfNoneMatch = False,
     idempotency_key: IdempotencyKey = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Write a key, and print its new version.
 
-    VALUE may begin with a hyphen. Put -- before text that looks like an option, such as --all. If a condition is not
+    VALUE may be a negative number. Put -- before other text that begins with a hyphen. If a condition is not
     met, nothing is written and the exit code is 4.
 
     \b
@@ -198,7 +200,7 @@ def put(
     effective_key, unknown_outcome_hint = resolve_idempotency_key(
         idempotency_key, is_needed=if_match is not None or if_none_match
     )
-    with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
+    with connection.open(unknown_outcome_hint=unknown_outcome_hint) as client:
         result = client.put(
             key,
             data,
@@ -212,7 +214,9 @@ def put(
     show(*describe_write(result, "stored"), as_json=as_json)
 
 
+@connected
 def delete(
+    connection: Connection,
     keys: Keys = None,
     prefix: Annotated[
         str | None,
@@ -225,8 +229,6 @@ def delete(
     ack: Ack = None,
     if_match: IfMatch = None,
     idempotency_key: IdempotencyKey = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Delete keys, by name or with --prefix.
@@ -247,26 +249,26 @@ def delete(
         _refuse_options("it needs exactly one KEY", if_match=if_match, idempotency_key=idempotency_key)
     if keys:
         _refuse_options("it needs --prefix", no_undo=no_undo)
-    absent = _find_absent_keys(url, token_file, keys) if keys and if_match is None else set()
+    absent = _find_absent_keys(connection, keys) if keys and if_match is None else set()
     if len(keys) > 1:
-        with open_client(url, token_file) as client:
+        with connection.open() as client:
             _delete_several(client, keys, absent, ack, as_json=as_json)
         return
     if prefix is not None:
-        with open_client(url, token_file) as client:
-            delete_prefix(client, url, prefix, undo=not no_undo, ack=ack, yes=yes, as_json=as_json)
+        with connection.open() as client:
+            delete_prefix(client, connection.url, prefix, undo=not no_undo, ack=ack, yes=yes, as_json=as_json)
         return
     effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=if_match is not None)
-    with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
+    with connection.open(unknown_outcome_hint=unknown_outcome_hint) as client:
         result = client.delete(keys[0], ack=ack, if_match=if_match, idempotency_key=effective_key)
     show(*_describe_delete(result, absent), as_json=as_json)
     _print_absent(absent)
 
 
+@connected
 def list_keys(
-    prefix: Annotated[
-        str, typer.Argument(metavar="[PREFIX]", show_default=False, help="What the keys begin with.")
-    ] = "",
+    connection: Connection,
+    prefix: Prefix = "",
     start: Annotated[str | None, typer.Option(metavar="KEY", help="List only this key and higher ones.")] = None,
     end: Annotated[str | None, typer.Option(metavar="KEY", help="List only keys below this one.")] = None,
     reverse: Annotated[bool, typer.Option("--reverse", help="List in descending order.")] = False,
@@ -279,8 +281,6 @@ def list_keys(
     ] = None,
     values: Annotated[bool, typer.Option("--values", help="Include the values. Needs --json.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Print only the number of keys and folders.")] = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """List keys in the order of their bytes, one per line.
@@ -303,7 +303,7 @@ def list_keys(
         _refuse_options("it cannot be used with --count", values=values, limit=limit)
     if values and not as_json:
         raise typer.BadParameter("it needs --json, because a value can have several lines", param_hint="--values")
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         remaining, total = limit or sys.maxsize, 0
         while remaining > 0:
             page = client.page(
@@ -398,15 +398,16 @@ def _show_values_as_json(values: Iterable[tuple[str, Value]], missing: list[str]
     return len(found)
 
 
-def _find_absent_keys(url: str, token_file: TokenFile, keys: list[str]) -> set[str]:
-    """Return the keys that are known not to exist. The response to a delete does not tell.
+def _find_absent_keys(connection: Connection, keys: list[str]) -> set[str]:
+    """Return the keys that are known not to exist, because the response to a delete does not say so.
 
-    This must not hold up the delete: the token may only write, or the store may be down while the queue works.
+    Errors are ignored, because the delete may work anyway: the token may be allowed to write but not to read, or the
+    store may be down while the queue works.
     """
     from kvcore.client import Check, Retries
 
     absent: set[str] = set()
-    with open_client(url, token_file, retries=Retries(tries=1, deadline_s=_CHECK_TIMEOUT_S)) as client:
+    with connection.open(retries=Retries(tries=1, deadline_s=_CHECK_TIMEOUT_S)) as client:
         for start in range(0, len(keys), _PAGE_SIZE):
             try:  # unlike reads, checks transfer no values
                 client.transaction(Check(key, if_match="*") for key in keys[start : start + _PAGE_SIZE])

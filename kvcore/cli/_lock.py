@@ -14,11 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._key_options import parse_ttl
+from kvcore.cli._connection import Connection, connected
+from kvcore.cli._options import parse_ttl
 from kvcore.cli._output import ExitCode, print_message
 from kvcore.errors import LockLostError, LockTimeoutError
-from kvcore.system.environment import LOCAL_URL
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -31,7 +30,9 @@ _GUARD_SCRIPT: Final = Path(__file__).with_name("_lock_guard.py")
 _FORWARDED_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGWINCH")
 
 
+@connected
 def lock(
+    connection: Connection,
     name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The key of the lock.")],
     command: Annotated[
         list[str], typer.Argument(metavar="-- COMMAND...", show_default=False, help="A program and its arguments.")
@@ -51,8 +52,6 @@ def lock(
             help="The time from SIGTERM to SIGKILL. Default: a tenth of --ttl, which ends before the lock expires.",
         ),
     ] = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
 ) -> None:
     """Run a command while holding a lock.
 
@@ -74,7 +73,7 @@ def lock(
     try:
         with (
             _handle_signals(("SIGTERM", "SIGHUP"), lambda signum: sys.exit(128 + signum)),  # lets the lock clean up
-            open_client(url, token_file) as client,
+            connection.open() as client,
             client.lock(name, ttl_s=ttl, timeout_s=timeout) as acquired_lock,
         ):
             code = _run(command, acquired_lock, ttl / 10 if kill_after is None else kill_after)
@@ -89,14 +88,14 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
     # Not KVCORE_…, because a kvctl in the command would read these as settings.
     variables = {"KV_LOCK_FENCING_TOKEN": acquired_lock.fencing_token, "KV_LOCK_HOLDER": acquired_lock.holder}
     signals: list[int] = []
-    # Ctrl-Z would suspend the renewals, but not the command.
+    # Ignore Ctrl-Z, because it would suspend the renewals of the lock while the command keeps running.
     with (
         _handle_signals(_FORWARDED_SIGNALS, signals.append),
         _handle_signals(("SIGTSTP",), lambda _: None),
         _start_guard() as set_deadline,
     ):
         try:
-            # A session, because a mere process group could not read from the terminal.
+            # Start a session, because a background process group in this session could not read from the terminal.
             process = subprocess.Popen(command, env=os.environ | variables, start_new_session=True)  # noqa: S603 - the user's own
         except OSError as error:
             print_message(f"cannot run {command[0]}: {error.strerror}")
@@ -104,13 +103,13 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
         sent_kill_at, is_interrupted = 0.0, False
         while process.poll() is None and not acquired_lock.lost.is_set():
             kill_at = time.monotonic() + acquired_lock.remaining_s() + kill_after_s
-            if kill_at > sent_kill_at + _POLL_S:  # a renewal
+            if kill_at > sent_kill_at + _POLL_S:  # the lock was renewed
                 set_deadline(process.pid, sent_kill_at := kill_at)
             while signals:
                 is_interrupted |= signals[0] in (signal.SIGINT, signal.SIGTERM)
                 _signal_group(process, signals.pop(0))
             acquired_lock.lost.wait(_POLL_S)
-        # A shell dies of a signal at once. Its children must not run beside the next holder.
+        # A signal can end a shell and leave its children running. They must stop before another process gets the lock.
         if acquired_lock.lost.is_set() or is_interrupted or process.returncode < 0:
             _stop(process, kill_after_s)
         code = process.wait()
@@ -119,7 +118,7 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
 
 @contextmanager
 def _handle_signals(names: Sequence[str], handler: Callable[[int], None]) -> Iterator[None]:
-    """Handle the signals that this system has. Ignored ones stay ignored, as `nohup` expects."""
+    """Handle the signals that this system has. Ignored signals stay ignored, as `nohup` expects."""
     with ExitStack() as stack:
         for name in names:
             if (signum := getattr(signal, name, None)) and signal.getsignal(signum) != signal.SIG_IGN:

@@ -2,7 +2,7 @@
 
 It runs as a script, without site-packages.
 
-Each line of stdin has the command's process group and a deadline of `time.monotonic`, which replaces the one before.
+Each line of stdin has the command's process group and a deadline (`time.monotonic`). The last deadline counts.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def main() -> None:
         if group:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, signal.SIGKILL)
-        lines.read()  # kvctl may continue, and must not write to a closed pipe
+        lines.read()  # keep the pipe open, because a paused kvctl may wake up and write to it
 
 
 if __name__ == "__main__":

@@ -99,8 +99,8 @@ def worker(
 
 @contextmanager
 def _handle_early_signals() -> Iterator[None]:
-    """Handle signals until the event loop does. The first process of a container ignores those without a handler."""
-    # Nothing is open at that time. An exception could be taken for the crash of a plugin that is being imported.
+    """Handle signals until the event loop does, because process 1 of a container ignores signals without a handler."""
+    # Nothing is open yet, so exit at once. During the import of a plugin, an exception would look like its crash.
     with signal_handler("SIGTERM", lambda _: os._exit(0)), signal_handler("SIGHUP", lambda _: None):
         yield
 
@@ -121,7 +121,7 @@ def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
 
 @contextmanager
 def _configure_logging(resolved: ResolvedSettings) -> Iterator[None]:
-    """Configure the log. If it is in JSON, an error that ends the process is logged too."""
+    """Configure the log. If the log is in JSON, also log an error that ends the process."""
     import logging
 
     from kvcore.node import logs

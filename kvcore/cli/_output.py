@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from kvcore.cli.files import is_stdout, open_output, translate_write_errors
 from kvcore.errors import SettingsError
 from kvcore.system.secret import redact
 
@@ -33,6 +35,8 @@ __all__ = (
     "format_percent",
     "format_table",
     "format_text",
+    "hint_at_pattern",
+    "hint_at_prefix",
     "is_escaped_key",
     "parse_key",
     "print_message",
@@ -73,18 +77,18 @@ ValueFile = Annotated[
 
 
 def save_value(file: Path, data: bytes) -> None:
-    """Write a value to the file of --output. Only its owner can read a new file."""
-    try:
-        file.touch(mode=0o600)
-        file.write_bytes(data)
-    except OSError as error:
-        raise SettingsError(f"--output: cannot write {file}: {error.strerror}") from None
+    """Write a value to the file of --output."""
+    if is_stdout(file):
+        write(data)
+        return
+    with translate_write_errors(file), open_output(file) as output:
+        output.write(data)
 
 
 def show(result: Any, text: str, *, as_json: bool) -> None:
     """Print a result on stdout: `text`, or `result` as one line of JSON.
 
-    On a terminal, control characters are escaped. In JSON they always are.
+    Control characters are escaped in JSON, and in text that goes to a terminal.
     """
     if as_json:
         text = format_json_line(result)
@@ -104,6 +108,21 @@ def format_json_line(result: Any) -> str:
 def print_message(message: str) -> None:
     """Print a message on stderr, with control characters escaped and passwords hidden."""
     typer.echo(f"kvctl: {escape_controls(redact(message))}", err=True)
+
+
+def hint_at_pattern(text: str) -> None:
+    """Print a hint if a key or a prefix looks like a pattern. It is not expanded, because keys can contain `*`."""
+    if match := re.search(r"[*?]|\[.+\]", text):
+        prefix = text[: match.start()]
+        print_message(f"{text!r} is not a pattern. To select many keys, use the prefix {prefix!r}")
+
+
+def hint_at_prefix(key: str) -> None:
+    """Print a hint if a key that does not exist looks like a folder or a pattern."""
+    if key.endswith(("/", ":")):
+        print_message(f"for all keys that begin with {key!r}, use --prefix {shlex.quote(key)}")
+    else:
+        hint_at_pattern(key)
 
 
 def escape_controls(text: str) -> str:
@@ -140,16 +159,16 @@ def is_escaped_key(argument: str) -> bool:
 
 
 def format_text(text: str) -> str:
-    """Return text as it is, or as a JSON string if it would break the line or look like one."""
+    """Return text as it is, or as a JSON string if it has control characters or begins with a quote."""
     return json.dumps(text) if text.startswith('"') or _BREAKS_LINE.search(text) else text
 
 
 def format_number(number: float | None, unit: str = "") -> str:
-    """Return a number as the console shows it: with one decimal if it is below 10, and else with none."""
+    """Return a number as the console shows it: with one decimal below 10, and without decimals from 10 on."""
     if number is None:
         return "-"
     if 0 < number < 0.05:
-        return f"<0.1{unit}"  # a rare error is not 0
+        return f"<0.1{unit}"  # so that a low error rate does not look like no errors
     return f"{number:,.{1 if number < 10 else 0}f}".removesuffix(".0") + unit
 
 
@@ -229,7 +248,7 @@ def value_to_dict(value: Value) -> dict[str, object]:
 
 @contextmanager
 def progress_bar(label: str, total_bytes: int | None = None, *, hidden: bool = False) -> Iterator[Callable[..., None]]:
-    """Show on stderr how much is done, if it is a terminal.
+    """Show the progress on stderr, if stderr is a terminal.
 
     Yields a function that takes how many keys are done and, for a file of `total_bytes`, how many bytes were read.
     """

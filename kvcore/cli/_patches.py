@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 import typer
 
-from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._key_options import (
+from kvcore.cli._connection import Connection, connected
+from kvcore.cli._options import (
     IdempotencyKey,
     IfMatch,
     IfNoneMatch,
@@ -22,7 +22,6 @@ from kvcore.cli._key_options import (
 )
 from kvcore.cli._output import AsJson, print_message, show, value_to_dict
 from kvcore.errors import ConditionFailedError, ValueGoneError, WrongTypeError
-from kvcore.system.environment import LOCAL_URL
 from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
@@ -40,15 +39,15 @@ InitialTtl = Annotated[
 ]
 
 
+@connected
 def increment(
+    connection: Connection,
     key: Key,
     by: Annotated[int, typer.Argument(metavar="[AMOUNT]", help="What to add. It can be negative.")] = 1,
     ttl: InitialTtl = None,
     if_match: IfMatch = None,
     if_none_match: IfNoneMatch = False,
     idempotency_key: IdempotencyKey = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Add to a counter, and print its new value.
@@ -62,22 +61,22 @@ def increment(
     """
     check_conditions(if_match, if_none_match)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-    with open_client(url, token_file, unknown_outcome_hint=hint) as client:
+    with connection.open(unknown_outcome_hint=hint) as client:
         value = client.increment(
             key, by, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key
         )
     _show_patched_value(key, value, ttl, as_json=as_json)
 
 
+@connected
 def merge(
+    connection: Connection,
     key: Key,
     patch: Annotated[str, typer.Argument(metavar="PATCH", show_default=False, help="JSON, or '-' for stdin.")],
     ttl: InitialTtl = None,
     if_match: IfMatch = None,
     if_none_match: IfNoneMatch = False,
     idempotency_key: IdempotencyKey = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Change members of a JSON value, and print the new value.
@@ -98,11 +97,12 @@ def merge(
         raise typer.BadParameter("it must be a JSON object. To replace the value, use `kvctl put`", param_hint="PATCH")
     check_conditions(if_match, if_none_match)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-    # RFC 7396 replaces a value that is not an object. So merge only into the version that was checked, unless the user
-    # names one. A repeat with the user's idempotency key must be the same request, so it cannot get a version either.
+    # RFC 7396 replaces a value that is not an object. To prevent that, kvctl checks the value, and makes the merge
+    # conditional on the version that it checked. It adds no such condition if the user gives a version, or an
+    # idempotency key: a repeat with that key must be the same request, but would find another version.
     pins_version = if_match in (None, "*") and not (if_none_match or idempotency_key)
     with (
-        open_client(url, token_file, unknown_outcome_hint=lambda: hint) as client,
+        connection.open(unknown_outcome_hint=lambda: hint) as client,
         _succeed_without_value(key, as_json),
     ):
         for attempt in range(_MERGE_TRIES):
@@ -130,13 +130,13 @@ def merge(
         )
 
 
+@connected
 def expire(
+    connection: Connection,
     key: Key,
     ttl: Annotated[str, typer.Argument(metavar="TIME", show_default=False, help="3600, 45s, 30m, 12h, 90d or never.")],
     if_match: IfMatch = None,
     idempotency_key: IdempotencyKey = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Set or remove the expiry of a key, and print it.
@@ -149,7 +149,7 @@ def expire(
     """
     ttl_s = None if ttl == "never" else parse_ttl(ttl)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-    with open_client(url, token_file, unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
+    with connection.open(unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
         value = client.expire(key, ttl_s, if_match=if_match, idempotency_key=effective_key)
     text = f"expires at {value.expires_at.isoformat()}" if value.expires_at else "never expires"
     show({"key": key, **value_to_dict(value)}, text, as_json=as_json)
@@ -175,7 +175,10 @@ def _show_patched_value(key: str, value: Value, ttl: int | None, *, as_json: boo
 
 @contextmanager
 def _succeed_without_value(key: str, as_json: bool) -> Iterator[None]:
-    """Exit with 0 if a retry finds its value gone. After a failure, a script might apply the patch again."""
+    """Exit with 0 if the patch was applied, but the node no longer has the resulting value for the retry.
+
+    If kvctl reported a failure, a script might apply the patch again.
+    """
     try:
         yield
     except ValueGoneError as error:

@@ -9,14 +9,13 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Final
 
 import typer
 
-from kvcore.cli._arguments import confirm
-from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._habits import hint_at_pattern
-from kvcore.cli._output import AsJson, format_key, format_table, print_message, progress_bar, show
+from kvcore.cli._connection import Connection, connected
+from kvcore.cli._options import Prefix, confirm
+from kvcore.cli._output import AsJson, format_key, format_table, hint_at_pattern, print_message, progress_bar, show
 from kvcore.errors import (
     ForbiddenError,
     HistoryFullError,
@@ -32,20 +31,18 @@ if TYPE_CHECKING:
 __all__ = ("confirm_prefix", "delete_prefix", "du")
 
 _DELIMITER: Final = re.compile("[/:]")
-"""A folder ends with one of these, as in the console."""
+"""The characters that end a folder, as in the console."""
 _NO_DELIMITER: Final = (("\x01", "/"), ("0", ":"), (";", None))
-"""The ranges of all other characters."""
+"""The ranges of all characters except / and :, each from its start up to, but not including, its end."""
 _COUNT_S: Final = 3.0
 _EXAMPLES: Final = 5
 _KEEPS_NOTHING: Final = "warning: the node keeps no deletions (history.undo_s), so you cannot undo this"
 
 
+@connected
 def du(
-    prefix: Annotated[
-        str, typer.Argument(metavar="[PREFIX]", show_default=False, help="What the keys begin with.")
-    ] = "",
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
+    connection: Connection,
+    prefix: Prefix = "",
     as_json: AsJson = False,
 ) -> None:
     """Show the number of keys and the bytes of their values by folder, largest first.
@@ -59,7 +56,7 @@ def du(
     """
     counts: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
-    with open_client(url, token_file) as client, progress_bar("keys counted") as update_progress:
+    with connection.open() as client, progress_bar("keys counted") as update_progress:
         for number, item in enumerate(client.keys(prefix)):
             folder = _get_folder(item.key, prefix)
             counts[folder] += 1
@@ -103,7 +100,7 @@ def delete_prefix(
         nonlocal is_announced
         if so_far.deleted and so_far.deletion_id and not is_announced:
             if has_progress_bar:
-                typer.echo("\r", nl=False, err=True)  # overwrite it; it continues on the next line
+                typer.echo("\r", nl=False, err=True)  # overwrite the progress bar, which continues on the next line
             print_message(f"to undo this deletion: kvctl undo {so_far.deletion_id}{url_option}")
             is_announced = True
 
@@ -134,7 +131,7 @@ def _show_deleted(result: DeletedCount, prefix: str, *, undo: bool, as_json: boo
 
 
 def _recount(client: Client, result: DeletedCount) -> DeletedCount:
-    """Ask the node if the count is 0, because the only response with a count may have been lost."""
+    """If the count is 0, ask the node for the real count: a retry counts 0 if a lost attempt deleted the keys."""
     from msgspec.structs import replace
 
     if result.deletion_id and not result.deleted:
@@ -146,7 +143,7 @@ def _recount(client: Client, result: DeletedCount) -> DeletedCount:
 def confirm_prefix(
     client: Client, prefix: str, action: str, url: str, build_remark: Callable[[], str | None], *, yes: bool
 ) -> None:
-    """Show which keys match a prefix, and ask to confirm `action`. With `yes`, only warn if it ends inside a name."""
+    """Show the matching keys, and ask to confirm `action`. With `yes`, only warn if the prefix ends inside a name."""
 
     def build_question() -> str:
         try:
@@ -172,7 +169,7 @@ def _warn_of_no_undo(client: Client, *, undo: bool) -> str | None:
 
 
 def _describe_keys(client: Client, prefix: str) -> list[str]:
-    """Return lines with the number of keys, as far as they are counted in a few seconds, and with the first ones."""
+    """Return lines with the number of keys and a few examples. The counting stops after a few seconds."""
     deadline = time.monotonic() + _COUNT_S
     count, cursor = 0, None
     examples: list[str] = []

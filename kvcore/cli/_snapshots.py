@@ -1,4 +1,8 @@
-"""Queries to running nodes and workers, for `kvctl top` and `kvctl doctor --url`. Errors are returned, not raised."""
+"""The queries of `kvctl doctor --url`. Errors are returned, not raised.
+
+The state of the processes comes from the cluster view, as in `kvctl status`. A node is also asked for its health, which
+needs no token, and for what the view does not have, such as its settings.
+"""
 
 from __future__ import annotations
 
@@ -8,39 +12,32 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from kvcore.cli._connection import format_error
-from kvcore.cli._tls import load_ssl_context
+from kvcore.cli._connection import Connection, format_error
 from kvcore.client import (
     AsyncClient,
     Cluster,
     ClusterProcess,
     Health,
     Plugins,
-    ProcessMetrics,
     QueueStats,
     Retries,
     Setting,
 )
 from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
 
-__all__ = ("NodeSnapshot", "find_processes", "no_retries", "result_or_error", "take_snapshots")
+__all__ = ("NodeSnapshot", "find_processes", "take_snapshots")
 
 T = TypeVar("T")
 
 _REQUEST_TIMEOUT_S: Final = 8.0
 """The slowest query is the lag, which a node measures for up to 5 seconds."""
 _TOTAL_TIMEOUT_S: Final = 10.0
-"""The timeout for a complete response, in case one arrives very slowly or never ends."""
+"""The timeout for a complete response, in case it arrives very slowly or never ends."""
 _MAX_AHEAD_S: Final = 60.0
 """The default of clock.max_ahead_s."""
 
 
-def no_retries(timeout_s: float) -> Retries:
-    """Return the settings of a client that never retries."""
-    return Retries(tries=1, try_timeout_s=timeout_s, deadline_s=timeout_s)
-
-
-async def result_or_error(call: Awaitable[T]) -> T | KvcoreError:
+async def _result_or_error(call: Awaitable[T]) -> T | KvcoreError:
     """Return the result of a call, or its error."""
     try:
         async with asyncio.timeout(_TOTAL_TIMEOUT_S):
@@ -68,7 +65,6 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
     url: str
     health: Health | KvcoreError
-    metrics: ProcessMetrics | KvcoreError
     cluster: Cluster | KvcoreError
     settings: list[Setting] | KvcoreError
     plugins: Plugins | KvcoreError
@@ -92,39 +88,29 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         return next((entry.value for entry in self.settings if entry.setting == setting), None)
 
 
-async def take_snapshots(urls: Sequence[str], token: str | None) -> list[NodeSnapshot]:
+async def take_snapshots(urls: Sequence[str], connection: Connection) -> list[NodeSnapshot]:
     """Query nodes and workers, all at the same time.
 
     Raises:
         RequestError: a URL or the token is not valid.
         SettingsError: a file for TLS cannot be used.
     """
-    return await asyncio.gather(*(_take_snapshot(url, token) for url in dict.fromkeys(urls)))
+    return await asyncio.gather(*(_take_snapshot(url, connection) for url in dict.fromkeys(urls)))
 
 
-async def _take_snapshot(url: str, token: str | None) -> NodeSnapshot:
-    retries = no_retries(_REQUEST_TIMEOUT_S)
-    async with AsyncClient(url, token=token, retries=retries, ssl_context=load_ssl_context(url)) as client:
-        (health, metrics, cluster), (settings, plugins, queue, lag_s) = await asyncio.gather(
-            asyncio.gather(  # in two parts, because gather keeps the types of six results at most
-                result_or_error(client.health()),
-                result_or_error(client.process_metrics()),
-                result_or_error(client.admin.cluster()),
-            ),
-            asyncio.gather(
-                result_or_error(client.admin.config()),
-                result_or_error(client.admin.plugins()),
-                result_or_error(client.admin.queue()),
-                result_or_error(client.admin.lag()),
-            ),
+async def _take_snapshot(url: str, connection: Connection) -> NodeSnapshot:
+    retries = Retries(tries=1, try_timeout_s=_REQUEST_TIMEOUT_S, deadline_s=_REQUEST_TIMEOUT_S)
+    async with AsyncClient(
+        url, token=connection.token, retries=retries, ssl_context=connection.load_tls(url)
+    ) as client:
+        health, cluster, settings, plugins, queue, lag_s = await asyncio.gather(
+            _result_or_error(client.health()),
+            _result_or_error(client.admin.cluster()),
+            _result_or_error(client.admin.config()),
+            _result_or_error(client.admin.plugins()),
+            _result_or_error(client.admin.queue()),
+            _result_or_error(client.admin.lag()),
         )
     return NodeSnapshot(
-        url=url,
-        health=health,
-        metrics=metrics,
-        cluster=cluster,
-        settings=settings,
-        plugins=plugins,
-        queue=queue,
-        lag_s=lag_s,
+        url=url, health=health, cluster=cluster, settings=settings, plugins=plugins, queue=queue, lag_s=lag_s
     )

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import sys
+import time
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvcore.cli._connection import TokenFile, Url, open_client
+from kvcore.cli._connection import Connection, connected
 from kvcore.cli._output import (
     AsJson,
     ExitCode,
@@ -15,17 +17,27 @@ from kvcore.cli._output import (
     format_number,
     format_percent,
     format_table,
+    print_message,
     show,
+    write,
 )
-from kvcore.system.environment import LOCAL_URL
+from kvcore.errors import UnavailableError
 
 if TYPE_CHECKING:
-    from kvcore.client import Cluster, ClusterProcess
+    from kvcore.client import Client, Cluster, ClusterProcess
 
 __all__ = ("status",)
 
 
-def status(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+_REFRESH_S: Final = 2.0
+
+
+@connected
+def status(
+    connection: Connection,
+    watch: Annotated[bool, typer.Option("--watch", help="Show it again every two seconds, until Ctrl-C.")] = False,
+    as_json: AsJson = False,
+) -> None:
     """Show the whole cluster: its traffic, and every node, worker and server. If no node can write, the exit code is 1.
 
     Ask any node, also behind a load balancer. The figures are those of the last ten seconds. The token needs the
@@ -35,13 +47,32 @@ def status(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
     kvctl status
     kvctl status --json | jq -r '.problems[]'
     """
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         cluster = client.admin.cluster()
+        if not watch:
+            show(cluster, _format_cluster(cluster), as_json=as_json)
+            raise typer.Exit(ExitCode.FAILED if cluster.status == "unhealthy" else 0)
+        while True:
+            if sys.stdout.isatty() and not as_json:
+                write(b"\x1b[H\x1b[2J")  # clears the screen
+            show(cluster, f"{_format_cluster(cluster)}\n", as_json=as_json)
+            cluster = _wait_for_view(client)
+
+
+def _wait_for_view(client: Client) -> Cluster:
+    """Return the next view of the cluster. An outage is reported, but does not end the watch."""
+    while True:
+        time.sleep(_REFRESH_S)
+        try:
+            return client.admin.cluster()
+        except UnavailableError as error:
+            print_message(f"reconnecting: {error}")
+
+
+def _format_cluster(cluster: Cluster) -> str:
     remarks = dict.fromkeys(filter(None, [*cluster.problems, cluster.metrics.detail]))
     heading = "\n".join(map(escape_line, [f"the cluster is {cluster.status}", *(f"* {text}" for text in remarks)]))
-    show(cluster, f"{heading}\n\n{_format_figures(cluster)}\n\n{_format_members(cluster)}", as_json=as_json)
-    if cluster.status == "unhealthy":
-        raise typer.Exit(ExitCode.FAILED)
+    return f"{heading}\n\n{_format_figures(cluster)}\n\n{_format_members(cluster)}"
 
 
 def _format_figures(cluster: Cluster) -> str:

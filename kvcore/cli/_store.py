@@ -6,7 +6,7 @@ import asyncio
 
 import typer
 
-from kvcore.cli._arguments import Yes, confirm
+from kvcore.cli._options import Yes, confirm
 from kvcore.cli._output import AsJson, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import UnsupportedError

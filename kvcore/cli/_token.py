@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, get_args
 
 import typer
 
-from kvcore.cli._arguments import parse_duration
+from kvcore.cli._options import parse_duration
 from kvcore.cli._output import AsJson, format_table, print_message, show
 from kvcore.cli.settings import ConfigFile, Overrides, Profile, load_settings
 from kvcore.errors import SettingsError
@@ -60,9 +60,8 @@ def create(
     """
     if "" in (prefixes or ()):  # such as a shell variable that is not set
         raise typer.BadParameter("it is empty; leave the option out to allow all keys", param_hint="--prefix")
-    path, configured = _load_token_sources(
-        file, profile, config, overrides
-    )  # before the imports, which need the server
+    # This comes before the imports, because it says what to install if the server is missing.
+    path, configured = _load_token_sources(file, profile, config, overrides)
 
     import tomlkit
 
@@ -200,7 +199,7 @@ def _read_tokens(path: Path) -> tuple[Token, ...]:
 
 @contextmanager
 def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
-    """Yield a token file as a document of tomlkit, which keeps comments, and its tokens. Then write the document.
+    """Yield the token file as a tomlkit document, which keeps comments, and the tokens in it. Then save the document.
 
     Other processes that want to change the file wait.
     """
@@ -209,10 +208,12 @@ def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
 
     import tomlkit
 
-    from kvcore.cli.transfer.files import replace_file, translate_write_errors
+    from kvcore.cli.files import is_stream, replace_file, translate_write_errors
     from kvcore.system.environment import decode_text
 
-    path = path.resolve()  # if it is a link, replace its target
+    if is_stream(path):
+        raise SettingsError(f"cannot change {path}: the token file must be a regular file")
+    path = path.resolve()  # so that all links to the file lock the same folder
     with translate_write_errors(path):
         folder = os.open(path.parent, os.O_RDONLY)
     try:
@@ -226,7 +227,7 @@ def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
 
 
 def _remove_token(document: Any, index: int) -> None:
-    """Remove a token. The comments after it are kept, because they describe the next one."""
+    """Remove a token. The comments after it are kept, because they describe the next token."""
     tokens = document["tokens"]
     trailing_comments = [
         item for _, item in takewhile(lambda pair: pair[0] is None, reversed(tokens[index].value.body))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,11 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._habits import hint_at_pattern
-from kvcore.cli._output import AsJson, ExitCode, print_message, progress_bar, show, write_json_lines
+from kvcore.cli._connection import Connection, connected
+from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, print_message, progress_bar, show, write_json_lines
+from kvcore.cli.files import is_stdout, is_stream
 from kvcore.errors import AccessError, RequestError, SettingsError
-from kvcore.system.environment import LOCAL_URL
 
 if TYPE_CHECKING:
     from kvcore.cli.transfer.exporter import ExportSummary
@@ -30,7 +30,9 @@ def _long_retries() -> Retries:
     return Retries(tries=10_000, deadline_s=120.0, max_delay_s=1.0)
 
 
+@connected
 def export(
+    connection: Connection,
     prefix: Annotated[str, typer.Option(metavar="TEXT", help="Export only keys that begin with this text.")] = "",
     output: Annotated[
         Path | None,
@@ -44,15 +46,13 @@ def export(
     resume: Annotated[
         bool, typer.Option("--resume", help="Continue an interrupted export to the same file, if there is one.")
     ] = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Export keys and their values as JSON lines, which `kvctl import` can read.
 
     Each line has the members "key", "value" or "value_base64", "media_type", "version" and "expires_at". Lines are in
     the order of the keys' bytes. An export is not a snapshot: keys that change meanwhile may be exported with their old
-    or new value. FILE is called FILE.part until it is complete.
+    or new value. A regular FILE is called FILE.part until it is complete.
 
     \b
     kvctl export --prefix session/ > sessions.jsonl
@@ -61,14 +61,16 @@ def export(
     from kvcore.cli.transfer.exporter import export as export_keys
     from kvcore.cli.transfer.exporter import export_file
 
+    if output is not None and is_stdout(output) and output.suffix not in (".gz", ".zst"):
+        output = None  # so that the summary does not end up among the keys
     if output is None and (as_json or resume):
         raise typer.BadParameter(
             "it needs --output, because the keys go to stdout", param_hint="--json" if as_json else "--resume"
         )
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         client.page(prefix, limit=1)  # fail early if the URL is wrong
     with (
-        open_client(url, token_file, retries=_long_retries()) as client,
+        connection.open(retries=_long_retries()) as client,
         progress_bar("keys exported", hidden=output is None and sys.stdout.isatty()) as update_progress,
     ):
         if output is None:
@@ -87,7 +89,9 @@ def _format_export_summary(summary: ExportSummary) -> str:
     return f"exported {summary.keys:,} keys ({summary.bytes / 1e6:,.1f} MB) in {summary.seconds:,.1f} s"
 
 
+@connected
 def import_keys(
+    connection: Connection,
     file: Annotated[str, typer.Argument(metavar="FILE", show_default=False, help="The file, or '-' for stdin.")],
     keep_versions: Annotated[
         bool,
@@ -102,21 +106,25 @@ def import_keys(
         typer.Option(help="The media type of values from etcd and Consul, which do not have one."),
     ] = "application/octet-stream",
     failed: Annotated[
-        Path | None, typer.Option(metavar="PATH", help="Where to keep entries that fail. Default: FILE.failed.jsonl.")
+        Path | None,
+        typer.Option(
+            metavar="PATH",
+            help="Where to keep entries that fail. Default: FILE.failed.jsonl, in the current folder if"
+            " the folder of FILE is read-only.",
+        ),
     ] = None,
     resume: Annotated[
         bool, typer.Option("--resume", help="Continue an interrupted import of the same file, if there is one.")
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check all entries, but write nothing.")] = False,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Import keys from a file.
 
     FILE is an export of kvctl, `etcdctl get --prefix "" -w json` or `consul kv export`, or any JSON array or JSON lines
     with the members "key" and "value". It may be compressed with gzip or zstd. Expired keys are skipped. Entries that
-    cannot be imported are kept in a file with the reasons, which can be imported later. The exit code is then 1.
+    cannot be imported are kept in a file with the reasons, which can be imported later. The exit code is then 1,
+    as it is for a file that is cut off or says that it is incomplete.
 
     \b
     kvctl import backup.jsonl.zst --keep-versions
@@ -130,12 +138,10 @@ def import_keys(
         source = stack.enter_context(Source(file))
         if resume and source.path is None:
             raise typer.BadParameter("this needs a file: stdin and pipes cannot be read again", param_hint="--resume")
-        path = source.path or Path("stdin")
-        failed = _prepare_failed_file(path, failed, dry_run=dry_run)
-        progress_path = None if dry_run or not source.path else path.with_name(f"{path.name}.progress")
+        failed, progress_path = _choose_files(source.path, failed, dry_run=dry_run)
         options = ImportOptions(prefix=prefix, keep_versions=keep_versions, media_type=media_type)
-        limits = _fetch_limits(url, token_file, required=dry_run)
-        client = stack.enter_context(open_client(url, token_file, retries=_long_retries()))
+        limits = _fetch_limits(connection, required=dry_run)
+        client = stack.enter_context(connection.open(retries=_long_retries()))
         write_batch: BatchWriter = ItemWriter(client, keep_versions=keep_versions)
         if limits and dry_run:
             from kvcore.cli.transfer.dry_run import DryRunWriter
@@ -159,28 +165,40 @@ def import_keys(
     show(result, _format_import_summary(summary, dry_run=dry_run), as_json=as_json)
     if summary.failed:
         print_message(f"the entries that {'would fail' if dry_run else 'failed'} are in {failed}, with the reasons")
+    is_partial = file.endswith(".part")
+    if is_partial:
+        print_message(f"{file} is an unfinished export, so keys are missing. Finish it with `kvctl export --resume`")
+    if summary.failed or is_partial:
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _prepare_failed_file(source: Path, explicit_path: Path | None, *, dry_run: bool) -> Path:
-    """Return the file for entries that fail. The default file of an earlier dry run is removed."""
-    if explicit_path:
-        if explicit_path.exists() and source.exists() and explicit_path.samefile(source):
-            raise typer.BadParameter("it cannot be the file that is imported", param_hint="--failed")
-        return explicit_path
-    failed = source.with_name(f"{source.name}.{'dry-run.failed' if dry_run else 'failed'}.jsonl")
-    if dry_run:
-        failed.unlink(missing_ok=True)
-    return failed
+def _choose_files(source: Path | None, failed: Path | None, *, dry_run: bool) -> tuple[Path, Path | None]:
+    """Return the files for failed entries and for the progress. The second is None if no progress can be saved.
+
+    Both are beside the source, or in the current folder if the source is a stream or in a read-only folder.
+    """
+    folder = source.parent if source and os.access(source.parent, os.W_OK) else Path()
+    name, is_writable = source.name if source else "stdin", os.access(folder, os.W_OK)
+    if failed is None:
+        failed = folder / f"{name}.{'dry-run.failed' if dry_run else 'failed'}.jsonl"
+        if not is_writable:
+            failed = Path("/dev/stderr")
+        elif dry_run:
+            failed.unlink(missing_ok=True)  # left by an earlier dry run
+    elif str(failed) == "-":
+        failed = Path("/dev/stdout")
+    elif source and not is_stream(failed) and failed.exists() and failed.samefile(source):
+        raise typer.BadParameter("it cannot be the file that is imported", param_hint="--failed")
+    return failed, folder / f"{name}.progress" if source and is_writable and not dry_run else None
 
 
-def _fetch_limits(url: str, token_file: Path | None, *, required: bool) -> Limits | None:
+def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
     """Return the limits of the node, or None if a proxy hides them and they are not `required`.
 
     Raises:
-        KvcoreError: there is no node at this URL. This check fails fast, unlike the import itself.
+        KvcoreError: there is no node at this URL. The import itself would retry for minutes.
     """
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         client.is_ready()
         try:
             limits = client.health().limits
@@ -189,7 +207,7 @@ def _fetch_limits(url: str, token_file: Path | None, *, required: bool) -> Limit
                 raise
             return None
     if limits is None:
-        raise SettingsError(f"{url} is a worker, which does not accept keys. Use the URL of a node")
+        raise SettingsError(f"{connection.url} is a worker, which does not accept keys. Use the URL of a node")
     return limits
 
 

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._habits import hint_at_pattern
-from kvcore.cli._output import format_json_line, print_message, show
+from kvcore.cli._connection import Connection, connected
+from kvcore.cli._options import Prefix
+from kvcore.cli._output import format_json_line, hint_at_pattern, print_message, show
 from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, UnavailableError
-from kvcore.system.environment import LOCAL_URL, decode_text
+from kvcore.system.environment import decode_text
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 __all__ = ("watch",)
 
 
+@connected
 def watch(
-    prefix: Annotated[
-        str, typer.Argument(metavar="[PREFIX]", show_default=False, help="What the keys begin with.")
-    ] = "",
+    connection: Connection,
+    prefix: Prefix = "",
     values: Annotated[bool, typer.Option("--values", help="Include the values.")] = False,
     after: Annotated[
         str, typer.Option("--after", metavar="CURSOR", help='A cursor, or "beginning" to get all existing keys first.')
@@ -49,8 +49,6 @@ def watch(
             "--exec", metavar="COMMAND", help="Run this shell command for each change instead of printing it."
         ),
     ] = None,
-    url: Url = LOCAL_URL,
-    token_file: TokenFile = None,
 ) -> None:
     """Print changes as they happen, one JSON document per line.
 
@@ -73,9 +71,9 @@ def watch(
     position = _Position(cursor_file, after)
     if "*" in prefix:  # ? and brackets are common in real keys
         hint_at_pattern(prefix)
-    with signal_handler("SIGTERM", _exit), open_client(url, token_file) as client:
+    with signal_handler("SIGTERM", _exit), connection.open() as client:
         threading.Thread(target=_exit_when_stdout_closes, daemon=True).start()
-        # Unlike a watch, this request gives up if the URL is wrong.
+        # A watch retries for ever. This request comes first because it fails if the URL is wrong.
         now = client.changes(prefix).cursor
         if position.cursor == "now":
             position.save(now)
@@ -95,7 +93,7 @@ def watch(
 
 
 class _Position:
-    """The cursor after the last change that was handled, and its file."""
+    """The cursor after the last change that was handled, and the file that saves the cursor."""
 
     def __init__(self, file: Path | None, after: str) -> None:
         self._file = file
@@ -110,7 +108,7 @@ class _Position:
         self.cursor = self._saved_cursor or after
 
     def save(self, cursor: str) -> None:
-        from kvcore.cli.transfer.files import replace_file
+        from kvcore.cli.files import replace_file
 
         self.cursor = cursor
         if self._file and cursor != self._saved_cursor:

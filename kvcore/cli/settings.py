@@ -67,7 +67,7 @@ QueueUrl = Annotated[
 def load_settings(
     profile: str | None, config: Path | None, overrides: Iterable[str] | None, options: Mapping[str, object] = {}
 ) -> tuple[ResolvedSettings, PluginRegistry]:
-    """Load the plugins and the settings. `options` are settings with their own command-line options, such as --port.
+    """Load the plugins and the settings. `options` has the values of options such as --port, by setting.
 
     Raises:
         SettingsError: a setting is not valid; the message says where it was set.
@@ -80,7 +80,7 @@ def load_settings(
     flags = dict(map(_parse_override, overrides or ()))
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
     plugins = load_plugins()
-    resolved = resolve(plugins, file=config, flags=flags)  # first, because a missing driver names the exact extra
+    resolved = resolve(plugins, file=config, flags=flags)  # first, because its error names the driver's extra
     require_server("server" if resolved.settings.profile == "memory" else resolved.settings.profile)
     return resolved, plugins
 

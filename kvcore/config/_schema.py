@@ -31,12 +31,16 @@ _list_fields = cache(msgspec.structs.fields)  # each call evaluates all annotati
 
 
 class SettingDescription(msgspec.Struct, frozen=True):
-    """The description of one setting. `default` is `msgspec.NODEFAULT` if it is required."""
+    """The description of one setting. `default` is `msgspec.NODEFAULT` if it is required.
+
+    `agreement` is "required" or "recommended" if all nodes need the same value, and otherwise empty.
+    """
 
     path: str
     type: Any
     default: Any
     description: str
+    agreement: str
 
 
 def describe(plugins: PluginRegistry) -> list[SettingDescription]:
@@ -49,7 +53,9 @@ def describe(plugins: PluginRegistry) -> list[SettingDescription]:
                 walk((*path, name), child)
         else:
             default = node.default if node.default_factory is msgspec.NODEFAULT else node.default_factory()
-            settings.append(SettingDescription(".".join(path), node.type, default, _description(node.type)))
+            settings.append(
+                SettingDescription(".".join(path), node.type, default, _description(node.type), _agreement(node.type))
+            )
 
     walk((), build_schema(plugins))
     return settings
@@ -126,6 +132,11 @@ def _table(struct: type[msgspec.Struct]) -> dict[str, Any]:
             annotation = Annotated[str | None, Meta(description=f"File with the value of `{field.name}`.")]
             table[name] = msgspec.structs.FieldInfo(name, name, annotation, default=None)
     return table
+
+
+def _agreement(type_: Any) -> str:
+    extras = (meta.extra for meta in getattr(type_, "__metadata__", ()) if isinstance(meta, Meta) and meta.extra)
+    return next((extra["agreement"] for extra in extras if "agreement" in extra), "")
 
 
 def _description(type_: Any) -> str:

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from kvcore.backends import MAX_KEY_BYTES
+from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import Grant, Scope
 from kvcore.model import Ack
 from kvcore.system.secret import Secret
@@ -67,6 +68,7 @@ class ClockSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 
     max_ahead_s: Annotated[
         Seconds,
+        SHOULD_AGREE,
         Meta(description="How far a version may be ahead of this node's clock. Beyond it, the node refuses writes."),
     ] = 60.0
 
@@ -76,6 +78,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 
     max_key_bytes: Annotated[
         int,
+        SHOULD_AGREE,
         Meta(
             ge=1,
             le=MAX_KEY_BYTES,
@@ -84,6 +87,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     ] = MAX_KEY_BYTES
     max_value_bytes: Annotated[
         int,
+        SHOULD_AGREE,
         Meta(
             ge=65_536,
             le=1 << 30,
@@ -91,8 +95,10 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             " `limits.batch_bytes`, `limits.buffered_bytes` and the deadlines [follow it](../understand/limits.md#large-values).",
         ),
     ] = 1 << 20
-    batch_operations: Annotated[Count, Meta(description="Maximum number of operations in a batch.")] = 1000
-    batch_bytes: Annotated[Count, Meta(description="Maximum size of a batch, in bytes.")] = 8 << 20
+    batch_operations: Annotated[Count, SHOULD_AGREE, Meta(description="Maximum number of operations in a batch.")] = (
+        1000
+    )
+    batch_bytes: Annotated[Count, SHOULD_AGREE, Meta(description="Maximum size of a batch, in bytes.")] = 8 << 20
     page_bytes: Annotated[
         Count,
         Meta(
@@ -286,6 +292,7 @@ class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     mode: Annotated[
         str | None,
+        SHOULD_AGREE,
         Meta(
             description="`tokens`: ask for tokens. `none`: ask for no tokens, on any address. Or the name of a plugin,"
             " such as `jwt`. Not set: ask for tokens if there are any; otherwise let everybody in, and listen on this"
@@ -312,7 +319,9 @@ class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 class TierSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Settings that the cache, the queue and the store have in common."""
 
-    backend: Annotated[str, Meta(min_length=1, description="Name of the backend. `kvctl plugins` lists them.")]
+    backend: Annotated[
+        str, MUST_AGREE, Meta(min_length=1, description="Name of the backend. `kvctl plugins` lists them.")
+    ]
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a call to the backend.")] = 0.8
 
 
@@ -326,17 +335,18 @@ class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
             " [wait longer](../understand/guarantees.md#when-a-server-is-down)."
         ),
     ] = 0.1
-    ttl_s: Annotated[Seconds, Meta(description="TTL of an entry in the cache.")] = 3600.0
+    ttl_s: Annotated[Seconds, SHOULD_AGREE, Meta(description="TTL of an entry in the cache.")] = 3600.0
     max_staleness_s: Annotated[
         Seconds,
+        SHOULD_AGREE,
         Meta(
             description="Maximum time that a node serves a cached value after a newer one was stored. If it cannot confirm the cache"
             " within this time, it checks each read with the store."
         ),
     ] = 5.0
-    missing_ttl_s: Annotated[Seconds, Meta(description="How long the cache remembers that a key does not exist.")] = (
-        30.0
-    )
+    missing_ttl_s: Annotated[
+        Seconds, SHOULD_AGREE, Meta(description="How long the cache remembers that a key does not exist.")
+    ] = 30.0
 
 
 class QueueSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -344,6 +354,7 @@ class QueueSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 
     default_ack: Annotated[
         Ack,
+        SHOULD_AGREE,
         Meta(
             description="When to respond to a write without `ack`. `accepted`: with 202, as soon as the queue has it. `stored`:"
             " with 200, when the store has it. Without a durable queue, the default is always `stored`."
@@ -363,6 +374,7 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
     ] = True
     retention_s: Annotated[
         Seconds,
+        SHOULD_AGREE,
         Meta(
             description="How long the store keeps tombstones, fences and the change log. A watcher that is further behind"
             " gets 410."
@@ -370,6 +382,7 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
     ] = 86_400.0
     retention_changes: Annotated[
         Count,
+        SHOULD_AGREE,
         Meta(
             description="The store keeps these for at most so many changes of keys. It keeps at least 10 minutes, unless"
             " `store.retention_s` is less."
@@ -382,18 +395,23 @@ class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
 
     prefixes: Annotated[
         tuple[str, ...],
+        SHOULD_AGREE,
         Meta(description='Prefixes of the keys that keep their versions. "" is all keys. Their writes are not queued.'),
     ] = ()
     versions: Annotated[
-        int, Meta(ge=1, le=MAX_VERSIONS, description="How many versions such a key keeps, with the current one.")
+        int,
+        SHOULD_AGREE,
+        Meta(ge=1, le=MAX_VERSIONS, description="How many versions such a key keeps, with the current one."),
     ] = 10
-    retention_s: Annotated[Seconds, Meta(description="How long a version is kept.")] = 30 * 86_400.0
+    retention_s: Annotated[Seconds, SHOULD_AGREE, Meta(description="How long a version is kept.")] = 30 * 86_400.0
     undo_s: Annotated[
         float,
+        SHOULD_AGREE,
         Meta(ge=0, le=_MAX_DURATION_S, description="How long a deletion by prefix can be undone. 0: it keeps nothing."),
     ] = 86_400.0
     max_bytes: Annotated[
         int,
+        SHOULD_AGREE,
         Meta(
             ge=65_536,
             description="Maximum size of all versions and deletions together, in bytes. Above 90 % of it,"

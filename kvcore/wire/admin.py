@@ -60,13 +60,15 @@ class Nothing(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
 class Setting(msgspec.Struct, frozen=True):
     """A setting, with its path, its value, and where the value comes from. The value of a secret is hidden.
 
-    `description` says what the setting does. It has code between backticks.
+    `description` says what the setting does. It has code between backticks. `agreement` is `required` or
+    `recommended` if all nodes need the same value, and empty if their values may differ.
     """
 
     setting: str
     value: Any
     source: str
     description: str = ""
+    agreement: str = ""
 
 
 class Backend(msgspec.Struct, frozen=True):

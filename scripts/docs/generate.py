@@ -6,6 +6,7 @@ python scripts/docs/generate.py --check    only compare; exit 1 and name the pag
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from itertools import groupby
@@ -29,6 +30,11 @@ from kvcore.wire.problems import PROBLEMS
 
 FOLDER: Final = Path(__file__).parents[2] / "docs/reference"
 
+# In the help of a command, these options come last before --help. `doctor` has a --url of its own.
+_CONNECTION_OPTIONS: Final = re.compile(
+    r"^(  --url .*\n(   .*\n)*)?  --token-file (.*\n)*?(?=  (-h, )?--help)", re.MULTILINE
+)
+
 CLI_INTRO: Final = """\
 # The command line
 
@@ -38,13 +44,9 @@ CLI_INTRO: Final = """\
 
 * Results go to stdout, all other messages to stderr.
 * `--json` prints the result as JSON. `list` and `batch` print one JSON object per line.
-* Commands that use a node have the options `--url` and `--token-file`, or the variables `KVCORE_URL` and `KVCORE_TOKEN`.
-  They retry for some seconds if the node is busy. They use [proxy variables](../use/client.md#tokens-certificates-proxies),
-  except for a node on this machine.
-* For [TLS](../deploy/tls.md#tls-on-the-node), they have `--ca-file`, `--client-cert-file` and `--client-key-file`.
-* These options and `--json` can also come before the command.
-* A URL needs no scheme. `db1:9000` is `http://db1:9000`, `db1` is `http://db1:8000`, and `:9000` is on this machine.
-  Only port 443 implies `https`.
+* `set`, `del` and `ls` are other names for `put`, `delete` and `list`.
+* Options come after the command. Put `--` before a key or a value that begins with a hyphen, unless the value is a number.
+* A file can be a pipe, a device or a symbolic link. An existing file keeps its owner and permissions.
 * Commands that delete more than the keys that you name ask for confirmation. Without a terminal, they need `--yes`.
 
 | exit code | meaning |
@@ -52,9 +54,24 @@ CLI_INTRO: Final = """\
 | 0 | success |
 | 1 | failure; the message on stderr says why |
 | 2 | wrong usage, such as an unknown option |
-| 3 | the key does not exist, or the version or deletion is not kept |
-| 4 | a condition is not met, and nothing was written |
-| 130 | Ctrl-C |
+| 3 | the key or dead letter does not exist, or the version or deletion is not kept |
+| 4 | a condition is not met, and nothing was written; or `kvctl lock` did not get its lock in time |
+| 5 | `kvctl lock` lost its lock |
+| 126, 127 | `kvctl lock` cannot run, or cannot find, its command. Otherwise it exits with the code of that command |
+| 128 + N | the signal N ended the command: 130 is Ctrl-C |
+
+## Connection options
+
+The commands that show `[connection options]` talk to a node, and have these options:
+
+```text
+CONNECTION_OPTIONS
+```
+
+A URL needs no scheme. `db1:9000` is `http://db1:9000`, `db1` is `http://db1:8000`, and `:9000` is on this machine.
+Only port 443 implies `https`. The last three options are for [TLS](../deploy/tls.md#tls-on-the-node).
+The commands retry for some seconds if the node is busy. They use [proxy variables](../use/client.md#tokens-certificates-proxies),
+except for a node on this machine.
 
 ## Several keys
 
@@ -72,28 +89,6 @@ With `--json`, both print one document. A single key has no such wrapper.
 
 The exit code is 1 if a key failed, and otherwise 3 if a key is missing. A prefix without keys is a success.
 `get --prefix --json` holds all values in memory; `list --values --json` does not. `list --count` reads all keys of the prefix.
-
-## If you know redis-cli or etcdctl
-
-Commands can be in upper case. These forms work, with the output and the exit codes of kvctl:
-
-| you type | it means |
-| --- | --- |
-| `set k v`, with `EX 60`, `NX` or `XX` | `put k v`, with `--ttl 60`, `--if-none-match` or `--if-match '*'` |
-| `setnx k v` | `put k v --if-none-match` |
-| `mget a b` | `get a b` |
-| `del`, `rm`, `unlink` | `delete` |
-| `get app/ --prefix`, `del app/ --prefix` | `get --prefix app/`, `delete --prefix app/` |
-| `ls app/`, `ls --prefix app/`, `keys 'app/*'` | `list app/` |
-| `dbsize` | `list --count` |
-| `incr`, `incrby` | `increment` |
-| `ping` | `health` |
-
-Other commands and options, such as `ttl`, `exists`, `flushall`, `-h HOST` and `--endpoints`, do nothing. They exit with 2
-and say what to type.
-
-Three things differ. Two keys are two keys, not a range. Only `keys` takes a pattern; elsewhere `*` is part of the key.
-And `set n 5` stores text: to start a counter, add `--json-value`.
 
 To pass keys to another command, use `kvctl list app/ | xargs -d '\\n' kvctl delete`. This works with any key.
 `list` prints an unusual key as a JSON string, and commands accept that form, also after `--`.
@@ -188,7 +183,7 @@ def cli_page() -> str:
                 yield from walk((*path, name), command.get_command(context, name))
 
     runner = CliRunner()
-    sections = []
+    sections, shared = [], ""
     for path in walk((), get_command(app)):
         result = runner.invoke(
             app,
@@ -198,9 +193,13 @@ def cli_page() -> str:
             env={"KVCORE_URL": None},
             catch_exceptions=False,
         )
+        text = result.stdout.rstrip()
+        if match := _CONNECTION_OPTIONS.search(text):
+            shared = shared or match[0].rstrip()
+            text = text.replace(match[0], "  [connection options]\n")
         title = " ".join(("kvctl", *path))
-        sections.append(f"## {title}\n\n```text\n{result.stdout.rstrip()}\n```\n")
-    return CLI_INTRO + "\n".join(sections)
+        sections.append(f"## {title}\n\n```text\n{text}\n```\n")
+    return CLI_INTRO.replace("CONNECTION_OPTIONS", shared) + "\n".join(sections)
 
 
 def settings_page() -> str:
@@ -263,7 +262,9 @@ def _format_setting(setting: SettingDescription) -> str:
         if setting.default in (msgspec.NODEFAULT, None)
         else f"`{format_toml(msgspec.to_builtins(setting.default, enc_hook=str))}`"
     )
-    cells = (f"`{setting.path}`", format_type(setting.type), default or "no default", setting.description)
+    verb = {"required": "must", "recommended": "should"}.get(setting.agreement)
+    agreement = f" All nodes {verb} have the same value." if verb else ""
+    cells = (f"`{setting.path}`", format_type(setting.type), default or "no default", setting.description + agreement)
     return "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
 
 

@@ -107,26 +107,26 @@ def test_several_keys_are_read_and_deleted(embedded: NodeProcess, key: str) -> N
     """Each key has one line, or all share one document. A missing key has exit code 3, and a failed one 1."""
     url = ("--url", embedded.url.removeprefix("http://"))
     a, b, c, missing = (f"{key}/{name}" for name in "abcd")
-    kvctl(*url, "SET", a, "two\nlines", "EX", "600")
-    kvctl(*url, "set", b, '{"n":\n1.10}', "--json-value")
-    kvctl(*url, "set", c, "--file", "-", stdin=b"\xff\x00")
+    kvctl("set", *url, a, "two\nlines", "--ttl", "600")
+    kvctl("set", *url, b, '{"n":\n1.10}', "--json-value")
+    kvctl("set", *url, c, "--file", "-", stdin=b"\xff\x00")
     lines = f'{a}\t"two\\nlines"\n{b}\t{{"n":1.10}}\n{c}\t(2 bytes of application/octet-stream)\n'
-    result = kvctl(*url, "get", a, missing, b, c, a)
+    result = kvctl("get", *url, a, missing, b, c, a)
     assert (result.exit_code, result.stdout, missing in result.stderr) == (3, lines, True)
-    assert kvctl(*url, "get", f"{key}/", "--prefix").stdout == lines
-    document = json.loads(kvctl(*url, "get", a, b, c, missing, "--json").stdout)
-    singles = [kvctl_json(*url, "get", name) for name in (a, b, c)]
+    assert kvctl("get", *url, "--prefix", f"{key}/").stdout == lines
+    document = json.loads(kvctl("get", *url, a, b, c, missing, "--json").stdout)
+    singles = [kvctl_json("get", *url, name) for name in (a, b, c)]
     assert document == {"keys": singles, "missing": [missing], "failed": []}
-    assert kvctl_json(*url, "get", "--prefix", f"{key}/")["keys"] == singles
-    assert "--json-value" in kvctl(*url, "incr", a).stderr
+    assert kvctl_json("get", *url, "--prefix", f"{key}/")["keys"] == singles
+    assert "--json-value" in kvctl("increment", *url, a).stderr
 
-    assert kvctl(*url, "del", f"{key}/*").exit_code == 0
-    assert kvctl(*url, "ls", f"{key}/", "--count").stdout == "3\n"
-    assert [item["key"] for item in kvctl_json(*url, "del", a, missing)["keys"]] == [a, missing]
-    result = kvctl(*url, "del", "", b)
+    assert kvctl("del", *url, f"{key}/*").exit_code == 0
+    assert kvctl("ls", *url, f"{key}/", "--count").stdout == "3\n"
+    assert [item["key"] for item in kvctl_json("del", *url, a, missing)["keys"]] == [a, missing]
+    result = kvctl("del", *url, "", b)
     assert (result.exit_code, result.stdout.split()[:2]) == (1, [b, "deleted"])
-    assert kvctl(*url, "get", "", missing).exit_code == 1
-    assert kvctl_json(*url, "ls", f"{key}/", "--count") == {"count": 1}
+    assert kvctl("get", *url, "", missing).exit_code == 1
+    assert kvctl_json("ls", *url, f"{key}/", "--count") == {"count": 1}
 
 
 def test_the_cache_is_cleared_only_after_confirmation(queue_node: PoisonNode) -> None:
@@ -197,18 +197,6 @@ def test_doctor_finds_what_is_wrong(dead_letter_node: PoisonNode, embedded: Node
     assert "3" in findings(dead_letter_node.url)["dead letters"]
     problems = findings(dead_letter_node.url, embedded.url, "http://127.0.0.1:1")
     assert {"address", "setting queue.backend", "setting store.backend", "backends"} <= set(problems)
-
-
-def test_top_measures_each_node(queue_node: PoisonNode, embedded: NodeProcess) -> None:
-    """Each node has its statistics, and the exit code says whether all of them responded."""
-    urls = ("--interval", "0.2", "--url", queue_node.url, "--url", embedded.url)
-    first, second = kvctl_json("top", *urls)
-    assert (first["status"], second["status"]) == ("healthy", "healthy")
-    assert (first["queue_depth"], second["queue_depth"]) == (0, None)
-    (reported,) = kvctl_json("top", "--url", queue_node.url)
-    assert (reported["url"], reported["status"], reported["queue_depth"]) == (queue_node.url, "healthy", 0)
-    result = kvctl("top", *urls, "--url", "http://127.0.0.1:1")
-    assert (result.exit_code, "unreachable" in result.stdout) == (1, True)
 
 
 def test_folders_and_ranges_are_listed(embedded: NodeProcess, key: str) -> None:

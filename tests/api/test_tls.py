@@ -201,8 +201,8 @@ def test_kvctl_takes_options_and_variables(
     url = ("--url", https(tls_node))
     options = ("--ca-file", authority.file, "--client-cert-file", cert_file, "--client-key-file", key_file)
     assert kvctl("put", "greeting", "hello", *url, *options).exit_code == 0
-    assert kvctl(*options, "cache", "stats", *url).exit_code == 0
-    assert kvctl("top", "--interval", "0.1", *url, *options).exit_code == 0
+    assert kvctl("cache", "stats", *url, *options).exit_code == 0
+    assert kvctl("status", *url, *options).exit_code == 0
     assert kvctl("doctor", *url, *options).exit_code == 0
     refused = kvctl("get", "greeting", *url, *options[:2])
     assert (refused.exit_code, "--client-cert-file" in refused.stderr) == (1, True)

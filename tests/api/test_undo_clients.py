@@ -12,7 +12,7 @@ from typer.testing import Result
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
-from kvcore.cli import _arguments
+from kvcore.cli import _options
 from kvcore.client import AsyncClient, Client
 from kvcore.client._urllib3 import Urllib3Transport
 from kvcore.errors import ConditionFailedError, HistoryFullError, NotInHistoryError, UnavailableError
@@ -41,7 +41,7 @@ def client(history_node: NodeProcess) -> Iterator[Client]:
 def kvctl(history_node: NodeProcess, monkeypatch: pytest.MonkeyPatch) -> Kvctl:
     """Provide kvctl for that node, as if it had a terminal."""
     monkeypatch.setenv("KVCORE_URL", history_node.url)
-    monkeypatch.setattr(_arguments, "_has_terminal", lambda: True)
+    monkeypatch.setattr(_options, "_has_terminal", lambda: True)
     return fake_node.kvctl
 
 

@@ -1,4 +1,4 @@
-"""Checking the keys of an import for a dry run, with the code that a node checks requests with."""
+"""Checking the keys of an import for a dry run, with the same code that checks requests on a node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ("DryRunWriter",)
 class DryRunWriter:
     """Returns the results that `ItemWriter` would return, as far as they are known without writing anything.
 
-    `limits` are those of the node.
+    `limits` are the node's limits.
     """
 
     def __init__(self, limits: Limits, *, keep_versions: bool, now_s: Callable[[], float] = time.time) -> None:

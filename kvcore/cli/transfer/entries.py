@@ -28,7 +28,7 @@ OCTET_STREAM: Final = "application/octet-stream"
 class Item(msgspec.Struct, frozen=True, gc=False):
     """A key to be imported.
 
-    `version` and `expires_at` are those from the file. `dropped` names what kvcore cannot store, such as "leases".
+    `version` and `expires_at` come from the file. `dropped` names what kvcore cannot store, such as "leases".
     """
 
     key: str
@@ -87,7 +87,7 @@ def encode_line(key: str, value: Value) -> bytes:
 
 
 def parse_item(entry: str, media_type: str = OCTET_STREAM) -> Item:
-    """Return the key in an entry. `media_type` is that of values from etcd and Consul, which do not have one.
+    """Return the key in an entry. Values from etcd and Consul have no media type, so they get `media_type`.
 
     Raises:
         RequestError: the entry is not valid; the message says why.

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import msgspec
 
+from kvcore.cli.files import can_replace, fsync_path, move_into_place, open_output, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import encode_line
-from kvcore.cli.transfer.files import fsync_path, replace_file, translate_write_errors, zstd
+from kvcore.cli.transfer.reader import zstd
 from kvcore.client import Client, ListedKey
 from kvcore.errors import SettingsError
 from kvcore.wire.decoding import json_decoder
@@ -42,7 +43,7 @@ ProgressCallback = Callable[[ExportSummary], object]
 def export(
     client: Client, prefix: str, write: Callable[[bytes], object], on_progress: ProgressCallback
 ) -> ExportSummary:
-    """Export the keys that begin with a prefix. `write` gets the lines of one page after the other.
+    """Export the keys that begin with a prefix. `write` is called with the lines of each page.
 
     Raises:
         KvcoreError: the node is unavailable, or refuses the request.
@@ -55,14 +56,20 @@ def export_file(
 ) -> ExportSummary:
     """Export into a file. It is compressed if its name ends in .gz or .zst.
 
-    The file is called `FILE.part` until it is complete, so an old backup is only replaced by a complete one. With
-    `resume`, an interrupted export continues.
+    The file is called `FILE.part` until it is complete, so a failed export does not destroy an old backup. With
+    `resume`, an interrupted export continues. A pipe or a device is written directly, and cannot be resumed.
 
     Raises:
         KvcoreError: the node is unavailable, or refuses the request.
         SettingsError: the file cannot be written, or the saved progress does not match it.
     """
-    part_path, progress_path = path.with_name(f"{path.name}.part"), path.with_name(f"{path.name}.part.progress")
+    if not can_replace(path):
+        if resume:
+            raise SettingsError(f"--resume needs a regular file in a folder that you can write to, and {path} is not")
+        with translate_write_errors(path), open_output(path) as output:
+            return export(client, prefix, lambda data: output.write(_compress(data, path.suffix)), on_progress)
+    target = path.resolve()
+    part_path, progress_path = Path(f"{target}.part"), Path(f"{target}.part.progress")
 
     def write(data: bytes) -> None:
         with part_path.open("ab") as file:
@@ -74,13 +81,13 @@ def export_file(
     with translate_write_errors(part_path):
         if not resume:
             progress_path.unlink(missing_ok=True)
+            part_path.unlink(missing_ok=True)
         part_path.touch(mode=0o600)
         progress = _load_progress(progress_path, part_path, prefix) if progress_path.exists() else _Progress(prefix)
         os.truncate(part_path, progress.file_bytes)
         summary = _export(client, progress, write, on_progress)
         progress_path.unlink(missing_ok=True)
-        part_path.replace(path)
-        fsync_path(path.parent)
+        move_into_place(part_path, target)
     return summary
 
 
@@ -122,7 +129,7 @@ def _load_progress(progress_path: Path, part_path: Path, prefix: str) -> _Progre
 
 
 def _compress(data: bytes, suffix: str) -> bytes:
-    """Compress a page. Both formats allow a file to have many such parts."""
+    """Compress a page. A gzip or zstd file may consist of many compressed parts."""
     if suffix == ".gz":
         return gzip.compress(data, compresslevel=6)
     if suffix == ".zst":

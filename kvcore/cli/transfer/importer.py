@@ -13,14 +13,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final, Literal
+from typing import IO, Final, Literal
 
 import msgspec
 
+from kvcore.cli.files import fsync_path, is_stream, open_output, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import OCTET_STREAM, Item, parse_item
-from kvcore.cli.transfer.files import fsync_path, replace_file, translate_write_errors
 from kvcore.cli.transfer.reader import Record, Source, read_records
 from kvcore.client import Client, EntryToRestore, Put
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
@@ -59,7 +60,7 @@ class ImportSummary(msgspec.Struct, kw_only=True):
     """How many entries were read, and what happened to them.
 
     `bytes` is the size of the written keys and values. `dropped` counts what kvcore cannot store, such as leases.
-    `seconds` are those of this run; all other statistics include the interrupted runs before it.
+    `seconds` covers only this run. The other fields include the interrupted runs before it.
     """
 
     read: int = 0
@@ -81,7 +82,7 @@ class Progress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
 
 
 class ItemWriter:
-    """Writes items to a node: as new writes, or with `keep_versions` with the versions that they have."""
+    """Writes items to a node: with new versions, or if `keep_versions` is set, with the versions in the file."""
 
     def __init__(self, client: Client, *, keep_versions: bool, now_s: Callable[[], float] = time.time) -> None:
         self._client = client
@@ -140,7 +141,7 @@ class Importer:
     Entries that fail are kept in `failed_path`. The progress is saved in `progress_path`, unless that is None.
 
     Raises:
-        SettingsError: `failed_path` exists already, or the saved progress is of another file or has other options.
+        SettingsError: `failed_path` exists already, or the saved progress belongs to another file or options.
     """
 
     def __init__(
@@ -162,12 +163,13 @@ class Importer:
         progress = self._load_progress(progress_path) if resume and progress_path else None
         self.summary = progress.summary if progress else ImportSummary()
         self._resume_offset = self.summary.read
-        if failed_path.exists():
+        self._failed_stream: IO[bytes] | None = None
+        if self._has_failed_file():
             if progress is None:
                 raise SettingsError(
                     f"{failed_path} contains entries that failed in an earlier import. Import it, or move or delete it"
                 )
-            # What failed after the progress was saved will fail again.
+            # The entries after the saved progress are read again, so remove their failures to avoid duplicates.
             os.truncate(failed_path, min(progress.failed_bytes, failed_path.stat().st_size))
 
     def run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
@@ -176,6 +178,18 @@ class Importer:
         Raises:
             KvcoreError: no entry at the beginning is valid, or the node is unavailable or refuses every request.
         """
+        with ExitStack() as stack:
+            if is_stream(self._failed_path):  # opened only once, because closing a pipe ends its reader
+                with translate_write_errors(self._failed_path):
+                    self._failed_stream = open_output(self._failed_path, "ab")
+                stack.enter_context(self._failed_stream)
+            return self._run(write, on_progress)
+
+    def _has_failed_file(self) -> bool:
+        path = self._failed_path
+        return not is_stream(path) and path.is_file() and path.stat().st_size > 0
+
+    def _run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
         started_at = time.monotonic()
         batches = self._batches()
         first = next(batches, [])
@@ -204,7 +218,7 @@ class Importer:
             while in_flight:
                 finish_oldest()
         except UnavailableError as error:
-            raise error.after(may_have_applied=True) from None  # the error is that of one entry or batch among many
+            raise error.after(may_have_applied=True) from None  # even if this batch was not written, others were
         finally:
             pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, do not wait for a node that is down
         if self._progress_path:
@@ -259,17 +273,20 @@ class Importer:
                 summary.failed += 1
                 failed += _encode_failed_entry(record, str(result))
         if failed:
-            with translate_write_errors(self._failed_path):
-                self._failed_path.touch(mode=0o600)
-                with self._failed_path.open("ab") as file:
-                    file.write(failed)
+            self._keep_failed(failed)
         self._save_progress()
+
+    def _keep_failed(self, lines: bytes) -> None:
+        with translate_write_errors(self._failed_path), ExitStack() as stack:
+            file = self._failed_stream or stack.enter_context(open_output(self._failed_path, "ab"))
+            file.write(lines)
+            file.flush()
 
     def _save_progress(self) -> None:
         if self._progress_path is None:
             return
         failed_bytes = 0
-        if self._failed_path.exists():
+        if self._has_failed_file():
             fsync_path(self._failed_path)  # before the progress says that these entries are done
             failed_bytes = self._failed_path.stat().st_size
         progress = Progress(file=self._file_id, options=self._options, summary=self.summary, failed_bytes=failed_bytes)

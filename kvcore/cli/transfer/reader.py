@@ -1,6 +1,6 @@
 """Reading the entries of a file of any size: JSON lines, a JSON array, or the document that `etcdctl` writes.
 
-Each entry is extracted as raw text. So an invalid one does not affect the others, and can be kept unchanged.
+Each entry is extracted as raw text. So an invalid entry does not affect the others, and can be kept unchanged.
 """
 
 from __future__ import annotations
@@ -19,17 +19,23 @@ from typing import IO, Any, Final, Self, TypeAlias, cast
 
 import msgspec
 
-from kvcore.cli.transfer.files import zstd
+from kvcore.cli.files import is_stream
 from kvcore.errors import SettingsError
 
-__all__ = ("Record", "Source", "open_text", "read_lines", "read_records")
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+__all__ = ("Record", "Source", "open_text", "read_lines", "read_records", "zstd")
 
 MAX_RECORD_CHARS: Final = 129 << 20
-"""Enough for 64 MiB, the largest value of SQLite and PostgreSQL. A file of failed entries can escape each character."""
+"""Twice the largest value that a store takes (64 MiB), because a file of failed entries may escape each character."""
 _CHUNK_CHARS: Final = 64 * 1024
 _SPACE: Final = " \t\r\n\ufeff"  # `cat` leaves byte order marks between files
 _SEPARATORS: Final = frozenset(f"{_SPACE},")
 _TOO_LONG: Final = f"longer than {MAX_RECORD_CHARS >> 20} Mi characters"
+_MORE_KEYS: Final = "etcd has more keys than the file: export them again, without --limit and --count-only"
 _TRUNCATED: Final = f"cut off, not valid JSON, or {_TOO_LONG}; the rest of the file was not read"
 
 _READ_ERRORS: Final = (EOFError, OSError, UnicodeDecodeError, zlib.error, zstd.ZstdError)
@@ -38,6 +44,8 @@ _READ_ERRORS: Final = (EOFError, OSError, UnicodeDecodeError, zlib.error, zstd.Z
 _ARRAY: Final = re.compile(r"\[")
 _ETCD: Final = re.compile(r'\{\s*"header"\s*:')
 _ETCD_KEYS: Final = re.compile(r'"kvs"\s*:\s*\[')
+_ETCD_MORE: Final = re.compile(r'"more"\s*:\s*true')
+_ETCD_COUNT: Final = re.compile(r'"count"\s*:\s*"?[1-9]')
 _INDENTED: Final = re.compile(r"\{\s*\n")
 _decoder: Final = json.JSONDecoder()
 
@@ -69,7 +77,7 @@ class Source:
             self._file: IO[bytes] = path.open("rb") if path else sys.stdin.buffer
         except OSError as error:
             raise SettingsError(f"cannot read {name}: {error.strerror}") from None
-        self.path = path if path and path.is_file() else None
+        self.path = path if path and not is_stream(path) else None
         """The path of a regular file. Stdin and pipes cannot be read again."""
         self.stat = self.path.stat() if self.path else None
         try:
@@ -104,18 +112,18 @@ def open_text(file: IO[bytes]) -> TextStream:
 
 
 def read_records(text: TextStream) -> Iterator[Record]:
-    """Yield the entries of a text stream. If it is damaged, the last record says so."""
+    """Yield the entries of a text stream. If the stream is damaged or incomplete, the last record says so."""
+    return _report_damage(_read_any_format(text))
+
+
+def read_lines(text: TextStream) -> Iterator[Record]:
+    """Yield the lines of a text stream that are not blank. If the stream is damaged, the last record says so."""
+    return _report_damage(_read_lines(text))
+
+
+def _report_damage(records: Iterator[Record]) -> Iterator[Record]:
     number = 0
     try:
-        start = text.buffer.peek(1).decode(text.encoding, "ignore").lstrip(_SPACE)
-        if start.startswith("["):
-            records = _read_array(text, _ARRAY)
-        elif _ETCD.match(start):
-            records = _read_array(text, _ETCD_KEYS)
-        elif _INDENTED.match(start):
-            records = _read_elements(text, "", in_array=False)
-        else:
-            records = read_lines(text)
         for record in records:
             number = record.number
             yield record
@@ -123,8 +131,19 @@ def read_records(text: TextStream) -> Iterator[Record]:
         yield Record(number + 1, "", f"the file is damaged from here on: {error}")
 
 
-def read_lines(text: TextStream) -> Iterator[Record]:
-    """Yield the lines of a text stream that are not blank."""
+def _read_any_format(text: TextStream) -> Iterator[Record]:
+    start = text.buffer.peek(1).decode(text.encoding, "ignore").lstrip(_SPACE)
+    if start.startswith("["):
+        yield from _read_array(text, _ARRAY)
+    elif _ETCD.match(start):
+        yield from _read_array(text, _ETCD_KEYS)
+    elif _INDENTED.match(start):
+        yield from _read_elements(text, "", in_array=False)
+    else:
+        yield from _read_lines(text)
+
+
+def _read_lines(text: TextStream) -> Iterator[Record]:
     for number in count(1):
         line = text.readline(MAX_RECORD_CHARS)
         if len(line) == MAX_RECORD_CHARS and line[-1] != "\n":
@@ -141,8 +160,19 @@ def _read_array(text: TextStream, opening: re.Pattern[str]) -> Iterator[Record]:
     buffer = text.read(_CHUNK_CHARS)
     if match := opening.search(buffer):
         yield from _read_elements(text, buffer[match.end() :], in_array=True)
-    elif _end_of_element(buffer, buffer.index("{")) is None:  # else there are no keys, and etcd leaves out "kvs"
+    elif _end_of_element(buffer, buffer.index("{")) is None:
         yield Record(1, "", _TRUNCATED)
+    elif _ETCD_COUNT.search(buffer):  # a document without "kvs" is complete only if etcd has no keys
+        yield Record(1, "", _MORE_KEYS)
+
+
+def _check_end(rest: str) -> str:
+    """Return the problem that the text from the end of the array on reveals, or ""."""
+    if _ETCD_MORE.search(rest):
+        return _MORE_KEYS
+    if "{" in rest:
+        return "there is more data after the end of the array, which was not read"
+    return _TRUNCATED if "," in rest and "}" not in rest else ""  # etcd's document ends before it could say "more"
 
 
 def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator[Record]:
@@ -152,8 +182,8 @@ def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator
         while buffer[position : position + 1] in _SEPARATORS:
             position += 1
         if in_array and buffer[position : position + 1] == "]":
-            if "{" in buffer[position:] + text.read(_CHUNK_CHARS):
-                yield Record(number, "", "there is more data after the end of the array, which was not read")
+            if problem := _check_end(buffer[position:] + text.read(_CHUNK_CHARS)):
+                yield Record(number, "", problem)
             return
         end = _end_of_element(buffer, position)
         if end and end < len(buffer):
@@ -162,10 +192,8 @@ def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator
         elif len(buffer) - position <= MAX_RECORD_CHARS and (
             chunk := text.read(max(_CHUNK_CHARS, len(buffer) - position))
         ):
-            buffer, position = (
-                buffer[position:] + chunk,
-                0,
-            )  # twice as long each time, so that no element is parsed often
+            # The buffer doubles each time, so that a long element is parsed only a few times.
+            buffer, position = buffer[position:] + chunk, 0
         else:
             break
     if end:

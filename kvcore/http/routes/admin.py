@@ -56,8 +56,8 @@ async def _check_headers(connection: ASGIConnection[Any, Any, Any, Any], _: Base
 
 
 @lru_cache(maxsize=1)  # describing the settings blocks other requests for 10 ms
-def _describe_settings(plugins: PluginRegistry) -> dict[str, str]:
-    return {setting.path: setting.description for setting in describe(plugins)}
+def _describe_settings(plugins: PluginRegistry) -> dict[str, tuple[str, str]]:
+    return {setting.path: (setting.description, setting.agreement) for setting in describe(plugins)}
 
 
 class _AdminController(Controller):
@@ -77,7 +77,7 @@ class NodeController(_AdminController):
         sources = node.resolved.sources
         descriptions = _describe_settings(plugins)
         settings = [
-            wire.Setting(path, value, sources.get(path, "default"), descriptions.get(path, ""))
+            wire.Setting(path, value, sources.get(path, "default"), *descriptions.get(path, ("", "")))
             for path, value in node.resolved.flatten().items()
         ]
         return Data(settings)

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import Secret, SettingsError
+from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Secret, SettingsError
 
 __all__ = ("Address", "RedisSettings", "RedisUrl")
 
@@ -69,7 +69,9 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         tuple[str, ...],
         Meta(description="All Sentinels, each as `host:26379`. Any of them may be down."),
     ] = ()
-    master_name: Annotated[str, Meta(min_length=1, description="The name of the master in the Sentinels.")] = "kvcore"
+    master_name: Annotated[
+        str, MUST_AGREE, Meta(min_length=1, description="The name of the master in the Sentinels.")
+    ] = "kvcore"
     username: Annotated[str | None, Meta(description="The user for the Redis servers, if not `default`.")] = None
     password: Annotated[Secret | None, Meta(description="The password for the Redis servers.")] = None
     sentinel_username: Annotated[str | None, Meta(description="The user for the Sentinels, if not `default`.")] = None
@@ -84,9 +86,10 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         str | None, Meta(description="File with the client certificate, if the servers require one.")
     ] = None
     tls_key_file: Annotated[str | None, Meta(description="File with the key of the client certificate.")] = None
-    database: Annotated[int, Meta(ge=0, description="The number of the database.")] = 0
+    database: Annotated[int, MUST_AGREE, Meta(ge=0, description="The number of the database.")] = 0
     namespace: Annotated[
         str,
+        MUST_AGREE,
         Meta(
             pattern="^[A-Za-z0-9_-]{1,64}$",
             description="Prefix of all keys in Redis. The id of the store follows it, so services do not need their own.",
@@ -94,6 +97,7 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     ] = "kvcore"
     max_keys: Annotated[
         Annotated[int, Meta(ge=1)] | None,
+        SHOULD_AGREE,
         Meta(
             description="Approximate maximum number of cached keys. By default, only Redis's `maxmemory` limits them."
         ),

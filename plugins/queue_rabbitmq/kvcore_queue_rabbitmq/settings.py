@@ -9,7 +9,7 @@ from urllib.parse import unquote
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import Channel, Secret, SettingsError
+from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Channel, Secret, SettingsError
 
 __all__ = ("Arguments", "RabbitSettings")
 
@@ -41,7 +41,7 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     hosts: Annotated[tuple[str, ...], Meta(min_length=1, description="Nodes of the cluster, as `host:port`.")] = (
         "127.0.0.1:5672",
     )
-    virtual_host: Annotated[str, Meta(description="Virtual host. It must exist.")] = "/"
+    virtual_host: Annotated[str, MUST_AGREE, Meta(description="Virtual host. It must exist.")] = "/"
     username: Annotated[str, Meta(min_length=1, description="User name.")] = "guest"
     password: Annotated[Secret | None, Meta(description="Password. Default: `guest`.")] = None
     tls: Annotated[bool, Meta(description="Connect with TLS and verify the server's certificate.")] = False
@@ -51,11 +51,16 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     ] = ""
     tls_key_file: Annotated[str, Meta(description="PEM file with its key. Empty: the key is in `tls_cert_file`.")] = ""
     prefix: Annotated[
-        str, Meta(min_length=1, max_length=200, description="Prefix of the queues, such as `<prefix>.writes`.")
+        str,
+        MUST_AGREE,
+        Meta(min_length=1, max_length=200, description="Prefix of the queues, such as `<prefix>.writes`."),
     ] = "kvcore"
-    replicas: Annotated[int, Meta(ge=1, le=99, description="Copies of a new queue, each on another node. Odd.")] = 3
+    replicas: Annotated[
+        int, SHOULD_AGREE, Meta(ge=1, le=99, description="Copies of a new queue, each on another node. Odd.")
+    ] = 3
     max_length: Annotated[
         int,
+        SHOULD_AGREE,
         Meta(
             ge=1,
             description="Maximum number of messages in a queue, each with 1 to hundreds of writes. Further writes get 503.",

@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar, Literal
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import Secret
+from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Secret
 
 __all__ = ("CockroachSettings", "PgwireSettings", "PostgresSettings")
 
@@ -32,9 +32,10 @@ class PgwireSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         Secret | None, Meta(description="Connection URL in the format of libpq. Other settings fill in what it lacks.")
     ] = None
     hosts: Hosts = ("127.0.0.1",)
-    database: Annotated[Name, Meta(description="Name of the database. It must exist, in UTF-8.")] = "kvcore"
+    database: Annotated[Name, MUST_AGREE, Meta(description="Name of the database. It must exist, in UTF-8.")] = "kvcore"
     schema: Annotated[
         Schema | None,
+        MUST_AGREE,
         Meta(description="Schema for the tables, created if missing. Default: by the user's search path."),
     ] = None
     username: Annotated[Name, Meta(description="User to log in as.")] = "kvcore"
@@ -58,7 +59,9 @@ class PgwireSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         ),
     ] = 2.0
     trust_storage: Annotated[
-        bool, Meta(description="Do not report that PostgreSQL runs without `fsync` or `full_page_writes`.")
+        bool,
+        SHOULD_AGREE,
+        Meta(description="Do not report that PostgreSQL runs without `fsync` or `full_page_writes`."),
     ] = False
 
 

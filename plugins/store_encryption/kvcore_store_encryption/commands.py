@@ -9,14 +9,12 @@ import msgspec
 import typer
 
 from kvcore.plugin import (
-    LOCAL_URL,
     RESULT_TTL_S,
     AsJson,
+    Connection,
     KvcoreError,
-    TokenFile,
-    Url,
+    connected,
     format_table,
-    open_client,
     print_message,
     progress_bar,
     show,
@@ -63,12 +61,13 @@ def commands() -> typer.Typer:
     return group
 
 
-def status(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+@connected
+def status(connection: Connection, as_json: AsJson = False) -> None:
     """Show the ids of the encryption keys of each node and worker, in the order of its setting.
 
     Check that every process has a new key before you make it the first. The token needs the scope admin.
     """
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         processes, gap = _list_processes(client)
     rows = [(item.role, item.address, item.status, " ".join(item.key_ids) or "off") for item in processes]
     show(processes, format_table([("ROLE", "ADDRESS", "STATUS", "KEYS"), *rows]), as_json=as_json)
@@ -76,14 +75,15 @@ def status(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
         print_message(gap)
 
 
-def rewrite(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+@connected
+def rewrite(connection: Connection, as_json: AsJson = False) -> None:
     """Encrypt all values with the first key, while the service runs. Then say when the other keys can be removed.
 
     Versions and TTLs do not change, and no concurrent write is lost. You can stop the command, and run it again. The
     token needs the scope admin. If a value cannot be rewritten, the exit code is 1.
     """
     rewritten, total = 0, _Pass()
-    with open_client(url, token_file) as client:
+    with connection.open() as client:
         key_id = _find_common_key(client)
         # Repeat until a pass finds no old value. That last pass verifies the work of the earlier passes.
         for _ in range(_MAX_PASSES):

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import Secret
+from kvcore.plugin import SHOULD_AGREE, Secret
 
 __all__ = ("KEY_ID_BYTES", "PLAINTEXT", "WRAPPER_NAME", "EncryptionSettings", "parse_keys")
 
@@ -27,6 +27,7 @@ class EncryptionSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
 
     keys: Annotated[
         Secret,
+        SHOULD_AGREE,
         Meta(
             description="Encryption keys of 32 bytes in base64, separated by spaces, commas or lines. The first one"
             " encrypts, and all decrypt. The word `plaintext` in place of a key allows values that are not encrypted."

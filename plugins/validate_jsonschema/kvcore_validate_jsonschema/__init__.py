@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import LazyImport, ProposedWrite, hookimpl
+from kvcore.plugin import SHOULD_AGREE, LazyImport, ProposedWrite, hookimpl
 
 __all__ = ("JsonSchemaSettings", "kvcore_check_write", "kvcore_settings")
 
@@ -20,6 +20,7 @@ class JsonSchemaSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
 
     schemas: Annotated[
         dict[str, str],
+        SHOULD_AGREE,
         Meta(description="File with the JSON Schema of each key prefix. The longest matching prefix counts."),
     ]
 

@@ -19,10 +19,10 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 REMOTE_COMMANDS = (
-    "version",
+    "--version",
     "list",
     "health",
-    "top --interval 0.1",
+    "status",
     "cache stats",
     "cache clear --yes",
     "queue stats",
@@ -62,11 +62,15 @@ def imitate_windows() -> None:
     """Remove the modules and functions that only POSIX has."""
     missing_modules: dict[str, Any] = dict.fromkeys(("fcntl", "grp", "pwd", "resource", "termios"))
     sys.modules.update(missing_modules)
-    for module, names in ((os, "environb fchmod fchown fork getuid"), (select, "poll"), (signal, "SIGHUP SIGPIPE")):
+    for module, names in (
+        (os, "environb chown fchmod fchown fork getuid"),
+        (select, "poll"),
+        (signal, "SIGHUP SIGPIPE"),
+    ):
         for name in names.split():
             delattr(module, name)
     # Only here: other libraries would try to load DLLs.
-    vars(import_module("kvcore.cli.transfer.files"))["sys"] = SimpleNamespace(platform="win32")
+    vars(import_module("kvcore.cli.files"))["sys"] = SimpleNamespace(platform="win32")
 
 
 def kvctl(command: str, exit_code: int = 0) -> str:
@@ -97,7 +101,7 @@ def main() -> None:
     url = os.environ["KVCORE_URL"]
     check_help(get_command(import_module("kvcore.cli._app").app))
     assert '"broken":[]' in "".join(kvctl("plugins --json").split())
-    assert "put -- before it" in kvctl("get --typo", 2)
+    assert "--typo" in kvctl("get --typo", 2)
     kvctl("put greeting hello --ack stored")
     Path("operations.jsonl").write_text('{"op": "get", "key": "greeting"}\n')
     Path("cursor").touch()

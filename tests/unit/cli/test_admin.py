@@ -5,14 +5,11 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
-from typing import Any
 
 import httpx
 import msgspec
 import pytest
 
-from kvcore.cli._top import compute_stats
-from kvcore.client import Health, Limits, ProcessMetrics
 from tests.support.cluster_views import RATES, make_process, make_view
 from tests.support.fake_node import FakeNode, connect_kvctl, data_response, failed_result, kvctl, problem, stored_result
 from tests.unit.cli.transfer.memory_node import MemoryNode
@@ -78,7 +75,6 @@ HOSTILE_HEALTH = {"components": {HOSTILE: HOSTILE_TIER}} | dict.fromkeys(("versi
         ("dead-letters show 1", 5, [data_response(HOSTILE_LETTER)]),
         ("queue stats", 4, [data_response(QUEUE | {"channels": {HOSTILE: {}}}), data_response({"lag_s": 1})]),
         ("health", 2, [httpx.Response(200, json=HEALTH | HOSTILE_HEALTH)]),
-        ("top --interval 0.1", 2, [httpx.Response(200, json=HEALTH | {"status": HOSTILE})]),
     ],
 )
 def test_a_response_cannot_control_the_terminal(
@@ -99,16 +95,6 @@ def test_purge_continues_until_nothing_is_left(node: FakeNode) -> None:
     assert json.loads(kvctl("purge", "--json").stdout) == {"removed": 1200}
 
 
-@pytest.mark.parametrize(
-    ("tiers", "columns"), [(["store"], set()), (["cache", "store"], {"HITS"}), (["queue", "store"], {"LAG", "DEAD"})]
-)
-def test_top_shows_only_the_tiers_that_exist(node: FakeNode, tiers: list[str], columns: set[str]) -> None:
-    """A node without a queue has no lag and no dead letters, and one without a cache has no hits."""
-    components = {tier: {"status": "up", "backend": "memory", "ping_ms": 1} for tier in tiers}
-    node.respond_with(httpx.Response(200, json=HEALTH | {"components": components}))
-    assert set(kvctl("top", "--interval", "0.1").stdout.split()) & {"HITS", "LAG", "DEAD"} == columns
-
-
 @pytest.mark.parametrize(("rate", "text"), RATES)
 def test_a_rate_has_few_digits(node: FakeNode, rate: float, text: str) -> None:
     """One decimal below 10, and none above."""
@@ -118,82 +104,13 @@ def test_a_rate_has_few_digits(node: FakeNode, rate: float, text: str) -> None:
     assert ["requests", text] in map(str.split, kvctl("status").stdout.splitlines())
 
 
-def test_top_computes_the_statistics_of_an_interval() -> None:
-    """Only what was counted meanwhile makes the rates. A worker shows the writes that it has stored."""
-    before = ProcessMetrics(duration_s=60, requests={"reads": 92}, latency={"0.1": 92}, writes=100)
-    now = ProcessMetrics(
-        duration_s=64,
-        requests={"reads": 100},
-        latency={"0.1": 100},
-        lag={"0.5": 12},
-        cache_reads={"hit": 5, "negative": 1, "miss": 2, "bypass": 50},
-        writes=120,
-        cpu_s=2,
-        queue_messages=5,
-        open_breakers=["store"],
-        connections=7,
-        memory_bytes=1000,
-    )
-    worker = msgspec.convert(HEALTH, Health)
-    health = msgspec.structs.replace(worker, limits=Limits(max_key_bytes=1, max_value_bytes=1))
-    stats = compute_stats("http://a", health, now.since(before))
-    assert (stats.requests_per_s, stats.writes_per_s, stats.hit_ratio) == (2.0, 5.0, 0.75)
-    assert stats.p50_s == pytest.approx(0.05)
-    assert (stats.queue_depth, stats.dead_letters, stats.breakers_open) == (5, None, ["store"])
-    assert (stats.connections, stats.memory_bytes, stats.cpu) == (7, 1000, 0.5)
-    assert compute_stats("http://a", worker, now.since(before)).writes_per_s == 3.0
-
-
-VIEW = make_view(
-    make_process("a1", "10.0.0.1:8000", metrics=ProcessMetrics(duration_s=10, requests={"reads": 70})),
-    make_process("b1", "10.0.0.2:8000", metrics=ProcessMetrics(duration_s=10, requests={"reads": 30})),
-    make_process("c1", "10.0.0.3:8000", status="gone", metrics=None),
-)
-
-
-@pytest.mark.parametrize(
-    ("view", "options", "expected"),
-    [
-        (data_response(msgspec.to_builtins(VIEW)), (), {"http://a": 7.0, "http://10.0.0.2:8000": 3.0}),
-        (data_response(msgspec.to_builtins(VIEW)), ("--interval", "0.1"), {"http://a": 2.0}),
-        (problem(403, "forbidden"), (), {"http://a": 2.0}),
-    ],
-    ids=["view", "interval", "no scope"],
-)
-def test_top_asks_a_process_only_without_the_cluster_view(
-    node: FakeNode,
-    monkeypatch: pytest.MonkeyPatch,
-    view: httpx.Response,
-    options: tuple[str, ...],
-    expected: dict[str, float],
-) -> None:
-    """The view adds the other running processes. A process that restarts meanwhile counts from zero."""
-    monkeypatch.setattr("kvcore.cli._top._DEFAULT_INTERVAL_S", 0.1)
-    readings = iter([{"duration_s": 60, "requests": {"reads": 500}}, {"duration_s": 4, "requests": {"reads": 8}}])
-
-    def respond(request: httpx.Request) -> httpx.Response:
-        if request.url.path == "/admin/cluster":
-            return view
-        return httpx.Response(200, json=HEALTH if request.url.path == "/health" else next(readings))
-
-    node.respond_with(respond)
-    result = kvctl("top", "--json", "--url", "http://a", *options)
-    assert (result.exit_code, {row["url"]: row["requests_per_s"] for row in json.loads(result.stdout)}) == (0, expected)
-
-
-@pytest.mark.parametrize(
-    ("response", "status", "exit_code"),
-    [
-        (httpx.Response(200, json=HEALTH | {"status": "degraded"}), "degraded", 0),
-        (problem(403, "forbidden"), "refused", 1),
-        (httpx.ConnectError("refused"), "unreachable", 1),
-    ],
-)
-def test_top_prints_the_status_of_each_node(node: FakeNode, response: Any, status: str, exit_code: int) -> None:
-    """A node that does not respond is a failure."""
-    node.respond_with(response)
-    result = kvctl("top", "--once", "--interval", "0.1", "--json", "--url", "http://a")
-    assert (result.exit_code, [row["status"] for row in json.loads(result.stdout)]) == (exit_code, [status])
+def test_status_watches_through_an_outage(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each view is printed. Only an error that waiting cannot cure ends the command."""
+    monkeypatch.setattr("time.sleep", lambda _: None)
+    view = data_response(msgspec.to_builtins(make_view(make_process("a1", "a:1"))))
+    node.respond_with(view, *[httpx.ConnectError("refused")] * 30, view, problem(403, "forbidden"))
+    result = kvctl("status", "--watch", "--json")
+    assert (result.exit_code, len(result.stdout.splitlines()), "reconnecting" in result.stderr) == (1, 2, True)
 
 
 @pytest.fixture

@@ -26,8 +26,8 @@ def shell(command: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_the_version_is_printed() -> None:
-    """There is an option and a command for this."""
-    assert kvctl("--version").stdout == kvctl("version").stdout == f"kvcore {__version__}\n"
+    """It is on stdout."""
+    assert kvctl("--version").stdout == f"kvcore {__version__}\n"
 
 
 @pytest.mark.parametrize(("argument", "unwanted"), [("--version", {"apsw", "pluggy"}), ("--help", set())])

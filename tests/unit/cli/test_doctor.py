@@ -11,7 +11,9 @@ import pytest
 from kvcore.cli._findings import diagnose
 from kvcore.cli._snapshots import NodeSnapshot
 from kvcore.client import Backend, Channel, Health, Limits, Plugin, Plugins, ProcessMetrics, QueueStats, Setting, Tier
+from kvcore.config import describe
 from kvcore.errors import RequestError, UnauthenticatedError, UnavailableError, UnsupportedError
+from kvcore.registry import load_plugins
 from tests.support.cluster_views import make_process, make_view
 from tests.support.fake_node import FakeNode, kvctl
 
@@ -19,6 +21,7 @@ A, B, C = "http://a:8000", "http://b:8000", "http://c:8001"
 BACKENDS = {"cache": "redis", "queue": "rabbitmq", "store": "cockroach"}
 SHARED = [Backend(kind=kind, name=name, capabilities=["shared"]) for kind, name in BACKENDS.items()]
 PLUGINS = Plugins(loaded=[Plugin(name="all", distribution="all 1", hooks=[], backends=SHARED)], broken=[])
+AGREEMENTS = {setting.path: setting.agreement for setting in describe(load_plugins())}
 NOT_FOUND = RequestError("there is nothing at this path")
 UNAVAILABLE = UnavailableError("no node responds")
 
@@ -38,9 +41,8 @@ def health(status: str = "healthy", *, version: str = "1.0", is_worker: bool = F
 def settings(**values: Any) -> list[Setting]:
     """Return settings; two underscores in a name stand for a dot."""
     all_values = {f"{kind}__backend": name for kind, name in BACKENDS.items()} | values
-    return [
-        Setting(setting=name.replace("__", "."), value=value, source="default") for name, value in all_values.items()
-    ]
+    paths = {name.replace("__", "."): value for name, value in all_values.items()}
+    return [Setting(path, value, "default", agreement=AGREEMENTS[path]) for path, value in paths.items()]
 
 
 def queue(waiting: int | None = 0, consumers: int | None = 1, dead_letters: int = 0) -> QueueStats:
@@ -57,24 +59,25 @@ def make_snapshot(url: str = A, **members: Any) -> NodeSnapshot:
     """Return the responses of a healthy node, except for these members."""
     defaults: dict[str, Any] = {
         "health": health(),
-        "metrics": metrics(),
         "cluster": make_view(make_process("a1", "a:8000")),
         "settings": settings(),
         "plugins": PLUGINS,
         "queue": queue(),
         "lag_s": 0.004,
     }
+    if "metrics" in members:
+        members["cluster"] = make_view(make_process("a1", "a:8000", metrics=members.pop("metrics")))
     return NodeSnapshot(url=url, **{**defaults, **members})
 
 
 def same_responses(response: object) -> dict[str, Any]:
     """Return the same response for each query."""
-    return dict.fromkeys(("health", "metrics", "cluster", "settings", "plugins", "queue", "lag_s"), response)
+    return dict.fromkeys(("health", "cluster", "settings", "plugins", "queue", "lag_s"), response)
 
 
 def worker(**members: Any) -> NodeSnapshot:
-    """Return the responses of a healthy worker, which has only health and metrics."""
-    defaults = {"health": health(is_worker=True), "metrics": metrics()}
+    """Return the responses of a healthy worker, which has only its health."""
+    defaults = {"health": health(is_worker=True)}
     return make_snapshot(C, **{**same_responses(NOT_FOUND), **defaults, **members})
 
 
@@ -115,7 +118,7 @@ CASES = {
         ["error clock"],
     ),
     "a worker cannot store": (
-        [make_snapshot(), worker(metrics=metrics(oldest_write_s=61))],
+        with_other_process(role="worker", metrics=metrics(oldest_write_s=61)),
         ["warning lag"],
     ),
     "writes do not reach the store": ([make_snapshot(lag_s=UNAVAILABLE)], ["error lag"]),
@@ -125,7 +128,7 @@ CASES = {
     ),
     "the token is missing": (
         [make_snapshot(**NO_TOKEN)],
-        ["warning not checked", "warning not checked", "warning workers"],
+        [*["warning not checked"] * 3, "warning workers"],
     ),
     "different versions of kvcore": (
         [make_snapshot(A), make_snapshot(B, health=health(version="1.1"))],
@@ -160,6 +163,12 @@ CASES = {
         ["error setting store.cockroach.database"],
     ),
     "different namespaces": (make_mismatched_nodes("cache__redis__namespace"), ["error setting cache.redis.namespace"]),
+    "different retention": (make_mismatched_nodes("store__retention_s"), ["warning setting store.retention_s"]),
+    "different undo": (make_mismatched_nodes("history__undo_s"), ["warning setting history.undo_s"]),
+    "a plugin on one node": (
+        [make_snapshot(A), make_snapshot(B, settings=settings(plugins__validate_jsonschema__schemas={}))],
+        ["warning setting plugins.validate_jsonschema.schemas"],
+    ),
     "different ports": (make_mismatched_nodes("http__port"), []),
     "different hosts of the queue": (make_mismatched_nodes("queue__rabbitmq__hosts"), []),
     "different users": (make_mismatched_nodes("store__cockroach__username"), []),

@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.cli import _arguments
+from kvcore.cli import _options
 from tests.support.fake_node import (
     VERSION,
     FakeNode,
@@ -120,8 +120,8 @@ def test_an_error_is_one_line_that_says_what_to_do(node: FakeNode, response: Any
         (['{"a": [1.10, null]}', "--json-value"], None, b'{"a": [1.10, null]}'),
         (["--", "-5"], None, b'"-5"'),
         (["-5", "--ack", "stored"], None, b'"-5"'),
-        (["-hello"], None, b'"-hello"'),
-        (["-----BEGIN KEY-----"], None, b'"-----BEGIN KEY-----"'),
+        (["--", "-hello"], None, b'"-hello"'),
+        (["--", "-----BEGIN KEY-----"], None, b'"-----BEGIN KEY-----"'),
         (["--", "--all"], None, b'"--all"'),
         (["-"], "zwölf\n".encode(), '"zwölf\\n"'.encode()),
         (["--file", "-", "--media-type", "image/png"], b"\x00\xff\n", b"\x00\xff\n"),
@@ -268,7 +268,7 @@ def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pyt
     result = kvctl("delete", "--prefix", "a/", "--yes")
     warning = "warning: the node keeps no deletions (history.undo_s), so you cannot undo this\n"
     assert (result.stdout, result.stderr) == ("deleted 3\n", f"kvctl: {warning}")  # the responses have no id
-    monkeypatch.setattr(_arguments, "_has_terminal", lambda: True)
+    monkeypatch.setattr(_options, "_has_terminal", lambda: True)
     node.respond_with(page("a/1"), data_response([], cursor=None, enabled=False))
     refused = kvctl("delete", "--prefix", "a/", stdin=b"n\n")
     assert (refused.exit_code, [request.method for request in node.requests[2:]]) == (1, ["GET", "GET"])
@@ -484,7 +484,7 @@ def test_batch_says_where_it_stopped_when_nobody_reads_its_output(
     assert "line 1001" in result.stderr
 
 
-@pytest.mark.parametrize("command", ["get k", "top --interval 0.1", "doctor --url http://node"])
+@pytest.mark.parametrize("command", ["get k", "status", "doctor --url http://node"])
 def test_a_401_has_the_hint_of_kvctl(node: FakeNode, command: str) -> None:
     """The hint of the Python client does not appear."""
     node.respond_with(problem(401, "unauthenticated"))

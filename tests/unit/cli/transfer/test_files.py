@@ -15,8 +15,7 @@ import pytest
 
 from kvcore.cli.transfer import reader
 from kvcore.cli.transfer.entries import Item, encode_line, parse_item
-from kvcore.cli.transfer.files import zstd
-from kvcore.cli.transfer.reader import Record, open_text, read_records
+from kvcore.cli.transfer.reader import Record, open_text, read_records, zstd
 from kvcore.client import Value
 from kvcore.errors import RequestError
 from kvcore.model import JSON

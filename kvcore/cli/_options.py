@@ -1,16 +1,19 @@
-"""What the commands for keys share: versions, conditions, idempotency keys, and the result of a write."""
+"""Arguments and options that several commands share: keys, versions, durations, idempotency keys and --yes."""
 
 from __future__ import annotations
 
 import re
 import shlex
+import sys
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
-from kvcore.cli._arguments import parse_duration
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT
+from kvcore.cli._output import escape_controls, format_key, is_escaped_key, parse_key
+from kvcore.system.secret import redact
 from kvcore.wire.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
 
 if TYPE_CHECKING:
@@ -23,12 +26,58 @@ __all__ = (
     "IfNoneMatch",
     "Key",
     "NoCache",
+    "Prefix",
+    "Yes",
     "check_conditions",
     "check_version",
+    "confirm",
     "describe_write",
+    "parse_duration",
     "parse_ttl",
+    "read_key",
     "resolve_idempotency_key",
 )
+
+
+_DURATION: Final = re.compile(r"([1-9][0-9]{0,10})([smhd]?)", re.ASCII)
+_UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def read_key(argument: str) -> str:
+    """Return the key that an argument names. The argument may be quoted as `kvctl list` prints it.
+
+    If xargs or a shell has removed the quotes or split the text, the argument would name another key, so it is refused.
+    """
+    if is_escaped_key(argument):
+        raise typer.BadParameter(
+            f"{argument!r} looks like a part of a key that `kvctl list` has quoted. Pass whole lines, as"
+            f" `xargs -d '\\n'` does. If it is the key itself, write it as {shlex.quote(format_key(argument))}."
+        )
+    return parse_key(argument)
+
+
+def parse_duration(text: str) -> int | None:
+    """Return the seconds of a duration such as 90d, 12h, 30m, 45s or 45, or None if the text is not a duration."""
+    match = _DURATION.fullmatch(text)
+    return int(match[1]) * _UNITS_S[match[2]] if match else None
+
+
+def confirm(question: str | Callable[[], str], *, yes: bool) -> None:
+    """Ask for confirmation, unless --yes was given. Pass a function if the question takes time to build.
+
+    Raises:
+        typer.Abort: the user declines.
+        typer.BadParameter: there is no terminal to ask on.
+    """
+    if yes:
+        return
+    if not _has_terminal():
+        raise typer.BadParameter("there is no terminal to ask for confirmation: add --yes", param_hint="--yes")
+    typer.confirm(redact(escape_controls(question if isinstance(question, str) else question())), abort=True, err=True)
+
+
+def _has_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
 
 
 def check_version(text: str | None) -> str | None:
@@ -45,14 +94,18 @@ def _check_version_or_wildcard(text: str | None) -> str | None:
 
 
 def parse_ttl(text: str | int) -> int:
-    """Return the seconds of a time to live. Typer also passes the default of an option."""
+    """Return the seconds of a time to live. The argument is an int if Typer passes the option's default."""
     seconds = parse_duration(str(text))
     if seconds is None:
         raise typer.BadParameter(f"{text!r} is not a time to live, such as 3600 (seconds), 45s, 30m, 12h or 90d")
     return seconds
 
 
-Key = Annotated[str, typer.Argument(metavar="KEY", show_default=False)]
+Key = Annotated[str, typer.Argument(metavar="KEY", show_default=False, parser=read_key)]
+Prefix = Annotated[
+    str, typer.Argument(metavar="[PREFIX]", show_default=False, parser=read_key, help="What the keys begin with.")
+]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 Ack = Annotated[
     Literal["accepted", "stored"] | None,
     typer.Option(
@@ -92,7 +145,7 @@ def check_conditions(if_match: str | None, if_none_match: bool) -> None:
 
 
 def describe_write(result: Written, stored_label: str) -> tuple[dict[str, object], str]:
-    """Return the result of a write as members and as text. `stored_label` is its word if it is not only queued."""
+    """Return the result of a write as JSON members and as text. The text calls a stored write `stored_label`."""
     detail = "stored" if result.stored else "queued"
     members: dict[str, object] = {"key": result.key, "version": result.version, "detail": detail}
     if result.created:
@@ -103,7 +156,8 @@ def describe_write(result: Written, stored_label: str) -> tuple[dict[str, object
 def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> tuple[str | Literal[False], str]:
     """Return the idempotency key to send, or False, and what to do if the outcome is unknown.
 
-    A generated key has the time of its creation, so that a later command can tell whether its result may be gone.
+    Nodes keep the result for a generated key only briefly. So the key contains the time of its creation, and a later
+    command refuses to repeat the write once the result may be gone.
 
     Raises:
         typer.BadParameter: it is too late to repeat a command with this key.

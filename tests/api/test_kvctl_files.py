@@ -1,0 +1,100 @@
+"""kvctl treats files as Unix tools do. A shell runs the commands, so that pipes and descriptors are real."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from deploy.servers.nodes import NodeProcess
+from kvcore.client import Client
+
+Shell = Callable[[str], None]
+ETCD = '{"header":{},"kvs":[{"key":"ZXRjZA==","create_revision":1,"mod_revision":1,"version":1}]'
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def shell(embedded: NodeProcess, key: str, tmp_path: Path) -> Shell:
+    """Return a function that runs a script, all of whose commands must succeed. The key $KEY has the value "tea"."""
+    with Client(embedded.url) as client:
+        client.put(key, "tea", ack="stored")
+    start = f"""set -exo pipefail
+        kvctl() {{ "{sys.executable}" -m kvcore.cli "$@"; }}
+        fails() {{ "$@" 2>error && return 1; test $? = 1 && ! grep Traceback error; }}
+    """
+
+    def run(script: str) -> None:
+        environment = os.environ | {"KVCORE_URL": embedded.url, "KEY": key}
+        command = ["bash", "-c", start + script]
+        result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=60, check=False)
+        assert result.returncode == 0, result.stderr.decode()
+
+    return run
+
+
+@pytest.mark.parametrize("command", ['kvctl export --prefix "$KEY" -o', 'kvctl get "$KEY" -o'])
+def test_output_goes_through_pipes_and_links(shell: Shell, command: str) -> None:
+    """No name is replaced by another file, and nothing but the data goes to stdout."""
+    shell(f"""
+        mkfifo pipe; timeout 30 cat pipe >piped & {command} pipe; wait; test -p pipe; grep tea piped
+        touch target; chmod 640 target; ln -s target link; {command} link
+        test -L link; cmp piped target; test "$(find target -perm 640)"
+        : >target; ln target hard; {command} target; cmp piped hard
+        echo first >log; {command} /dev/stdout >>log; cmp log <(echo first; cat piped)
+        {command} /dev/fd/3 3>&1 >/dev/null | cmp piped
+        fails {command} .
+    """)
+
+
+def test_input_comes_from_pipes(shell: Shell) -> None:
+    """Each input is read once, and failed entries can go to a pipe."""
+    shell("""
+        kvctl put "$KEY" --file <(echo milk) --token-file <(echo any); kvctl get "$KEY" | grep milk
+        echo '{"key": "piped", "value": 1}' >keys; kvctl import /dev/stdin <keys; test "$(ls)" = keys
+        fails kvctl import <(cat keys; echo broken) --failed /dev/fd/3 3>&1 >/dev/null | grep broken
+        kvctl config show --config <(echo 'http.port = 9123') | grep 9123
+        kvctl config init /dev/stdout | kvctl config check --config /dev/stdin
+    """)
+
+
+def test_state_files_stay_links(shell: Shell) -> None:
+    """A link to a token file or to a cursor is followed. A pipe cannot be edited."""
+    shell("""
+        ln -s tokens link; kvctl token create ada --scope read --file link; test -L link
+        kvctl token list --file <(cat tokens) | grep ada
+        mkfifo pipe; fails kvctl token revoke ada --file pipe
+        ln -s cursor position; fails kvctl watch "$KEY" --cursor-file position --after beginning --exec false
+        test -L position; test -s cursor
+    """)
+
+
+def test_an_incomplete_input_is_a_failure(shell: Shell) -> None:
+    """The input is cut off, or says that keys are missing."""
+    shell(f"""
+        echo '{ETCD},"count":1}}' | kvctl import -
+        echo '{ETCD},"more":true,"count":2}}' | fails kvctl import - --failed /dev/null
+        echo '{{"header":{{}},"count":2}}' | fails kvctl import -
+        kvctl export --prefix "$KEY" >keys.part; fails kvctl import keys.part
+        for n in $(seq 5000); do echo '{{"op": "get", "key": "'$n'"}}'; done | gzip >whole
+        head -c -8 whole | fails kvctl batch - >/dev/null
+    """)
+
+
+def test_a_read_only_mount_can_be_imported(shell: Shell) -> None:
+    """Failed entries go to the current folder, or to stderr if that is read-only too."""
+    if subprocess.run(["sh", "-c", "unshare -rm true"], capture_output=True, check=False).returncode:
+        pytest.skip("this user cannot create a mount namespace")
+    shell("""
+        mkdir backups; kvctl export --prefix "$KEY" >backups/good; cat backups/good <(echo broken) >backups/bad
+        export -f kvctl
+        unshare -rm bash -ec 'mount --bind backups backups; mount -o remount,bind,ro backups
+            kvctl import backups/good --dry-run; kvctl import backups/good; ! kvctl import backups/bad
+            cd backups; kvctl import good; kvctl import bad 2>&1 | grep failed_line'
+        grep broken bad.failed.jsonl
+    """)
