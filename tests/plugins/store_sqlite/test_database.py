@@ -22,6 +22,7 @@ from kvcore_store_sqlite.locking import InUseError
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.store import open_sqlite
+from tests.support.fixtures import require_tool
 
 
 def test_purges_and_listings_use_an_index(database: DatabaseFile) -> None:
@@ -247,14 +248,16 @@ void *mmap(void *address, size_t size, int protection, int flags, int file, off_
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="preloads a library in C")
+@pytest.mark.skipif(sys.platform != "linux", reason="preloads a library in C")
 @pytest.mark.parametrize("exists", [False, True])
 def test_a_file_system_without_shared_memory_is_named(path: Path, tmp_path: Path, exists: bool) -> None:
     """A preloaded library makes this file system act like a network mount."""
     if exists:
         DatabaseFile(path).close()
     library = tmp_path / "library.so"
-    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-o", library, "-"], input=NO_SHARED_MEMORY.encode(), check=True)
+    subprocess.run(
+        [require_tool("cc"), "-shared", "-fPIC", "-xc", "-o", library, "-"], input=NO_SHARED_MEMORY.encode(), check=True
+    )
     command = [sys.executable, "-m", "kvcore.cli", "serve", "--port=0", f"--set=store.sqlite.path={path}"]
     environment = os.environ | {"LD_PRELOAD": str(library)}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
