@@ -7,18 +7,36 @@ import socket
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from importlib.metadata import entry_points
-from typing import Any
+from typing import Any, Final
 
 import uvicorn
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from kvcore.asgi import Application
 from kvcore.config import resolve_mapping
+from kvcore.config.settings import Settings
 from kvcore.errors import PluginError
+from kvcore.hookspecs import hookimpl
 from kvcore.http.problems import problem
+from kvcore.node.lifespans.runner import PluginContext
 from kvcore.registry import GROUP, load_plugins
 
 __all__ = ("BackgroundServer", "run_server")
+
+
+class _QueueByDefault:
+    """A plugin that lets a node with a queue in memory respond as a node in production does.
+
+    Such a node otherwise stores each write before it responds, because its queue is not durable.
+    """
+
+    @hookimpl
+    def kvcore_lifespan(self, context: PluginContext, settings: Settings) -> None:
+        if context.service.can_queue_writes:
+            context.service.default_ack = settings.queue.default_ack
+
+
+_OWN_PLUGINS: Final = {"pytest": _QueueByDefault()}
 
 
 class BackgroundServer:
@@ -27,7 +45,7 @@ class BackgroundServer:
     def __init__(self, portal: BlockingPortal, port: int) -> None:
         self._portal = portal
         self._port = port
-        self._plugins = load_plugins()
+        self._plugins = load_plugins(extra=_OWN_PLUGINS.items())
         self._numbers = itertools.count(1)
         self._apps: dict[str, Application] = {}
 
@@ -41,7 +59,7 @@ class BackgroundServer:
         plugins = self._plugins
         if extra:
             installed = [point for point in entry_points(group=GROUP) if point.name not in extra]
-            plugins = load_plugins(installed, extra=extra.items())
+            plugins = load_plugins(installed, extra={**_OWN_PLUGINS, **extra}.items())
         app = Application(resolve_mapping(plugins, settings), plugins)
         with self._portal.wrap_async_context_manager(self._mount(app)) as url:
             if broken := [str(broken) for broken in plugins.broken if broken.name in extra]:

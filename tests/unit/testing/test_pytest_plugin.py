@@ -57,6 +57,11 @@ async def test_watch(kvcore_async_client, kvcore_client):
     assert [change.key for change in (await page).changes] == ["a"]
     assert next(kvcore_client.watch(after="beginning")).key == "a"
 
+@pytest.mark.parametrize(("kvcore_config", "is_stored"), [
+    ({}, True), ({"profile": "memory"}, False), ({"profile": "memory", "queue": {"default_ack": "stored"}}, True)])
+def test_a_node_with_a_queue_queues(kvcore_client, is_stored):
+    assert (kvcore_client.put("a", 1).stored, kvcore_client.delete("a").stored) == (is_stored, is_stored)
+
 def test_a_stream_is_left_open(kvcore_url):
     from urllib.request import ProxyHandler, Request, build_opener
     streams.append(build_opener(ProxyHandler({})).open(Request(kvcore_url + "/changes", headers={"accept": "text/event-stream"})))
