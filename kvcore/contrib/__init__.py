@@ -1,4 +1,4 @@
-"""Adapters that keep the data of a web framework in kvcore: `kvcore.contrib.django` and `kvcore.contrib.litestar`.
+"""Adapters that keep the data of a framework in kvcore: the modules `django`, `key_value` and `litestar`.
 
 Each needs its framework, which the application installs.
 """

@@ -104,7 +104,7 @@ class ProtocolHarness:
         limits = LimitSettings(
             connections=connections, buffered_bytes=memory if isinstance(memory, int) else memory.max_bytes
         )
-        self.config = uvicorn.Config(app or self.app, http=HttpProtocol, log_config=None, interface="asgi3")
+        self.config = uvicorn.Config(app or self.app, http=HttpProtocol, ws="none", log_config=None, interface="asgi3")
         self.config.load()
         self.metrics = Metrics()
         self.memory = MemoryBudget(limits, self.metrics) if isinstance(memory, int) else memory
