@@ -76,9 +76,12 @@ nav:
       - docs/use/transfer.md
       - docs/use/client.md
       - docs/use/adapters.md
+      - docs/use/fastapi.md
+      - docs/use/fastmcp.md
       - docs/use/embedding.md
       - docs/use/typescript.md
       - docs/use/generated-clients.md
+      - docs/use/opentofu.md
       - docs/use/programs.md
   - Understand:
       - docs/understand/guarantees.md

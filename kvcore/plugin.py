@@ -87,6 +87,7 @@ from kvcore.errors import (
     UnavailableError,
     UnreadableValueError,
     UnsupportedError,
+    ValueTooLargeError,
     unwrap,
 )
 from kvcore.hookspecs import hookimpl
@@ -115,6 +116,7 @@ from kvcore.system.reloading import ReloadedFile, ReloadedFiles
 from kvcore.system.secret import Secret
 from kvcore.wire.decoding import convert, json_decoder, msgpack_decoder
 from kvcore.wire.idempotency import RESULT_TTL_S
+from kvcore.wire.validation.strict_json import check_json
 
 if TYPE_CHECKING:
     from kvcore.cli._connection import Connection, connected
@@ -228,10 +230,12 @@ __all__ = (
     "UnreadableEntry",
     "UnreadableValueError",
     "UnsupportedError",
+    "ValueTooLargeError",
     "Version",
     "Write",
     "WriteResult",
     "build_change_record",
+    "check_json",
     "connected",
     "convert",
     "derive_store_id",

@@ -95,22 +95,6 @@ def run(script: str, folder: Path, **variables: str) -> str:
     return result.stdout
 
 
-def test_opentofu_keeps_its_state(proxy: NginxProxy, client: httpx.Client, tmp_path: Path) -> None:
-    """A run in another folder continues with the state of the first."""
-    require_tool("tofu")
-    ids = set()
-    for number in (1, 2):
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        resource = f'resource "terraform_data" "a" {{ input = {number} }}\n'
-        (folder / "main.tf").write_text(get_lines("OpenTofu", "hcl", proxy) + resource)
-        run(get_lines("OpenTofu", "sh", proxy), folder)
-        attributes = client.get("/kv/tofu/shop").json()["resources"][0]["instances"][0]["attributes"]
-        assert attributes["input"]["value"] == number
-        ids.add(attributes["id"])
-    assert len(ids) == 1
-
-
 def test_ccache_shares_its_results(proxy: NginxProxy, tmp_path: Path) -> None:
     """A second machine, with an empty cache of its own, does not compile."""
     require_tool("ccache")

@@ -1,0 +1,35 @@
+"""Keeps the state of OpenTofu and Terraform, with locks. See docs/use/opentofu.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from kvcore.plugin import hookimpl
+
+__all__ = ("OpenTofuSettings", "kvcore_routes", "kvcore_settings")
+
+
+class OpenTofuSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The table `[plugins.opentofu]`. Without it, the plugin is off."""
+
+    prefix: Annotated[
+        str, Meta(description="Prefix of the keys that have the states and their locks, such as `tofu/`.")
+    ]
+
+
+@hookimpl
+def kvcore_settings() -> type[OpenTofuSettings]:
+    """Declare the settings."""
+    return OpenTofuSettings
+
+
+@hookimpl
+def kvcore_routes(settings: Any, plugin_settings: OpenTofuSettings) -> Sequence[Any]:
+    """Add the routes below `/tofu/`."""
+    from kvcore_opentofu.routes import build_router  # noqa: PLC0415 - only a node needs Litestar
+
+    return [build_router(plugin_settings.prefix, settings.limits.max_value_bytes)]

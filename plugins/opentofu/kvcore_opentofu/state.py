@@ -1,0 +1,130 @@
+"""A state and its lock, in two keys.
+
+Every access is a transaction, even a read. A transaction sees all acknowledged writes, whichever node has taken them,
+while the cache can return an old value after a fault. A plan that starts from an old state creates resources twice.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from kvcore.plugin import (
+    ABSENT,
+    Check,
+    Condition,
+    ConditionFailedError,
+    Entry,
+    Get,
+    Grant,
+    KeyValueService,
+    Write,
+    json_decoder,
+)
+
+__all__ = ("LockError", "State", "read_lock_id")
+
+
+class LockError(Exception):
+    """The caller does not hold the lock. `holder` is the lock document of its holder, or None if there is no lock."""
+
+    def __init__(self, holder: bytes | None) -> None:
+        super().__init__("the caller does not hold the lock")
+        self.holder = holder
+
+
+class _LockDocument(msgspec.Struct):
+    """What the programs send with a lock. Its other members say who runs which operation, and since when."""
+
+    id: str = msgspec.field(name="ID")
+
+
+def read_lock_id(document: bytes | None) -> str | None:
+    """Return the ID in a lock document, or None if the document has no ID."""
+    try:
+        return json_decoder(_LockDocument).decode(document or b"").id or None
+    except (ValueError, RecursionError):
+        return None
+
+
+class State:
+    """The keys `<folder>/state` and `<folder>/lock`, as one caller uses them.
+
+    Both keys have a suffix, so the state of one name can never be the lock of another name. All methods can raise the
+    errors of `KeyValueService.transact`.
+    """
+
+    def __init__(self, service: KeyValueService, grant: Grant, folder: str) -> None:
+        self._service, self._grant = service, grant
+        self._state_key, self._lock_key = f"{folder}/state", f"{folder}/lock"
+
+    def check_access(self, *, may_change: bool) -> None:
+        """Raise `ForbiddenError` unless the caller may read both keys and, with `may_change`, write them."""
+        for key in (self._state_key, self._lock_key):
+            self._grant.check("read", key)
+            if may_change:
+                self._grant.check("write", key)
+
+    async def read(self) -> bytes | None:
+        """Return the state, or None if there is none."""
+        entry = await self._get(self._state_key)
+        return None if entry is None else entry.value
+
+    async def write(self, value: bytes | None, lock_id: str | None) -> None:
+        """Replace the state, or delete it if `value` is None.
+
+        Raises:
+            LockError: `lock_id` is not the ID of the current lock. That includes an ID whose lock was forced open,
+                because another run may have changed the state since.
+        """
+        while True:
+            lock = await self._get(self._lock_key)
+            if lock is None and lock_id is not None:
+                raise LockError(None)
+            if lock is not None:
+                _check_holder(lock, lock_id)
+            # The lock can change hands after the read above. So the transaction checks that it has not.
+            is_unchanged = Check(self._lock_key, ABSENT if lock is None else Condition(lock.version))
+            if await self._commit(is_unchanged, Write(self._state_key, value)):
+                return
+
+    async def lock(self, document: bytes) -> None:
+        """Take the lock. This also succeeds if the lock has the same ID, because a client retries a lost response.
+
+        Raises:
+            LockError: another run holds the lock.
+        """
+        while (lock := await self._get(self._lock_key)) is None:
+            if await self._commit(Write(self._lock_key, document, condition=ABSENT)):
+                return
+        _check_holder(lock, read_lock_id(document))
+
+    async def unlock(self, lock_id: str | None) -> None:
+        """Remove the lock with this ID, or any lock if `lock_id` is None. This succeeds if there is no lock.
+
+        Raises:
+            LockError: the lock has another ID.
+        """
+        if (lock := await self._get(self._lock_key)) is None:
+            return
+        if lock_id is not None:
+            _check_holder(lock, lock_id)
+        # If the condition fails, this lock is already gone, and the lock of the next run must stay.
+        await self._commit(Write(self._lock_key, condition=Condition(lock.version)))
+
+    async def _get(self, key: str) -> Entry | None:
+        (entry,) = await self._service.transact([Get(key)], caller=self._grant.name)
+        return entry
+
+    async def _commit(self, *operations: Check | Write) -> bool:
+        """Run a transaction. Return False if one of its conditions does not hold."""
+        with suppress(ConditionFailedError):
+            await self._service.transact(operations, caller=self._grant.name)
+            return True
+        return False
+
+
+def _check_holder(lock: Entry, lock_id: str | None) -> None:
+    if lock_id is None or lock_id != read_lock_id(lock.value):
+        raise LockError(lock.value)

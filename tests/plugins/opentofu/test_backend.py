@@ -1,0 +1,133 @@
+"""The plugin opentofu, with the requests that the programs send."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from kvcore.client import Client
+from kvcore.config import resolve_mapping
+from kvcore.plugin import KeyValueService
+from kvcore.registry import load_plugins
+from tests.support.tokens import hash_token, new_token
+
+SHOP, READER = new_token(), new_token()
+
+
+@pytest.fixture
+def kvcore_config(tmp_path: Path) -> dict[str, Any]:
+    """Configure a node with a queue, and two tokens for the states below `shop`."""
+    (file := tmp_path / "tokens.toml").write_text(
+        "".join(
+            f'[[tokens]]\nname = "{name}"\nsha256 = "{hash_token(token).hex()}"\nscopes = {scopes}\nprefixes = ["tofu/shop/"]\n'
+            for name, token, scopes in (("shop", SHOP, ["read", "write"]), ("reader", READER, ["read"]))
+        )
+    )
+    return {"profile": "memory", "auth": {"file": str(file)}, "plugins": {"opentofu": {"prefix": "tofu/"}}}
+
+
+@pytest.fixture
+def http(kvcore_url: str) -> Iterator[httpx.Client]:
+    """Provide a client that sends its token as a password."""
+    with httpx.Client(base_url=f"{kvcore_url}/tofu/", auth=("any", SHOP), trust_env=False) as client:
+        yield client
+
+
+def send(http: httpx.Client, method: str, lock_id: str) -> int:
+    """Lock or unlock the state `shop`, and return the status."""
+    return http.request(method, "shop", json={"ID": lock_id, "Who": f"{lock_id}@host"}).status_code
+
+
+def test_it_is_off_until_it_is_configured() -> None:
+    """It is installed with kvcore."""
+    plugins = load_plugins()
+    assert "opentofu" in plugins.settings_classes
+    assert plugins.collect("kvcore_routes", resolve_mapping(plugins, {})) == []
+
+
+def test_only_the_holder_changes_a_locked_state(http: httpx.Client) -> None:
+    """The others see who holds the lock. A run whose lock was forced open cannot write any more."""
+    assert http.get("shop").status_code == 404
+    assert http.post("shop", json={"serial": 1}).status_code == 200
+    assert send(http, "LOCK", "a") == 200
+    for method in ("POST", "PUT", "DELETE", "LOCK"):
+        for query in ("", "?ID=", "?ID=b"):
+            response = http.request(method, f"shop{query}", json={"ID": "b"})
+            assert (response.status_code, response.json()["Who"]) == (423, "a@host")
+    assert http.post("shop?ID=a", json={"serial": 2}).status_code == 200
+    assert http.request("UNLOCK", "shop").status_code == 200
+    assert http.post("shop?ID=a", json={"serial": 3}).status_code == 409
+    assert http.delete("shop?ID=a").status_code == 409
+    assert http.get("shop").json() == {"serial": 2}
+    assert http.delete("shop").status_code == 200
+    assert http.get("shop").status_code == 404
+
+
+def test_locking_and_unlocking_can_be_retried(http: httpx.Client) -> None:
+    """A late retry does not remove the lock of the next run. Of many runs at once, one gets the lock."""
+    assert [send(http, method, "a") for method in ("LOCK", "LOCK", "UNLOCK", "UNLOCK")] == [200] * 4
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(lambda number: send(http, "LOCK", str(number)), range(8))) == [200] + [423] * 7
+    assert [send(http, method, "a") for method in ("UNLOCK", "LOCK")] == [423, 423]
+
+
+def test_the_lock_is_checked_in_the_transaction_of_the_write(
+    http: httpx.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The lock is forced open after the plugin has read it, and before the plugin writes the state."""
+    transact = KeyValueService.transact
+
+    async def unlock_first(service: KeyValueService, operations: Any, **options: Any) -> Any:
+        if operations[-1].key.endswith("/state") and len(operations) > 1:
+            await service.delete_prefix("tofu/shop/lock", limit=1)
+        return await transact(service, operations, **options)
+
+    assert send(http, "LOCK", "a") == 200
+    monkeypatch.setattr(KeyValueService, "transact", unlock_first)
+    assert http.post("shop?ID=a", json={}).status_code == 409
+    assert http.get("shop").status_code == 404
+
+
+def test_the_token_limits_every_method(http: httpx.Client) -> None:
+    """Its scopes and prefixes count, and a web page cannot use a password that the browser has saved."""
+    for method in ("GET", "POST", "DELETE", "LOCK", "UNLOCK"):
+        request: dict[str, Any] = {"method": method, "json": {"ID": "a"}}
+        assert http.request(url="shop", auth=("any", "wrong"), **request).status_code == 401
+        assert http.request(url="shop", headers={"origin": "https://other.test"}, **request).status_code == 401
+        assert http.request(url="shopping", **request).status_code == 403
+        assert http.request(url="shop", auth=("any", READER), **request).status_code == (
+            404 if method == "GET" else 403
+        )
+
+
+def test_each_name_has_its_own_keys(http: httpx.Client, kvcore_url: str) -> None:
+    """No name reaches the state or the lock of another."""
+    names = {"lock": "lock", "state": "state", "A": "A", "%2541": "%41", "%C3%A9%20%3F": "é ?", "%2E%2E/x": "../x"}
+    assert send(http, "LOCK", "a") == 200
+    with Client(kvcore_url, token=SHOP) as client:
+        for path, name in names.items():
+            assert http.post(f"shop/{path}", json=name).status_code == 200
+            value = client.get(f"tofu/shop/{name}/state")
+            assert value is not None
+            assert value.json() == name
+    assert http.get("shop/%00").status_code == 400
+    assert http.get("").status_code == 403
+
+
+def test_a_bad_body_changes_nothing(http: httpx.Client) -> None:
+    """The error for a large state names the setting."""
+    assert http.post("shop", json={"serial": 1}).status_code == 200
+    assert http.post("shop", json={}, headers={"content-md5": "1B2M2Y8AsgTpgAmY7PhCfg=="}).status_code == 400
+    for body in (b"", b"{", b'"\xff"'):
+        assert http.post("shop", content=body).status_code == 400
+    for body in (b"{", b"{}", b"[]", b'{"ID": ""}', b'{"ID": 1}'):
+        assert [http.request(method, "shop", content=body).status_code for method in ("LOCK", "UNLOCK")] == [400, 400]
+    response = http.post("shop", json="x" * (1 << 20))
+    assert response.status_code == 413
+    assert "limits.max_value_bytes" in response.json()["detail"]
+    assert http.get("shop").json() == {"serial": 1}
