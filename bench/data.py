@@ -14,7 +14,8 @@ from typing import Final
 import apsw
 import psycopg
 
-from kvcore.model import JSON, version_at
+from kvcore.model import JSON, Entry, version_at
+from kvcore_store_sqlite.checksums import compute_checksums
 
 VALUE_BYTES: Final = 100
 BATCH: Final = 1000
@@ -22,8 +23,8 @@ KEY_TEMPLATE: Final = "user########"
 
 _FILL_SQLITE: Final = """
     WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers LIMIT ?1)
-    INSERT INTO kvcore_entries (key, version, media_type, size, value)
-    SELECT printf('user%08d', n), ?2, ?3, length(?4), ?4 FROM numbers
+    INSERT INTO kvcore_entries (key, version, media_type, size, checksum, value_checksum, value)
+    SELECT printf('user%08d', n), ?2, ?3, length(?4), checksum(printf('user%08d', n)), ?5, ?4 FROM numbers
 """
 
 
@@ -48,7 +49,9 @@ def fill_sqlite(path: Path, keys: int) -> None:
     """Fill the empty database of a stopped node."""
     with closing(apsw.Connection(str(path))) as connection:
         connection.pragma("journal_mode", "off")
-        connection.execute(_FILL_SQLITE, (keys, version_at(1), JSON, make_value().encode()))
+        entry = Entry(version_at(1), make_value().encode())
+        connection.create_scalar_function("checksum", lambda *key: compute_checksums(str(*key), entry)[0])
+        connection.execute(_FILL_SQLITE, (keys, entry.version, JSON, entry.value, compute_checksums("", entry)[1]))
         connection.pragma("journal_mode", "wal")
 
 

@@ -270,7 +270,7 @@ class ValueGoneError(KvcoreError):
 
 
 class UnreadableValueError(KvcoreError):
-    """The key exists, but the node cannot decode its value, as with a wrong encryption key."""
+    """The key exists, but the node cannot decode its value, because of damage or a wrong encryption key."""
 
 
 class CursorExpiredError(KvcoreError):

@@ -68,7 +68,7 @@ from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.tracer import Span, SpanKind, Tracer, TracerFactory
-from kvcore.backends.wrapper import UnreadableEntry, iter_wrappers
+from kvcore.backends.wrapper import UnreadableEntry, iter_wrappers, strip_labels, unreadable_result
 from kvcore.errors import (
     ClockSkewError,
     ConditionFailedError,
@@ -94,6 +94,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.model import (
     JSON,
     LARGE_VALUE_BYTES,
+    RESERVED_PREFIX,
     ZERO,
     Ack,
     ApplyResult,
@@ -134,6 +135,7 @@ __all__ = (
     "MAX_READ_BYTES",
     "MUST_AGREE",
     "PRESENT",
+    "RESERVED_PREFIX",
     "RESULT_TTL_S",
     "SHOULD_AGREE",
     "STORE_UNKNOWN",
@@ -257,6 +259,8 @@ __all__ = (
     "require",
     "show",
     "slots",
+    "strip_labels",
+    "unreadable_result",
     "unwrap",
     "version_at",
     "version_ms",

@@ -35,8 +35,10 @@ __all__ = (
     "UnreadableEntry",
     "find_unreadable",
     "find_unreadable_result",
+    "is_damaged",
     "iter_wrappers",
     "strip_labels",
+    "unreadable_result",
 )
 
 _LABEL: Final = re.compile(r"@(\w+):(\d{1,18}) ")
@@ -49,9 +51,14 @@ space and the reason. A plain result begins with 8 bytes of a hash, so in practi
 
 
 class UnreadableEntry(Entry, frozen=True, gc=False):
-    """An entry that cannot be decoded, in its stored form. `reason` says why."""
+    """An entry that cannot be decoded, in its stored form. `reason` says why.
+
+    A store returns such an entry with `is_damaged` if it fails its checksum, with the label `@damaged:0` in front of
+    the media type. No setting can bring a damaged value back, so a deletion does not insist on keeping it for an undo.
+    """
 
     reason: str = ""
+    is_damaged: bool = False
 
 
 class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
@@ -155,7 +162,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             if not stored.startswith(_RESULT_LABEL + b" "):
                 self.check_unencoded()
         except Exception as error:  # noqa: BLE001 - as in `decode_entry`
-            return _RESULT_LABEL + b" " + self._explain(error).encode()
+            return unreadable_result(self._explain(error))
         return stored
 
     def _explain(self, error: Exception) -> str:
@@ -280,6 +287,16 @@ def find_unreadable(key: str, entry: Entry) -> UnreadableValueError | None:
     name = entry.media_type[1:].partition(":")[0]
     reason = entry.reason if isinstance(entry, UnreadableEntry) else _describe_missing_wrapper(name)
     return UnreadableValueError(f"the value of {key[:200]!r} cannot be read: {reason}")
+
+
+def is_damaged(entry: Entry | None) -> bool:
+    """Return True if the store has found an entry damaged."""
+    return isinstance(entry, UnreadableEntry) and entry.is_damaged
+
+
+def unreadable_result(reason: str) -> bytes:
+    """Return the bytes that stand for a saved result which cannot be read."""
+    return _RESULT_LABEL + b" " + reason.encode()
 
 
 def find_unreadable_result(data: bytes) -> UnavailableError | None:

@@ -15,6 +15,7 @@ from kvcore import __version__
 from kvcore.backends import Capability, IdentityTracker, Kind, Store
 from kvcore.backends.authenticator import Authenticator
 from kvcore.backends.tracer import Tracer
+from kvcore.backends.wrapper import StoreWrapper
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import NO_QUEUE
 from kvcore.errors import SettingsError, UnavailableError
@@ -189,6 +190,7 @@ class Instance:
             profile=self.settings.profile,
             limits=self.limits,
             detail=redact(detail),
+            info={name: read() for lifespan in self.lifespans for name, read in lifespan.context.info.items()},
         )
 
 
@@ -318,8 +320,16 @@ async def run_plugins(instance: Node | WorkerInstance, plugins: PluginRegistry) 
     if instance.service is None:
         yield
         return
+    store = instance.tiers["store"].backend
+    while isinstance(store, StoreWrapper):
+        store = store.inner
     build = partial(
-        Lifespan, role=instance.role, service=instance.service, feed=instance.feed, metrics=instance.metrics
+        Lifespan,
+        role=instance.role,
+        service=instance.service,
+        feed=instance.feed,
+        store=store,
+        metrics=instance.metrics,
     )
     async with run_lifespans(instance.resolved, plugins, build) as instance.lifespans:
         yield

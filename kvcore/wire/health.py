@@ -17,7 +17,7 @@ class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     `status` is the result of a ping, which took `ping_ms`. `server` is the name and version of the server. `breaker` is
     the state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed. `warnings` are
-    settings of the server that void a guarantee.
+    conditions on the server that endanger data.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["up", "down"]})]
@@ -35,7 +35,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     `healthy`: everything works. `degraded`: a component is down, is recovering or has warnings, but the process can do
     its work. `unhealthy`: it cannot; a node still serves reads from its cache. `detail` says what is wrong with the
     process itself. A node also has `limits`, `default_ack` for writes without `ack`, and `can_queue_writes` if
-    `ack=accepted` uses its queue.
+    `ack=accepted` uses its queue. `info` has numbers from plugins, such as the age of the last backup.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["healthy", "degraded", "unhealthy"]})]
@@ -47,6 +47,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     default_ack: Ack | None = None
     can_queue_writes: bool = False
     detail: str = ""
+    info: dict[str, float | None] = {}
 
 
 class Alive(msgspec.Struct, frozen=True):

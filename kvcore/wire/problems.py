@@ -285,9 +285,9 @@ _TYPES: Final = (
         "unreadable-value",
         500,
         "Unreadable value",
-        "The key exists, but the node cannot decode its value, for example because it lacks the encryption key. Nothing"
-        " was changed, unless `outcome` is `unknown`. `detail` says what to correct. Other keys work, and so does"
-        " replacing or deleting this one.",
+        "The key exists, but the node cannot decode its value, because the value is damaged or the node lacks the"
+        " encryption key. Nothing was changed, unless `outcome` is `unknown`. `detail` says what to correct. Other keys"
+        " work, and so does replacing or deleting this one.",
         UnreadableValueError,
     ),
     ProblemType(

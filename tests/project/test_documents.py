@@ -22,6 +22,7 @@ from kvcore.cli._app import app as kvctl_app
 from kvcore.config import describe, resolve
 from kvcore.node.metrics.families import Metrics
 from kvcore.registry import load_plugins
+from kvcore_store_sqlite.backups import AGE_METRIC
 from scripts.docs.generate import PAGES
 from tests.deploy.monitoring.monitoring import alerts
 
@@ -85,7 +86,7 @@ def test_settings_exist() -> None:
 
 def test_metrics_and_alerts_exist() -> None:
     """Whatever looks like a metric or an alert in the runbook is one."""
-    names = {metric.name for metric in Metrics().list_metrics()}
+    names = {metric.name for metric in Metrics().list_metrics()} | {AGE_METRIC}
     names |= {f"{name}_{suffix}" for name in names for suffix in ("bucket", "count", "sum")}
     names |= {
         "kvcore_changes",

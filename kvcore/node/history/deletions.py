@@ -29,7 +29,7 @@ import msgspec
 
 from kvcore.backends import KeyMetadata, KeyRange, SavedResult, ScanPage
 from kvcore.backends.store import MAX_KEY_BYTES
-from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
+from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
 from kvcore.errors import (
     DiskFullError,
     HistoryFullError,
@@ -186,7 +186,8 @@ class Deletions:
             # The keys may have changed since the listing. Some may be gone, and larger values may shorten the page.
             entries = [(key, builder.snapshot.entries.get(key, Entry(ZERO))) for key in keys]
             count = self._count_fitting(kept_bytes(key, old.media_type, len(old.value or b"")) for key, old in entries)
-            kept = [_delete_key(builder, record, key, old) for key, old in entries[:count] if old.value is not None]
+            existing = [(key, old) for key, old in entries[:count] if old.value is not None]
+            kept = [item for key, old in existing if (item := _delete_key(builder, record, key, old))]
             if kept:
                 page_bytes = put_page(builder, page, kept, record)
                 builder.added_bytes += page_bytes
@@ -317,19 +318,21 @@ class Deletions:
         return result
 
 
-def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: Entry) -> tuple[KeptKey, bytes]:
-    """Write the tombstone of a key. Return what the page keeps of the key, and its value.
+def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: Entry) -> tuple[KeptKey, bytes] | None:
+    """Write the tombstone of a key. Return what the page keeps of the key and its value, or None if it is damaged.
 
     Suppose that the key has version 4, the prefix fence is 10, and a write with version 11 is on its way to the queue.
     A tombstone with a new timestamp, 12, would discard that write, and no undo could bring it back. So the tombstone is
     the successor (4, 12), which sorts directly after 4. The write with version 11 then wins, and the fence stops older
     writes. Without a fence, the tombstone itself must stop them, so it gets the new timestamp.
     """
-    if error := find_unreadable(key, old):
+    if (error := find_unreadable(key, old)) and not is_damaged(old):
         raise error
     stamp, value = builder.stamp(above=old.version), old.value or b""
     tombstone = successor(old.version, stamp) if record.is_fenced else stamp
     builder.writes.append(Mutation(key, Entry(tombstone, expires_at_ms=record.expires_at_ms)))
+    if is_damaged(old):
+        return None
     return KeptKey(key, tombstone, len(value), old.media_type, old.expires_at_ms), value
 
 

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from kvcore.backends import SavedResult, Snapshot
-from kvcore.backends.wrapper import find_unreadable
+from kvcore.backends.wrapper import find_unreadable, is_damaged
 from kvcore.config.settings import HistorySettings
 from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, version_ms
 from kvcore.node.clock import HybridClock
@@ -356,7 +356,8 @@ def record_versions(
         by_key.setdefault(write.key, []).append(_NewVersion(write.entry, author, builder.now_ms))
     for key, added in by_key.items():
         name = list_name(key)
-        records = read_records(builder, key)
+        # A damaged list is replaced, because it would otherwise block every write of its key.
+        records = [] if is_damaged(builder.snapshot.entries.get(name)) else read_records(builder, key)
         replaced = builder.snapshot.entries.get(key)
         last = records[-1] if records and replaced and records[-1].version == replaced.version else None
         if replaced is None or not replaced.is_live(builder.now_ms):

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, cast
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
+from kvcore.backends.store import Store
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError, PluginError, RequestError, SettingsError, UnavailableError, UnsupportedError
 from kvcore.node.changes.feed import Feed
@@ -48,16 +49,25 @@ class PluginContext:
         caller: `plugin:<name>`. Pass it as the `caller` of your writes.
         metrics: A registry of prometheus-client. `/metrics` shows what you register in it.
         problem: Set it to say what is wrong, and `/health` is degraded. Set it to "" when all is well again.
+        info: Functions that return a number or None, by name. `/health` calls them, and shows their results.
+        store: The store's backend without its wrappers. Only the plugin that provides this backend should use it.
     """
 
     def __init__(
-        self, lifespan: Lifespan, role: Literal["node", "worker"], service: KeyValueService, feed: Feed | None
+        self,
+        lifespan: Lifespan,
+        role: Literal["node", "worker"],
+        service: KeyValueService,
+        feed: Feed | None,
+        store: Store,
     ) -> None:
         self.role = role
         self.service = service
         self.caller = f"plugin:{lifespan.plugin}"
         self.metrics = CollectorRegistry(auto_describe=True)
         self.problem = ""
+        self.info: dict[str, Callable[[], float | None]] = {}
+        self.store = store
         self._lifespan = lifespan
         self._feed = feed
 
@@ -112,10 +122,11 @@ class Lifespan(Collector):
         *,
         service: KeyValueService,
         feed: Feed | None,
+        store: Store,
         metrics: Metrics,
     ) -> None:
         self.plugin = plugin
-        self.context = PluginContext(self, role, service, feed)
+        self.context = PluginContext(self, role, service, feed, store)
         self.started: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self.followers: list[Follower] = []
         self._metrics = metrics

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec import UNSET
 
-from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
+from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
 from kvcore.errors import (
     ClockSkewError,
     FailedCondition,
@@ -348,7 +348,8 @@ class Evaluation:
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all operations succeed."""
         for key in pending.history_keys:  # an unreadable list of versions must fail this request, not the group
-            _readable(key, self._entries.get(list_name(key), _NEVER_WRITTEN))
+            if not is_damaged(versions := self._entries.get(list_name(key), _NEVER_WRITTEN)):
+                _readable(key, versions)
         written: dict[str, Entry] = {}
         entries: list[Entry | None] = []
         failures: list[FailedCondition] = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from kvcore.plugin import BackendFactory, Capability, LazyImport, Store, hookimpl
 from kvcore_store_sqlite.settings import SqliteSettings
@@ -11,7 +11,10 @@ from kvcore_store_sqlite.settings import SqliteSettings
 if TYPE_CHECKING:
     import typer
 
-__all__ = ("CAPABILITIES", "SqliteSettings", "kvcore_commands", "kvcore_stores")
+    from kvcore.plugin import PluginContext, Settings
+    from kvcore_store_sqlite.store import SqliteStore
+
+__all__ = ("CAPABILITIES", "SqliteSettings", "kvcore_commands", "kvcore_lifespan", "kvcore_stores")
 
 CAPABILITIES = frozenset(
     {
@@ -20,6 +23,7 @@ CAPABILITIES = frozenset(
         Capability.FENCES,
         Capability.CHANGES,
         Capability.IDENTITY,
+        Capability.STATUS,
     }
 )
 
@@ -38,6 +42,19 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             accept=LazyImport("kvcore_store_sqlite.migrate:accept", extra="embedded"),
         ),
     ]
+
+
+@hookimpl
+def kvcore_lifespan(context: PluginContext, settings: Settings) -> None:
+    """If the node uses this store, tell the store its deadline, and start the scheduled backups."""
+    if settings.store.backend != "sqlite":
+        return
+    from kvcore_store_sqlite.backups import BackupSchedule  # noqa: PLC0415 - needs the driver
+
+    store = cast("SqliteStore", context.store)
+    store.set_deadline(settings.store.deadline_s)
+    if store.settings.backup_folder:
+        context.start_task(BackupSchedule(store.settings, context).run)
 
 
 @hookimpl

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from typing import Final
+from zlib import crc32
 
 import apsw
 import msgspec
@@ -21,7 +22,8 @@ _KEPT_BYTES: Final = 256 << 10
 def append(connection: apsw.Connection, record: ChangeRecord) -> None:
     """Add a record to the log in the open transaction. An empty record is not added."""
     if record:
-        connection.execute(statement("log"), (time.time_ns() // 1000, len(record), msgspec.json.encode(record)))
+        encoded = msgspec.json.encode(record)
+        connection.execute(statement("log"), (time.time_ns() // 1000, len(record), crc32(encoded), encoded))
 
 
 def read_header(connection: apsw.Connection, number: int) -> ChangeRecordHeader | None:
@@ -31,9 +33,9 @@ def read_header(connection: apsw.Connection, number: int) -> ChangeRecordHeader 
 
 
 def read_record(connection: apsw.Connection, number: int) -> ChangeRecord | None:
-    """Return a record, if it exists."""
-    encoded = connection.execute(statement("log_record"), (number,)).get
-    return None if encoded is None else _RECORD_DECODER.decode(encoded)
+    """Return a record, if it exists. A damaged record counts as missing, so the cursors that need it expire."""
+    checksum, encoded = connection.execute(statement("log_record"), (number,)).get or (None, b"")
+    return _RECORD_DECODER.decode(encoded) if checksum == crc32(encoded) else None
 
 
 def shorten(connection: apsw.Connection) -> bool:

@@ -37,7 +37,7 @@ def commands() -> typer.Typer:
 
 
 def check(path: DatabaseOption = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
-    """Check a whole database for damage. No node may be using it.
+    """Check a whole database, and list its damaged keys. A node may be using the database.
 
     \b
     kvctl sqlite check
@@ -69,7 +69,7 @@ def restore(
 ) -> None:
     """Check a backup and replace the database with it. No node may be using the database.
 
-    The old database is kept under a new name in the same folder.
+    The old database is kept under a new name in the same folder. The new file gets the owner of the old file.
 
     \b
     kvctl sqlite restore /backup/kvcore.db

@@ -13,23 +13,35 @@ import apsw
 
 from kvcore.plugin import ReadOnlyError
 from kvcore_store_sqlite.disk_reserve import DiskReserve
-from kvcore_store_sqlite.errors import translate_errors
+from kvcore_store_sqlite.errors import describe_error, translate_errors
 from kvcore_store_sqlite.locking import lock, open_locked, path_error
-from kvcore_store_sqlite.open_files import OpenFiles
+from kvcore_store_sqlite.open_files import OpenFiles, is_backup
 from kvcore_store_sqlite.schema import migrate_schema, schema_version
 from kvcore_store_sqlite.space import DiskSpace
 from kvcore_store_sqlite.sql import statement
-from kvcore_store_sqlite.wal_markers import WalMarkers
 
-__all__ = ("DatabaseFile", "connect", "make_folder", "read_schema_version")
+__all__ = ("DatabaseFile", "make_folder", "read_schema_version")
 
 logger = logging.getLogger(__name__)
 
-_BUSY_TIMEOUT_MS: Final = 2000
+_BUSY_TIMEOUT_MS: Final = 10_000
+_MISSING_DATABASE: Final = (
+    "the database is missing, but its log {wal} exists. Put the database back, or restore a backup with"
+    " `kvctl sqlite restore`, which keeps the log. To start with an empty database, choose another path"
+)
+_COPIED_BACKUP: Final = (
+    "this file is a backup, but {name}-wal is the log of the database that it has replaced. Restore the original"
+    " backup with `kvctl sqlite restore`, which keeps both files under a new name"
+)
 
 
 class DatabaseFile:
     """An open database with the connections `writer` and `reader`.
+
+    A *checkpoint* copies the pages of the write-ahead log (WAL) into the database file, so that the WAL can be reused.
+
+    Attributes:
+        checkpoint_problem: Why checkpoints fail, or an empty string.
 
     Raises:
         SettingsError: the path cannot be used, or another process uses the database.
@@ -37,14 +49,15 @@ class DatabaseFile:
 
     def __init__(self, path: Path) -> None:
         _validate_path(path)
-        # Resolve links, because SQLite derives the name of the write-ahead log (WAL) from the path that it is given.
+        self.checkpoint_problem = ""
+        # Resolve links, because SQLite derives the name of the WAL from the path that it is given.
         real_path = Path(os.path.realpath(path))
         with ExitStack() as stack:
             file = stack.enter_context(open_locked(real_path))
             disk_reserve = DiskReserve(real_path)
             with translate_errors(lambda reason: path_error(path, reason)):
                 with disk_reserve.released():
-                    self.writer, version = stack.enter_context(connect(real_path, file))
+                    self.writer, version = stack.enter_context(_connect(real_path, file))
                     _prepare(path, file, self.writer, version)
                 self.space = DiskSpace(file, self.writer, disk_reserve)
                 self.space.adjust_disk_reserve()
@@ -55,9 +68,11 @@ class DatabaseFile:
                 # removes the file later.
                 self.reader.pragma("schema_version")
                 self._files = OpenFiles(path, file, self.writer)
+                self._checkpoint_pages: int = self.writer.pragma("wal_autocheckpoint")
             stack.callback(self._skip_unsafe_checkpoint)
             stack.callback(self.truncate_wal)
             self._close = stack.pop_all().close
+        self._wal = Path(f"{real_path}-wal")
 
     def is_in_place(self) -> bool:
         """Return True if no file of the database was removed or replaced. Any thread may call this."""
@@ -82,8 +97,29 @@ class DatabaseFile:
                 self.writer.wal_checkpoint()
             raise
         self._files.check_wal_size()
+        self._files.check_file()
         self.writer.execute("BEGIN IMMEDIATE")
-        self._files.check_file().renew(self.writer)
+
+    def check_checkpoints(self) -> None:
+        """Update `checkpoint_problem`. Call this outside a transaction, after `begin` has checked the files.
+
+        SQLite runs a checkpoint after a commit, but ignores its errors. So if a checkpoint is overdue, run it here to
+        see the error.
+        """
+        problem = ""
+        try:
+            pages, copied_pages = self.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+            if pages >= self._checkpoint_pages and copied_pages < pages:
+                self.writer.wal_checkpoint()
+        except apsw.BusyError:  # another program is running a checkpoint
+            return
+        except apsw.Error as error:
+            problem = f"checkpoints fail, so new writes are only in the -wal file, which grows: {describe_error(error)}"
+        if problem and not self.checkpoint_problem:
+            logger.error("%s", problem)
+        elif self.checkpoint_problem and not problem:
+            logger.info("checkpoints work again")
+        self.checkpoint_problem = problem
 
     def truncate_wal(self) -> None:
         """Try to free the space of the write-ahead log. Call this outside a transaction."""
@@ -93,6 +129,8 @@ class DatabaseFile:
     def close(self) -> None:
         """Move the WAL into the database file and close it. May be called again."""
         self._close()
+        if _size(self._wal):
+            logger.warning("%s remains, and may have the latest writes: keep it with the database", self._wal)
 
     def _skip_unsafe_checkpoint(self) -> None:
         """Skip SQLite's checkpoint on close if a file was replaced or truncated, since it would mix two databases."""
@@ -130,10 +168,7 @@ def _validate_path(path: Path) -> None:
     if path.exists() and not path.is_file():
         raise path_error(path, "this is not a file; use the path of a file")
     if _size(path) == 0 and _size(wal := Path(f"{path.resolve()}-wal")):
-        reason = (
-            f"the database is missing, but its log {wal.name} exists. Put the database back, or restore a backup with"
-        )
-        raise path_error(path, f"{reason} `kvctl sqlite restore`. To start with an empty database, move the log away")
+        raise path_error(path, _MISSING_DATABASE.format(wal=wal.name))
 
 
 def _size(path: Path) -> int:
@@ -143,28 +178,26 @@ def _size(path: Path) -> int:
 
 
 @contextmanager
-def connect(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[tuple[apsw.Connection, int]]:
+def _connect(path: Path, file: int) -> Iterator[tuple[apsw.Connection, int]]:
     """Connect to a database, and yield the connection and the number of the last applied migration.
 
     `file` is an open descriptor of the database file.
 
     Raises:
-        SettingsError: this version cannot use the file, or the WAL belongs to another database. Both stay unchanged.
+        SettingsError: this version cannot use the file, or it is a backup beside an older WAL. No file is changed.
     """
+    if is_backup(file) and _size(Path(f"{path}-wal")):  # SQLite would mix the two databases without an error
+        raise path_error(path, _COPIED_BACKUP.format(name=path.name))
     has_wal = Path(f"{path}-wal").exists()
     with ExitStack() as stack:
         with translate_errors(lambda reason: path_error(path, reason)):
-            connection = stack.enter_context(closing(apsw.Connection(str(path), flags=flags)))
+            connection = stack.enter_context(closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)))
             # A running backup may hold a lock that SQLite needs to recover the WAL, so wait instead of failing.
             connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
-            # Closing a connection normally moves the WAL into the database file. Turn that off until the checks below
-            # have passed, so that a refused database stays unchanged. If there was no WAL, leave it on: closing then
+            # Closing a connection normally moves the WAL into the database file. Turn that off until the check below
+            # has passed, so that a refused database stays unchanged. If there was no WAL, leave it on: closing then
             # only removes the -wal and -shm files that SQLite has just created.
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
-            with connection:
-                markers = WalMarkers.read(file, connection)
-            if not markers.match():
-                raise path_error(path, _FOREIGN_WAL.format(name=path.name))
             version = schema_version(path, connection)
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
         yield connection, version
@@ -174,23 +207,16 @@ def read_schema_version(path: Path, file: int) -> int:
     """Return the `schema_version` of a locked database, without migrating it. This also works on a full disk.
 
     Raises:
-        SettingsError: as `connect`.
+        SettingsError: as `_connect`.
     """
     if not _size(path):
         # Do not connect, because SQLite deletes a WAL that it finds beside an empty database file.
         return 0
     try:
-        with DiskReserve(path).released(), connect(path, file) as (_, version):
+        with DiskReserve(path).released(), _connect(path, file) as (_, version):
             return version
     finally:
         lock(path, file)  # closing the connection has released our lock too: see `locking`
-
-
-_FOREIGN_WAL: Final = (
-    "{name}-wal does not belong to {name}. Perhaps somebody copied a backup over {name}. To use {name} as it is, move"
-    " {name}-wal and {name}-shm away; writes that are only in them will be missing. To restore a backup, use"
-    " `kvctl sqlite restore`"
-)
 
 
 def _prepare(path: Path, file: int, connection: apsw.Connection, version: int) -> None:
@@ -200,12 +226,8 @@ def _prepare(path: Path, file: int, connection: apsw.Connection, version: int) -
         raise path_error(path, "the file system does not support a write-ahead log; use a local disk")
     lock(path, file)  # SQLite may have released our lock before it was in WAL mode: see `locking`
     migrate_schema(connection, version)
-    # Write a new marker and move it into the database file, so that older copies of the file can be told from this
-    # file: see `wal_markers`.
-    connection.wal_checkpoint()
-    with connection:
-        WalMarkers.read(file, connection).renew(connection)
-    connection.wal_checkpoint()
-    # From now on the event loop uses this connection, so fail at once if another process holds a lock.
+    with suppress(apsw.Error):  # the WAL still has everything, and `check_checkpoints` reports a lasting failure
+        connection.wal_checkpoint()
+    # From now on the event loop uses this connection, so SQLite must not block on a lock. `DiskWriter` waits.
     connection.set_busy_timeout(0)
     logger.info("%s the database %s", "opened" if version else "created", connection.filename)

@@ -21,6 +21,7 @@ class DiskReserve:
     """The disk reserve of a database. The caller must hold the lock on that database."""
 
     def __init__(self, database: Path) -> None:
+        self._database = database
         self._path = Path(f"{database}-reserve")
         self.size_bytes = 0
         with suppress(OSError):
@@ -35,6 +36,9 @@ class DiskReserve:
             file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
             try:
                 self.size_bytes = _resize(file, size_bytes)
+                if os.geteuid() == 0:  # after a command of root, the service must still be able to resize the file
+                    owner = self._database.stat()
+                    os.fchown(file, owner.st_uid, owner.st_gid)
             finally:
                 os.close(file)
 

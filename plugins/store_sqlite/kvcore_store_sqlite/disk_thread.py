@@ -53,7 +53,7 @@ class _Job(Generic[T]):
                 self.on_done()
 
     def wait(self, timeout_s: float) -> bool:
-        """Block until the work is done, or for this long. Return True if it is done."""
+        """Block until the work is done, or for `timeout_s`. Return True if it is done."""
         return self.is_done or self._running.acquire(timeout=timeout_s)
 
     def result(self) -> T:
@@ -68,7 +68,7 @@ class DiskThread:
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[_Job[Any] | None] = SimpleQueue()
-        # Belongs to the latest job that outlasted `_INITIAL_WAIT_S`, and is set when that job is done.
+        # Set when the latest job that took longer than `_INITIAL_WAIT_S` is done.
         self._finished: asyncio.Event | None = None
         thread = threading.Thread(target=_run_jobs, args=(self._jobs,), name="kvcore-sqlite", daemon=True)
         thread.start()
@@ -84,7 +84,7 @@ class DiskThread:
             await self._finished.wait()
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` in the thread. It always finishes, even if the caller is cancelled."""
+        """Run `work` in the thread. The work always finishes, even if the caller is cancelled."""
         self._jobs.put(job := _Job(work))
         if not job.wait(_INITIAL_WAIT_S):
             finished = self._finished = asyncio.Event()

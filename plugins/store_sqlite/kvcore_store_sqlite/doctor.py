@@ -7,7 +7,6 @@ from pathlib import Path
 from kvcore.plugin import Diagnosis, DiskFullError, Finding, KvcoreError
 from kvcore_store_sqlite.locking import InUseError
 from kvcore_store_sqlite.migrate import pending_migrations
-from kvcore_store_sqlite.schema import DevelopmentDatabaseError
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.store import open_sqlite
 
@@ -37,6 +36,4 @@ async def _check_database(settings: SqliteSettings) -> Finding:
         return Finding(level="error", subject=subject, summary="its disk is full", remedy=remedy)
     except KvcoreError as error:
         remedy = "check store.sqlite.path (kvctl config show), and run `kvctl sqlite check`"
-        if isinstance(error, DevelopmentDatabaseError):
-            remedy = "export its data with the version that made it, and import it into a new database file"
         return Finding(level="error", subject=subject, summary="no node can use it", evidence=str(error), remedy=remedy)

@@ -18,7 +18,7 @@ _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
     ((apsw.NoMemError, apsw.TooBigError), "there is not enough memory"),
     (
         (apsw.BusyError, apsw.LockedError, apsw.ProtocolError),
-        "another program is using the database: only a node may write to it",
+        "another program holds a lock on the database",
     ),
     (
         (apsw.CantOpenError, apsw.PermissionsError, apsw.ReadOnlyError, apsw.AuthError),
@@ -27,7 +27,7 @@ _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
     ((apsw.NotADBError,), "the file is not an SQLite database"),
     (
         (apsw.CorruptError, apsw.FormatError),
-        "the database is damaged: stop the node, run `kvctl sqlite check`, and restore a backup",
+        "the database is damaged: run `kvctl sqlite check`",
     ),
     ((apsw.ConnectionClosedError, apsw.CursorClosedError, apsw.VFSFileClosedError), "the store has been closed"),
     ((apsw.NoLFSError, apsw.VFSNotImplementedError), "the file system does not support SQLite: use a local disk"),
@@ -61,7 +61,7 @@ _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
 
 
 def describe_error(error: apsw.Error) -> str:
-    """Return what an exception means and what to do, with the message of the driver."""
+    """Return what an exception means and what to do about it, with the message of the driver."""
     # SQLite rolls back after some errors. The rollback of a `with` block then fails too, and hides the first error.
     if isinstance(error, apsw.SQLError) and isinstance(error.__context__, apsw.Error):
         error = error.__context__

@@ -1,14 +1,14 @@
 """Locks a database, so that only one process uses it.
 
-The lock is a POSIX record lock (`fcntl`) on a byte of the database file that SQLite does not use. Because it is on the
-file itself, it works through links, bind mounts and shared volumes. (`flock` would block SQLite's own locks on macOS
-and NFS.)
+The lock is a POSIX record lock (`fcntl`) on a byte of the database file that SQLite does not use. Because the lock is
+on the file itself, it works through links, bind mounts and shared volumes. (`flock` would block SQLite's own locks on
+macOS and NFS.)
 
 Record locks belong to the process, not to a descriptor. So other code in this process can release our lock:
 
 * Closing any descriptor of the file releases all locks on it. So this module never opens a file twice.
-* When SQLite gives up its own last lock, it unlocks the whole file. In write-ahead-log mode it always keeps a lock, so
-  this no longer happens. Callers therefore call `lock` again once the connection is in that mode.
+* When SQLite gives up its own last lock, it unlocks the whole file. That cannot happen in write-ahead-log mode, in
+  which SQLite always keeps a lock. So callers call `lock` again once the connection is in that mode.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Final
 
 from kvcore.plugin import SettingsError
 
-__all__ = ("InUseError", "lock", "open_locked", "path_error")
+__all__ = ("InUseError", "lock", "lock_for_reading", "open_locked", "path_error")
 
 _LOCK_BYTE: Final = 0x4000_0000 + 512
 """The first byte after those that SQLite locks; https://www.sqlite.org/fileformat2.html#the_lock_byte_page."""
@@ -31,7 +31,7 @@ _locked_files: Final[set[tuple[int, int]]] = set()
 
 
 class InUseError(SettingsError):
-    """Another process, or another store in this one, has the database open."""
+    """Another process, or another store in this process, has the database open."""
 
 
 def path_error(path: Path, reason: str) -> SettingsError:
@@ -68,6 +68,27 @@ def open_locked(path: Path) -> Iterator[int]:
             _locked_files.remove(identity)
     finally:
         os.close(file)
+
+
+@contextmanager
+def lock_for_reading(path: Path) -> Iterator[bool]:
+    """Keep nodes from opening a database, without changing its file. Yield False if a node already uses it.
+
+    Raises:
+        OSError: the file cannot be read.
+    """
+    if _identity(path.stat()) in _locked_files:
+        yield False
+        return
+    with path.open("rb") as file:
+        is_locked = True
+        try:
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _LOCK_BYTE)
+        except (BlockingIOError, PermissionError):
+            is_locked = False
+        except OSError:
+            pass  # the file system has no locks, so no node can use the database
+        yield is_locked
 
 
 def lock(path: Path, file: int) -> None:

@@ -79,7 +79,7 @@ def _read_only(path: Path) -> Iterator[apsw.Connection]:
     """Open a database for reading, even if a node is using it.
 
     That node may run in this process, and would lose its lock if we opened and closed a descriptor of the file (see
-    `locking`). So only SQLite opens the file, which keeps its descriptors open while another connection has locks.
+    `locking`). So only SQLite opens the file. SQLite delays closing a descriptor while another connection has locks.
     """
     with (
         translate_errors(lambda reason: path_error(path, reason)),

@@ -13,19 +13,28 @@ from typing import Final
 import apsw
 
 from kvcore_store_sqlite.errors import read_only
-from kvcore_store_sqlite.wal_markers import WalMarkers
 
-__all__ = ("OpenFiles",)
+__all__ = ("OpenFiles", "is_backup")
 
 _FILE_LOST: Final = (
     "the database file was removed, replaced or changed by another program. If it was moved, move it back. Otherwise run"
     " `kvctl export` before you stop this node, to save the data that it still has"
 )
 _WAL_LOST: Final = (
-    "the -wal or -shm file of the database was removed or replaced. Restart this node with SIGTERM: it saves all data"
-    " when it stops. SIGKILL would lose the latest writes"
+    "the -wal or -shm file of the database was removed or replaced. Restart this node with SIGTERM, never with SIGKILL,"
+    " so that it saves all data when it stops"
 )
 _FRAME_HEADER_BYTES: Final = 24
+_WRITE_VERSION_OFFSET: Final = 18
+
+
+def is_backup(file: int) -> bool:
+    """Return True if a database file, given its descriptor, is not in write-ahead-log (WAL) mode.
+
+    The file of a node is always in WAL mode, and a file from `kvctl sqlite backup` never is. So this notices a backup
+    that was copied over the database. https://www.sqlite.org/fileformat2.html#file_format_version_numbers
+    """
+    return os.pread(file, 1, _WRITE_VERSION_OFFSET) == b"\1"
 
 
 class OpenFiles:
@@ -36,7 +45,7 @@ class OpenFiles:
         self._writer = writer
         self._page_bytes: int = writer.pragma("page_size")
         real_path = path.resolve()
-        # These are strings, because every transaction checks them and `Path` objects take twice as long.
+        # The paths are strings, because every transaction checks them and `Path` objects take twice as long.
         self._path, self._wal, self._shm = str(path.absolute()), f"{real_path}-wal", f"{real_path}-shm"
         self._initial_stats = {name: Path(name).stat() for name in (self._path, self._wal, self._shm)}
         self._file_bytes = self._wal_bytes = 0
@@ -45,7 +54,7 @@ class OpenFiles:
         """Check that the path of the database still leads to the file that is open.
 
         Raises:
-            ReadOnlyError: it was removed or replaced.
+            ReadOnlyError: the file was removed or replaced.
         """
         if not self._is_in_place(self._path):
             raise read_only("not-applied")(_FILE_LOST)
@@ -82,22 +91,18 @@ class OpenFiles:
                 raise read_only("not-applied")(_FILE_LOST)
         self._wal_bytes = stat.st_size
 
-    def check_file(self) -> WalMarkers:
-        """Check that no other program has truncated or overwritten the database file, and return its markers.
-
-        This is faster inside a transaction, because reading the marker then needs no transaction of its own.
+    def check_file(self) -> None:
+        """Check that no other program has truncated the database file, or copied a backup over it.
 
         Raises:
             ReadOnlyError: the file was truncated or overwritten.
         """
-        markers = WalMarkers.read(self._file, self._writer)
         # SQLite never shrinks this file, so compare with the size at the last check. The page count in the file's
         # header would not do, because it can be wrong after the disk was full.
         size = os.fstat(self._file).st_size
-        if size < self._file_bytes or not markers.match():
+        if size < self._file_bytes or is_backup(self._file):
             raise read_only("not-applied")(_FILE_LOST)
         self._file_bytes = size
-        return markers
 
     def _is_in_place(self, path: str) -> bool:
         try:

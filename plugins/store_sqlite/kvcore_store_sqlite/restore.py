@@ -3,46 +3,78 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
+import apsw
+
+from kvcore_store_sqlite.copies import copy_database, sync_folder
+from kvcore_store_sqlite.database import make_folder
 from kvcore_store_sqlite.locking import open_locked, path_error
 
 __all__ = ("replace_database",)
 
 
-def replace_database(path: Path, new_path: Path, archive_path: Path) -> bool:
-    """Replace the database at `path` by the file `new_path`, and keep the old database as `archive_path`.
+def replace_database(path: Path, backup: apsw.Connection, archive_path: Path) -> bool:
+    """Replace the database at `path` with a copy of `backup`, and keep the old database as `archive_path`.
 
     Return False if the old database was empty, and so was not kept.
 
-    The caller must have locked `path`. A crash leaves either the old database, or the new database, or the new database
-    beside the old write-ahead log. A node detects the last case and refuses to open the file: see `wal_markers`.
+    A crash leaves either the old database, or the new database, or the new database beside the old write-ahead log. In
+    the last case a node refuses to start, and asks for another restore: see `open_files.is_backup`.
 
     Raises:
-        SettingsError: a file cannot be renamed.
+        SettingsError: a node uses the database, or a file cannot be written.
     """
-    wal = Path(f"{path}-wal")
-    is_archived = path.stat().st_size > 0 or wal.exists()
+    new_path, wal = Path(f"{path}.restoring"), Path(f"{path}-wal")
     try:
-        with open_locked(new_path):
-            if is_archived:
-                archive_path.hardlink_to(path)
-                if wal.exists():
-                    Path(f"{archive_path}-wal").hardlink_to(wal)
-            new_path.replace(path)
-            _sync(path.parent)
-            wal.unlink(missing_ok=True)
-            Path(f"{path}-shm").unlink(missing_ok=True)
-            _sync(path.parent)
+        with _lock_for_owner(path) as old_file:  # the lock keeps a node from starting during the restore
+            new_path.unlink(missing_ok=True)  # left by an interrupted restore
+            copy_database(backup, new_path)
+            with closing(apsw.Connection(str(new_path))) as copy:
+                # Watchers may have seen changes that the backup lacks. A new epoch makes their cursors expire.
+                copy.execute("UPDATE kvcore_store SET epoch = random()")
+            has_wal = wal.exists() and wal.stat().st_size > 0
+            is_archived = path.stat().st_size > 0 or has_wal
+            with open_locked(new_path) as new_file:
+                _copy_owner(os.fstat(old_file), new_file)
+                if is_archived:
+                    archive_path.hardlink_to(path)
+                    if has_wal:
+                        Path(f"{archive_path}-wal").hardlink_to(wal)
+                    sync_folder(path.parent)
+                new_path.replace(path)
+                sync_folder(path.parent)
+                wal.unlink(missing_ok=True)
+                Path(f"{path}-shm").unlink(missing_ok=True)
+                sync_folder(path.parent)
     except OSError as error:
         raise path_error(path, f"cannot replace it ({error.strerror})") from error
     return is_archived
 
 
-def _sync(folder: Path) -> None:
-    """Write changed file names to the disk."""
-    handle = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
+@contextmanager
+def _lock_for_owner(path: Path) -> Iterator[int]:
+    """Lock a database as `open_locked` does, and make sure that its owner can use the files that a restore creates.
+
+    If the database is missing, its owner is taken from its -wal or -reserve file, or else from the nearest folder.
+    """
+    candidates = (path, Path(f"{path}-wal"), Path(f"{path}-reserve"), *path.parents)
+    existing = next(candidate for candidate in candidates if candidate.exists())
+    owner = existing.stat()
+    if existing.is_file() and os.geteuid() not in (0, owner.st_uid):
+        raise path_error(path, f"it belongs to the user {owner.st_uid}; restore it as that user, or as root")
+    new_folders = [folder for folder in path.parents if not folder.exists()]
+    make_folder(path)
+    for folder in new_folders:
+        _copy_owner(owner, folder)
+    with open_locked(path) as file:
+        _copy_owner(owner, file)
+        yield file
+
+
+def _copy_owner(source: os.stat_result, target: Path | int) -> None:
+    """Give a path or a descriptor the owner and the group of `source`, if this process runs as root."""
+    if os.geteuid() == 0:
+        os.chown(target, source.st_uid, source.st_gid)

@@ -14,6 +14,7 @@ from typing import Final
 import apsw
 
 from kvcore.plugin import MAX_KEY_BYTES, MAX_READ_BYTES, Entry, Mutation, Version
+from kvcore_store_sqlite.checksums import compute_checksums, damaged_entry, verify_metadata, verify_value
 from kvcore_store_sqlite.sql import statement
 
 __all__ = ("ENTRIES", "LONG_ENTRIES", "TABLES", "iterate", "put", "read", "read_metadata", "write")
@@ -24,40 +25,48 @@ TABLES: Final = (ENTRIES, LONG_ENTRIES)
 _SHORT_KEY_BYTES: Final = 400
 _SMALL_VALUE_BYTES: Final = 256
 
-Row = tuple[str, Version, bytes | None, str, int | None, int | None, int | None]
+Row = tuple[str, Version, bytes | None, str, int | None, int | None, int | None, int, int | None]
 
 
 def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]:
-    """Return the entries of the keys. If these exceed `MAX_READ_BYTES`, return only the entries of the first keys."""
+    """Return the entries of the keys. The result may cover only the first keys: see `MAX_READ_BYTES`."""
     entries: list[Entry | None] = []
     read_bytes = 0
-    for table, table_keys in _by_table(keys):
-        # Searching among long keys is slow even if the values are small, so count each search as a read of 64 KiB.
-        searched_bytes = MAX_KEY_BYTES if table == LONG_ENTRIES else 0
-        for row in connection.execute(statement("get", table), (apsw.carray(tuple(table_keys)),)):
-            entries.append(Entry(*row) if row[0] else None)
-            read_bytes += searched_bytes + len(row[1] or b"")
+    try:
+        for key, entry in iterate(connection, keys):
+            entries.append(entry)
+            # Searching among long keys is slow even if the values are small, so count each search as 64 KiB.
+            read_bytes += MAX_KEY_BYTES if _table(key) == LONG_ENTRIES else 0
+            read_bytes += len(entry.value or b"") if entry else 0
             if read_bytes > MAX_READ_BYTES:
-                return entries
+                break
+    except apsw.CorruptError:
+        # The next key is in a damaged page. End the result before that key, or with it if it is the first, so that the
+        # keys in other pages still work.
+        return entries or [damaged_entry()]
     return entries
 
 
-def iterate(connection: apsw.Connection, keys: Sequence[str]) -> Iterator[tuple[str, Entry]]:
-    """Yield each key that has a row, with its entry. A value is read only when the caller gets to it."""
+def iterate(connection: apsw.Connection, keys: Sequence[str]) -> Iterator[tuple[str, Entry | None]]:
+    """Yield each key with its entry, or with None if it has no row. A value is read only when the caller gets to it."""
     for table, group in _by_table(keys):
         table_keys = tuple(group)
         cursor = connection.execute(statement("get", table), (apsw.carray(table_keys),))
         for key, row in zip(table_keys, cursor, strict=True):
-            if row[0]:
-                yield key, Entry(*row)
+            exists, version, media_type, expires_at_ms, checksum, value, value_checksum = row
+            if exists:
+                entry = verify_metadata(key.encode(), version, media_type, expires_at_ms, checksum, value)
+                yield key, verify_value(entry, value_checksum)
+            else:
+                yield key, None
 
 
 def read_metadata(connection: apsw.Connection, keys: Sequence[str]) -> dict[str, Entry]:
     """Return the entries of the keys that have a row. Each value is replaced by `b""`, and a tombstone keeps None."""
     return {
-        key: Entry(*entry)
+        row[0]: verify_metadata(row[0].encode(), *row[1:])
         for table, table_keys in _by_table(keys)
-        for key, *entry in connection.execute(statement("get_metadata", table), (apsw.carray(tuple(table_keys)),))
+        for row in connection.execute(statement("get_metadata", table), (apsw.carray(tuple(table_keys)),))
     }
 
 
@@ -110,6 +119,7 @@ def _table(key: str) -> str:
 
 def _row(mutation: Mutation, large_id: int | None) -> Row:
     entry = mutation.entry
+    checksum, value_checksum = compute_checksums(mutation.key, entry)
     return (
         mutation.key,
         entry.version,
@@ -118,4 +128,6 @@ def _row(mutation: Mutation, large_id: int | None) -> Row:
         entry.expires_at_ms,
         None if entry.value is None else len(entry.value),
         large_id,
+        checksum,
+        value_checksum,
     )

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from zlib import crc32
+
 import apsw
 
-from kvcore.plugin import ZERO, Commit, Entry, Snapshot, Transaction, build_change_record
+from kvcore.plugin import ZERO, Commit, Entry, Snapshot, Transaction, build_change_record, unreadable_result
 from kvcore_store_sqlite import changelog, rows
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.sql import statement
@@ -16,14 +18,15 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
     """Read the entries, saved results, prefix fences and purge horizon that a transaction needs.
 
     Raises:
-        ResponseTooLargeError: the values exceed its `max_bytes`.
+        ResponseTooLargeError: the values exceed `transaction.max_bytes`.
     """
     keys, value_keys = transaction.keys, transaction.value_keys
     entries = rows.read_metadata(connection, [key for key in keys if key not in value_keys])
     size_bytes = 0
     for key, entry in rows.iterate(connection, [key for key in keys if key in value_keys]):
-        entries[key] = entry
-        size_bytes += len(entry.value or b"")
+        if entry is not None:
+            entries[key] = entry
+            size_bytes += len(entry.value or b"")
         if size_bytes > transaction.max_bytes:
             break
     transaction.check_size(size_bytes)
@@ -42,7 +45,11 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
 
 
 def _read_results(connection: apsw.Connection, transaction: Transaction) -> dict[bytes, bytes]:
-    return dict(connection.execute(statement("get_results"), (apsw.carray(tuple(transaction.digests)),)))
+    saved = connection.execute(statement("get_results"), (apsw.carray(tuple(transaction.digests)),))
+    return {
+        digest: data if checksum == crc32(data) else unreadable_result("it is damaged in the database")
+        for digest, checksum, data in saved
+    }
 
 
 def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> None:
@@ -52,5 +59,8 @@ def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> No
     if commit.results:
         connection.executemany(
             statement("insert_results"),
-            [(digest, now_ms + 1000 * result.ttl_s, result.data) for digest, result in commit.results.items()],
+            [
+                (digest, now_ms + 1000 * result.ttl_s, crc32(result.data), result.data)
+                for digest, result in commit.results.items()
+            ],
         )

@@ -7,10 +7,10 @@ SQLite can only empty the WAL if the database file can grow by the new pages in 
 * *growth*: the bytes by which the database file will grow when the WAL is moved into it;
 * *spare space*: an allowance for deletes, which is about 2 MiB or a sixteenth of the database.
 
-If a transaction does not fit, the writer runs it again, and shrinks the reserve during the commit so that the WAL can
-use the spare space. A put may only borrow that space: it is refused unless the reserve can be refilled afterwards. A
-delete may use the space up. The pages that deletes free inside the database file count as spare space, so puts work
-again after enough deletes.
+If a transaction does not fit, the writer repeats the transaction, and shrinks the reserve during the commit so that the
+WAL can use the spare space. A put may only borrow that space: the put is refused unless the reserve can be refilled
+afterwards. A delete may use the space up. The pages that deletes free inside the database file count as spare space, so
+puts work again after enough deletes.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class DiskSpace:
     def truncate_wal(self) -> None:
         """Try to move the write-ahead log into the database file, and to free its space.
 
-        A running backup prevents this.
+        This has no effect while another program, such as a backup, is reading the database.
         """
         if not self._wal_bytes():
             return

@@ -12,6 +12,7 @@ connection, and run in the event loop too.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from array import array
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -44,15 +45,19 @@ from kvcore.plugin import (
     RejectedByStoreError,
     ScanPage,
     Snapshot,
+    Status,
     Store,
     Transaction,
     UnavailableError,
+    UnreadableEntry,
     Version,
     build_change_record,
     evaluate_mutation,
+    strip_labels,
     version_ms,
 )
 from kvcore_store_sqlite import CAPABILITIES, changelog, purge, rows
+from kvcore_store_sqlite.checksums import verify_metadata
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.fences import find_fences
@@ -67,6 +72,8 @@ __all__ = ("SqliteStore", "open_sqlite")
 _LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=64 << 20)
 _RECENT_COMMIT_S: Final = 1.0
 """How long a successful commit counts as a sign that the store can write."""
+_LOCK_SHARE: Final = 0.8
+"""The part of its deadline for which a write waits for a lock. The rest is for the write itself."""
 _MAX_SCAN_KEYS: Final = 4_000
 _MAX_SCAN_CHARACTERS: Final = 1 << 20
 """A call of `scan` stops after this many keys or characters, which take a few milliseconds."""
@@ -85,7 +92,14 @@ async def open_sqlite(settings: SqliteSettings, tracker: IdentityTracker | None 
     Raises:
         SettingsError: the path cannot be used.
     """
-    store = SqliteStore(database := DatabaseFile(Path(settings.path)))
+    # Opening may wait for another program's lock, or recover a large write-ahead log, so it runs in a thread.
+    opening = asyncio.create_task(asyncio.to_thread(DatabaseFile, Path(settings.path)))
+    try:
+        database = await asyncio.shield(opening)
+    except asyncio.CancelledError:
+        (await opening).close()
+        raise
+    store = SqliteStore(database, settings)
     try:
         if tracker is not None:
             with translate_errors(unavailable("not-applied")):
@@ -95,17 +109,20 @@ async def open_sqlite(settings: SqliteSettings, tracker: IdentityTracker | None 
         await store.aclose()
 
 
-class SqliteStore(Store):
+class SqliteStore(Store, Status):
     """The store: see `kvcore.backends.Store`."""
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
-    def __init__(self, database: DatabaseFile, *, now_ms: Callable[[], int] = _now_ms) -> None:
+    def __init__(
+        self, database: DatabaseFile, settings: SqliteSettings, *, now_ms: Callable[[], int] = _now_ms
+    ) -> None:
+        self.settings = settings
         self._database = database
         self._connection = database.writer
         self._reader = database.reader
         self._now_ms = now_ms
-        self._writer = DiskWriter(database)
+        self._writer = DiskWriter(database, lock_timeout_s=0.5)
         self._refused_bytes = 0
         """The size of the last write that did not fit, or 0. `ping` reports a full disk until this much fits."""
 
@@ -113,6 +130,18 @@ class SqliteStore(Store):
     def limits(self) -> Limits:
         """The largest key and value."""
         return _LIMITS
+
+    def set_deadline(self, deadline_s: float) -> None:
+        """Tell the store after how many seconds the node cancels its calls.
+
+        A write stops waiting for another program's lock shortly before then. A cancelled call would count as an outage
+        of the store, and so would open the circuit breaker for reads too.
+        """
+        self._writer.lock_timeout_s = _LOCK_SHARE * deadline_s
+
+    def warnings(self) -> Sequence[str]:
+        """Return a warning while checkpoints fail."""
+        return [problem] if (problem := self._database.checkpoint_problem) else []
 
     async def aclose(self) -> None:
         """Close the store after a running commit. May be called again."""
@@ -138,10 +167,17 @@ class SqliteStore(Store):
             for number, row in enumerate(self._reader.execute(query, bindings), start=1):
                 if len(items) == limit or number == max_rows or characters > _MAX_SCAN_CHARACTERS:
                     return ScanPage(items, after)
-                after, _, _, _, expires_at_ms = row
+                key, size_bytes, version, media_type, expires_at_ms, checksum = row
+                try:
+                    after = key.decode()
+                except UnicodeDecodeError:  # a damaged key, which no request can name
+                    continue
                 characters += len(after)
-                if expires_at_ms is None or expires_at_ms > now:
-                    items.append(KeyMetadata(*row))
+                entry = verify_metadata(key, version, media_type, expires_at_ms, checksum, b"")
+                # List a damaged entry too, so that a deletion by prefix finds it and an export does not skip it.
+                if size_bytes is not None and entry.is_live(now):
+                    media_type = strip_labels(entry)[1] if isinstance(entry, UnreadableEntry) else entry.media_type
+                    items.append(KeyMetadata(after, entry.version, size_bytes, media_type, entry.expires_at_ms))
         return ScanPage(items, None)
 
     async def log_watermarks(self) -> HighWatermarks:
@@ -224,7 +260,7 @@ class SqliteStore(Store):
             await self._writer.run(partial(self._execute, "trim_log", (numbers,)), frees_space=True, in_thread=True)
 
     async def ping(self) -> str:
-        """Test reading. Also test writing, unless a commit in the last second has shown that it works.
+        """Test reading. Also test writing, unless a commit in the last second has shown that writing works.
 
         Raises:
             DiskFullError: there is no space for new values.
@@ -241,7 +277,7 @@ class SqliteStore(Store):
         return f"SQLite {apsw.sqlite_lib_version()}"
 
     async def _delete(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
-        """Apply deletes. If they do not fit on the disk together, apply each half, so that the first frees space."""
+        """Apply deletes. If they do not fit on the disk together, apply one half first, to free space for the other."""
         try:
             return await self._writer.run(partial(self._write, mutations), frees_space=True)
         except DiskFullError:
@@ -261,11 +297,18 @@ class SqliteStore(Store):
         results = self._find_unwritable(mutations, now)
         allowed = [mutation for mutation in mutations if mutation.key not in results] if results else mutations
         written = rows.write(self._connection, [mutation for mutation in allowed if not mutation.is_probe])
+        stored: dict[str, Entry] = {}
+        if unwritten := [mutation for mutation in allowed if mutation.key not in written]:
+            stored = self._read_intact(unwritten)
+            # If the stored entry is not in fact newer, the mutation has lost against a damaged version. Let it win.
+            repairs = [
+                mutation for mutation in unwritten if stored.get(mutation.key, Entry(ZERO)).version < mutation.version
+            ]
+            rows.put(self._connection, repairs)
+            written.update(mutation.key for mutation in repairs)
         changelog.append(
             self._connection, build_change_record(mutation for mutation in allowed if mutation.key in written)
         )
-        unwritten = [mutation.key for mutation in allowed if mutation.key not in written]
-        stored = rows.read_metadata(self._connection, unwritten) if unwritten else {}
         for mutation in allowed:
             key = mutation.key
             if key in written:
@@ -289,7 +332,7 @@ class SqliteStore(Store):
             for mutation in mutations
             if mutation.key in fences or mutation.restored or mutation.entry.version < purge_horizon
         ]
-        stored = rows.read_metadata(self._connection, [mutation.key for mutation in candidates]) if candidates else {}
+        stored = self._read_intact(candidates) if candidates else {}
         for mutation in candidates:
             result = evaluate_mutation(
                 mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)], purge_horizon
@@ -301,12 +344,17 @@ class SqliteStore(Store):
                 results[mutation.key] = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
         return results
 
+    def _read_intact(self, mutations: Sequence[Mutation]) -> dict[str, Entry]:
+        """Return the stored metadata of the keys of mutations, except metadata that is damaged."""
+        stored = rows.read_metadata(self._connection, [mutation.key for mutation in mutations])
+        return {key: entry for key, entry in stored.items() if not isinstance(entry, UnreadableEntry)}
+
     def _counts_as_delete(self, commit: Commit) -> bool:
         """Return True if a commit may use the space that is kept for deletes.
 
-        A conditional delete that fails writes nothing but the saved result for its idempotency key. It must get its
-        response on a full disk too. But a failed conditional put looks the same here, and many of these could use up
-        the space that deletes need. So a commit that only saves results may use half of that space.
+        A conditional delete that fails writes nothing but the saved result for its idempotency key. That delete
+        must get its response on a full disk too. But a failed conditional put looks the same here, and many failed puts
+        could use up the space that deletes need. So a commit that only saves results may use half of that space.
         """
         if commit.writes:
             return not _has_puts(commit.writes)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable
@@ -11,11 +12,13 @@ from typing import Final, TypeVar
 
 import apsw
 
-from kvcore.plugin import DiskFullError
+from kvcore.plugin import DiskFullError, ReadOnlyError
 from kvcore_store_sqlite import changelog
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.errors import disk_full, to_write_error, unavailable
+from kvcore_store_sqlite.rows import TABLES
+from kvcore_store_sqlite.sql import statement
 
 __all__ = ("DiskWriter",)
 
@@ -25,16 +28,19 @@ T = TypeVar("T")
 Work = Callable[[], tuple[T, bool]]
 """A function that writes in an open transaction, and returns its result and whether there is anything to commit.
 
-If the disk is full, the transaction is rolled back and the function is called again.
+If the disk is full or an index is damaged, the transaction is rolled back and the function is called again.
 """
 
 _MAX_LOG_TRIM_ATTEMPTS: Final = 32
+_LOCK_POLL_S: Final = 0.005
 
 
 class DiskWriter:
     """Runs the transactions that write to an open database."""
 
-    def __init__(self, database: DatabaseFile) -> None:
+    def __init__(self, database: DatabaseFile, *, lock_timeout_s: float) -> None:
+        self.lock_timeout_s = lock_timeout_s
+        """How long a transaction waits while another program, such as a replication tool, holds the write lock."""
         self._database = database
         self._connection = database.writer
         self._space = database.space
@@ -69,16 +75,30 @@ class DiskWriter:
             DiskFullError: the transaction does not fit on the disk.
             UnavailableError: the database cannot be written.
         """
-        await self._wait_for_writer()
-        with suppress(DiskFullError):
-            if in_thread:
-                return await self._thread.run(partial(self._write_and_commit, work))
-            result = self._write(work, self._space.adjust_disk_reserve)
-            if self._connection.in_transaction:
-                await self._thread.run(self._commit)
-            return result
-        await self._wait_for_writer()
-        return await self._thread.run(partial(self._on_full_disk, work, frees_space=frees_space))
+        give_up_at, has_rebuilt_indexes = time.monotonic() + self.lock_timeout_s, False
+        while True:
+            try:
+                await self._wait_for_writer()
+                with suppress(DiskFullError):
+                    if in_thread:
+                        return await self._thread.run(partial(self._write_and_commit, work))
+                    result = self._write(work, self._space.adjust_disk_reserve)
+                    if self._connection.in_transaction:
+                        await self._thread.run(self._commit)
+                    return result
+                await self._wait_for_writer()
+                return await self._thread.run(partial(self._on_full_disk, work, frees_space=frees_space))
+            except ReadOnlyError as error:
+                if error.outcome != "not-applied":
+                    raise
+                if isinstance(error.__cause__, apsw.BusyError) and time.monotonic() < give_up_at:
+                    await asyncio.sleep(_LOCK_POLL_S)  # SQLite's own busy timeout would block the event loop
+                elif _is_index_damaged(error.__cause__) and not has_rebuilt_indexes:
+                    has_rebuilt_indexes = True
+                    await self._wait_for_writer()
+                    await self._thread.run(partial(self._write_and_commit, self._rebuild_indexes))
+                else:
+                    raise
 
     async def _wait_for_writer(self) -> None:
         await self._thread.wait_idle()
@@ -109,13 +129,21 @@ class DiskWriter:
         if self._connection.in_transaction:  # SQLite rolls back after some errors
             self._connection.execute("ROLLBACK")
 
-    # --- on the writer's thread ---------------------------------------------------------------------------------------
+    # --- in the disk thread -------------------------------------------------------------------------------------------
 
     def _write_and_commit(self, work: Work[T]) -> T:
         result = self._write(work, self._space.adjust_disk_reserve)
         if self._connection.in_transaction:
             self._commit()
+        self._database.check_checkpoints()  # the purge gets here every second
         return result
+
+    def _rebuild_indexes(self) -> tuple[None, bool]:
+        """Make the indexes agree with the rows, because SQLite refuses to change a row that differs from its index."""
+        logger.error("the database is damaged, so its indexes are rebuilt; `kvctl sqlite check` lists the damaged keys")
+        for table in TABLES:
+            self._connection.execute(statement("reindex", table))
+        return None, True
 
     def _commit(self) -> None:
         try:
@@ -133,7 +161,7 @@ class DiskWriter:
         self.committed_at = time.monotonic()
 
     def _on_full_disk(self, work: Work[T], *, frees_space: bool | Callable[[], bool]) -> T:
-        """Run a transaction that did not fit again, with space from the disk reserve and from the change log."""
+        """Repeat a transaction that did not fit, with space from the disk reserve and from the change log."""
 
         def fits() -> bool:
             return self._space.may_borrow(frees_space=frees_space() if callable(frees_space) else frees_space)
@@ -165,9 +193,9 @@ class DiskWriter:
                 self._database.truncate_wal()
 
     def _trim_change_log_early(self) -> bool:
-        """Free space by removing the oldest records of the change log before their time. Deleting keys never does that.
+        """Remove the oldest records of the change log ahead of time. Return False if no record can be removed.
 
-        Return False if no record could be removed.
+        Deleting keys does not shrink the log, so on a full disk this is the only way to free its space.
         """
         self._write(
             lambda: (None, changelog.shorten(self._connection)), partial(self._space.may_borrow, frees_space=True)
@@ -179,3 +207,7 @@ class DiskWriter:
             self._has_logged_early_trim = True
             logger.warning("the disk is full: removing old records of the change log early, so old cursors expire")
         return True
+
+
+def _is_index_damaged(error: BaseException | None) -> bool:
+    return getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT_INDEX

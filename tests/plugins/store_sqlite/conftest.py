@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.store import SqliteStore
 
@@ -24,8 +25,8 @@ def database(path: Path) -> DatabaseFile:
 
 
 @pytest.fixture
-async def store(database: DatabaseFile) -> AsyncIterator[SqliteStore]:
+async def store(path: Path, database: DatabaseFile) -> AsyncIterator[SqliteStore]:
     """Yield a store on that database, with its clock at 1,000,000 ms."""
-    store = SqliteStore(database, now_ms=lambda: 1_000_000)
+    store = SqliteStore(database, SqliteSettings(path=str(path)), now_ms=lambda: 1_000_000)
     yield store
     await store.aclose()

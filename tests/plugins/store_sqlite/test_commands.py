@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -66,10 +67,10 @@ async def test_reports_damage(path: Path) -> None:
     assert not target.exists()
 
 
-async def test_a_database_in_use_can_be_copied_but_not_checked(path: Path, store: SqliteStore) -> None:
+async def test_a_database_in_use_can_be_copied_and_checked(path: Path, store: SqliteStore) -> None:
     """Another process copies the confirmed writes of a running node; the copy is a usable database."""
     await store.apply([Mutation("key", ENTRY)])
-    assert run("check", "--path", path).exit_code == 1
+    assert "1 keys" in run("check", "--path", path).stdout
     target = path.with_name("copy.db")
     program = "from kvcore_store_sqlite.commands import commands; commands()()"
     command = [sys.executable, "-c", program, "backup", str(target), "--path", str(path)]
@@ -129,6 +130,42 @@ async def test_restores_no_copy_that_lacks_the_writes(path: Path, store: SqliteS
     copy = Path(shutil.copy(path, path.with_name("copy.db")))
     result = run("restore", copy, "--path", path.with_name("new.db"))
     assert (result.exit_code, "sqlite backup" in result.stderr) == (1, True)
+
+
+@pytest.mark.parametrize("suffixes", [[""], ["", "-wal"]], ids=["stopped", "killed"])
+async def test_check_and_restore_only_read_their_source(path: Path, store: SqliteStore, suffixes: list[str]) -> None:
+    """They create and change no file beside a copy in WAL mode, and see the writes that are only in its log."""
+    await store.apply([Mutation("key", ENTRY)])
+    if "-wal" not in suffixes:
+        await store.aclose()
+    (folder := path.with_name("backups")).mkdir()
+    for suffix in suffixes:
+        Path(shutil.copy(f"{path}{suffix}", folder)).chmod(0o444)
+
+    def read_folder() -> list[object]:
+        return [
+            folder.stat().st_mtime_ns,
+            *((file, file.read_bytes(), file.stat().st_mode) for file in folder.iterdir()),
+        ]
+
+    before = read_folder()
+    assert "1 keys" in run("check", "--path", folder / path.name).stdout
+    assert "restored 1 keys" in run("restore", folder / path.name, "--path", path.with_name("new.db")).stdout
+    assert read_folder() == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize("name", ["old.db", "missing.db", "missing/kv.db"])
+async def test_a_restore_by_root_leaves_the_files_to_the_service(path: Path, name: str) -> None:
+    """The new files belong to the owner of the old database, or else of the folder, even after root has opened them."""
+    await fill(path)
+    (folder := path.with_name("service")).mkdir()
+    for file in (folder, Path(shutil.copy(path, folder / "old.db"))):
+        os.chown(file, 1234, 5678)
+    assert run("restore", path, "--path", folder / name).exit_code == 0
+    await fill(folder / name)
+    assert {(file.stat().st_uid, file.stat().st_gid) for file in folder.rglob("*")} == {(1234, 5678)}
+    assert (folder / name).stat().st_mode & 0o777 == 0o600
 
 
 def test_creates_no_database(path: Path) -> None:

@@ -148,25 +148,22 @@ def copy_with_wal(path: Path, target: Path) -> None:
 
 def test_a_copied_database_is_not_mixed_with_an_old_log(path: Path, database: DatabaseFile) -> None:
     """A database that was killed can be copied with its log; a backup in its place is refused, and changes nothing."""
-    killed, backup, older = (path.with_name(name) for name in ("killed.db", "backup.db", "older.db"))
-    database.close()
-    shutil.copy(path, older)
-    with closing(DatabaseFile(path)) as running:
+    killed, backup = path.with_name("killed.db"), path.with_name("backup.db")
+    with closing(database) as running:
         running.begin()
         running.writer.execute(
-            "INSERT INTO kvcore_entries (key, version, media_type) VALUES ('key', 'version', 'text/plain'); COMMIT"
+            "INSERT INTO kvcore_entries (key, version, media_type, checksum) VALUES ('key', '1', 'text/plain', 0); COMMIT"
         )
         running.reader.execute("VACUUM INTO ?", (str(backup),))
         copy_with_wal(path, killed)
     with closing(DatabaseFile(killed)) as reopened:
         assert reopened.reader.execute("SELECT key FROM kvcore_entries").get == "key"
+        reopened.writer.pragma("user_version", 1)
         copy_with_wal(killed, path)
-    for other in (older, backup):
-        shutil.copy(other, path)
-        before = path.read_bytes()
-        with pytest.raises(SettingsError, match=r"move kv.db-wal and kv.db-shm away"):
-            DatabaseFile(path)
-        assert path.read_bytes() == before
+    shutil.copy(backup, path)
+    with pytest.raises(SettingsError, match="kvctl sqlite restore"):
+        DatabaseFile(path)
+    assert path.read_bytes() == backup.read_bytes()
     path.unlink()
     with pytest.raises(SettingsError, match="the database is missing"):
         DatabaseFile(path)
@@ -186,7 +183,7 @@ def make_foreign(path: Path) -> None:
 def make_newer(path: Path) -> None:
     """Make a database of a later schema."""
     with closing(DatabaseFile(path)) as database:
-        database.writer.execute("INSERT INTO kvcore_migrations VALUES (1000, '', '99.0.0')")
+        database.writer.execute("INSERT INTO kvcore_migrations VALUES (1000, '99.0.0')")
 
 
 @pytest.mark.parametrize("prepare", [Path.mkdir, make_text, make_foreign, make_newer])

@@ -1,13 +1,10 @@
-"""The schema: its names, later migrations, and databases of development versions."""
+"""The schema: its names, and later migrations."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-import apsw
 import pytest
 from typer.testing import CliRunner
 
@@ -86,66 +83,3 @@ async def test_migrate_leaves_a_database_to_its_node(path: Path, monkeypatch: py
         monkeypatch.setitem(migrations(), LATER, ADD_TABLE)
         with pytest.raises(InUseError):
             await migrate(settings)
-
-
-def test_editing_a_comment_refuses_no_database(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The checksum covers only the statements."""
-    DatabaseFile(path).close()
-    monkeypatch.setitem(migrations(), 1, migrations()[1].replace("\n", " -- more words\n\n"))
-    DatabaseFile(path).close()
-
-
-def make_without_checksums(path: Path) -> None:
-    """Make a database as the development versions did that had no table of migrations."""
-    with closing(apsw.Connection(str(path))) as connection:
-        connection.pragma("journal_mode", "wal")
-        connection.execute("PRAGMA application_id = 1802920818; PRAGMA user_version = 6; CREATE TABLE kv (key)")
-
-
-def make_with_other_migration(path: Path) -> None:
-    """Make a database from an earlier text of the first migration."""
-    with pytest.MonkeyPatch.context() as earlier_version:
-        earlier_version.setitem(migrations(), 1, f"{migrations()[1]} CREATE TABLE kv (key);")
-        DatabaseFile(path).close()
-
-
-@pytest.mark.parametrize("has_wal", [False, True], ids=["stopped", "killed"])
-@pytest.mark.parametrize("make", [make_without_checksums, make_with_other_migration])
-@pytest.mark.parametrize(
-    "command",
-    [
-        "store migrate",
-        "doctor",
-        "sqlite check",
-        "sqlite backup copy.db",
-        "sqlite restore current.db",
-        "sqlite restore kv.db --path current.db",
-    ],
-)
-def test_refuses_a_development_database(
-    path: Path, monkeypatch: pytest.MonkeyPatch, make: Callable[[Path], None], command: str, *, has_wal: bool
-) -> None:
-    """A node and each command explain export and import, and change neither the file nor its WAL."""
-    monkeypatch.chdir(path.parent)
-    Path("kvcore.toml").write_text(f"[store.sqlite]\npath = '{path}'\n")
-    asyncio.run(fill(Path("current.db")))
-    make(path)
-    with closing(apsw.Connection(str(path))) as connection:
-        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
-        connection.execute("INSERT INTO kv VALUES ('key')")
-
-    def read_files() -> dict[str, bytes]:
-        # The -shm file has no data: every reader builds it again. A read-only one leaves an empty WAL too.
-        files = {file.name: file.read_bytes() for file in Path().iterdir() if not file.name.endswith("-shm")}
-        return {name: content for name, content in files.items() if content or not name.endswith("-wal")}
-
-    before = read_files()
-    assert ("kv.db-wal" in before) == has_wal
-    with pytest.raises(
-        SettingsError, match=r"the version that made it.*kvctl export.*move the file away.*kvctl import"
-    ):
-        DatabaseFile(path)
-    result = CliRunner().invoke(app, command.split())
-    assert result.exit_code == 1
-    assert "`kvctl export --output keys.jsonl`" in result.output
-    assert read_files() == before

@@ -17,16 +17,19 @@ import apsw
 import msgspec
 import pytest
 
+from deploy.servers.nodes import running_node
 from kvcore.backends import BackendFactory, KeyRange, RecordId, Store
-from kvcore.errors import UnavailableError
+from kvcore.errors import ReadOnlyError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing import StoreConformance, eventually
 from kvcore.testing.samples import version
+from kvcore.testing.store.fixtures import commit_entries
 from kvcore_store_sqlite import SqliteSettings, kvcore_stores, purge
 from kvcore_store_sqlite import store as module
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
+from tests.api.calls import make_client
 from tests.support.folder_cost import assert_folder_cost_is_constant
 
 NOW_MS = 1_000_000  # the clock of the fixture `store`
@@ -344,16 +347,44 @@ async def test_a_write_that_does_not_fit_is_not_applied(store: SqliteStore, data
     assert list(await store.get(["b"])) == [put("b").entry]
 
 
-async def test_does_not_wait_for_another_program(store: SqliteStore, database: DatabaseFile, path: Path) -> None:
-    """While another program locks the database, a write fails at once instead of blocking the event loop."""
-    assert database.writer.pragma("busy_timeout") == database.reader.pragma("busy_timeout") == 0
+async def test_writes_wait_for_the_lock_of_another_program(store: SqliteStore, path: Path) -> None:
+    """Every kind of write waits without blocking the event loop or reads, and succeeds when the lock is free."""
+    store.set_deadline(30)
     with closing(apsw.Connection(str(path))) as other:
         other.execute("BEGIN IMMEDIATE")
-        with pytest.raises(UnavailableError) as caught:
+        calls = store.apply([put("key")]), store.purge(ZERO, 9), store.add_prefix_fence("a", version(1)), store.ping()
+        writes = asyncio.gather(*calls, commit_entries(store, {"other": put("other").entry}))
+        assert not (await asyncio.wait([writes], timeout=0.05))[0]
+        assert list(await store.get(["key"])) == [None]
+        other.execute("ROLLBACK")
+        await writes
+    assert list(await store.get(["key", "other"])) == [put("key").entry] * 2
+
+
+async def test_a_write_gives_up_on_a_lock_before_its_deadline(store: SqliteStore, path: Path) -> None:
+    """The error is `ReadOnlyError`, which does not open the circuit breaker of reads."""
+    store.set_deadline(0.05)
+    with closing(apsw.Connection(str(path))) as other:
+        other.execute("BEGIN IMMEDIATE")
+        with pytest.raises(ReadOnlyError, match="another program") as caught:
             await store.apply([put("key")])
         assert caught.value.outcome == "not-applied"
-        other.execute("ROLLBACK")
-    await store.apply([put("key")])
+
+
+@pytest.mark.slow
+def test_a_node_serves_reads_while_another_program_holds_the_lock(path: Path) -> None:
+    """Writes wait for most of the configured deadline, and their failures do not open the circuit breaker."""
+    with (
+        running_node({"store.sqlite.path": str(path), "store.deadline_s": "0.3"}) as node,
+        make_client(node) as client,
+        closing(apsw.Connection(str(path))) as other,
+    ):
+        other.set_busy_timeout(5000)
+        other.execute("BEGIN IMMEDIATE")
+        for number in range(8):
+            assert client.put("/kv/key", content=b"1").status_code == 503
+            assert client.get(f"/kv/{number}").status_code == 404
+        assert "another program" in client.get("/health").text
 
 
 def replace(path: Path) -> None:
@@ -426,8 +457,8 @@ async def test_the_cost_of_folders_does_not_depend_on_their_keys(store: SqliteSt
         database.writer.execute(
             """
             WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers LIMIT 100 * ?1)
-            INSERT OR IGNORE INTO kvcore_entries (key, version, media_type, size, value)
-            SELECT printf('%02d/%04d', n / ?1, n % ?1), ?2, '', 0, x'' FROM numbers
+            INSERT OR IGNORE INTO kvcore_entries (key, version, media_type, size, checksum, value_checksum, value)
+            SELECT printf('%02d/%04d', n / ?1, n % ?1), ?2, '', 0, 0, 0, x'' FROM numbers
             """,
             (per_folder, version(1)),
         )

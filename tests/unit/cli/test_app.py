@@ -129,7 +129,7 @@ def test_plugins_are_listed_with_their_capabilities(monkeypatch: pytest.MonkeyPa
         for backend in plugin["backends"]
         if backend["kind"] == "store"
     }
-    assert capabilities["sqlite"] == ["changes", "durable", "fences", "identity", "listing"]
+    assert capabilities["sqlite"] == ["changes", "durable", "fences", "identity", "listing", "status"]
     monkeypatch.setattr(
         registry, "entry_points", lambda group: [EntryPoint("broken", "kvcore_missing", registry.GROUP)]
     )

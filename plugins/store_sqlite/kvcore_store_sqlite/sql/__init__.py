@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import cache
 from importlib import resources
+from typing import Final
 
 __all__ = ("migrations", "statement")
+
+_METADATA: Final = (
+    "CAST(version AS BLOB), CAST(media_type AS BLOB), CAST(expires_at AS INTEGER), CAST(checksum AS INTEGER)"
+)
+"""The columns that replace `{metadata}`. They are cast because the driver raises an error for damaged text."""
 
 
 @cache
 def statement(name: str, table: str = "") -> str:
     """Return the statement in `<name>.sql`. `table` replaces `{table}`, in statements for either table of entries."""
     text = resources.files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
-    return text.replace("{table}", table)
+    text = " ".join(re.sub("--.*", "", text).split())  # the driver hashes the text in every call, so shorten it
+    return text.replace("{table}", table).replace("{metadata}", _METADATA)
 
 
 @cache

@@ -1,3 +1,3 @@
-SELECT digest, result
+SELECT digest, checksum, CAST(result AS BLOB)
 FROM carray(:digests) AS requested
 CROSS JOIN kvcore_results ON digest = requested.value;

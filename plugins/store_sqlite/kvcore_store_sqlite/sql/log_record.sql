@@ -1,3 +1,3 @@
-SELECT record
+SELECT checksum, CAST(record AS BLOB)
 FROM kvcore_changes
 WHERE number = ?1;

@@ -1,11 +1,14 @@
 -- Lists the next keys that have a value, including expired keys, which the caller skips. If this statement skipped
 -- them, LIMIT would no longer bound the number of rows that it reads.
-SELECT key, version, size, media_type, expires_at
-FROM kvcore_entries INDEXED BY kvcore_entries_live
-WHERE NOT is_tombstone AND key >= :start AND key < :stop
-UNION ALL
-SELECT key, version, size, media_type, expires_at
-FROM kvcore_long_entries INDEXED BY kvcore_long_entries_live
-WHERE NOT is_tombstone AND key >= :start AND key < :stop
-ORDER BY key
-LIMIT :limit;
+SELECT CAST(key AS BLOB), CAST(size AS INTEGER), {metadata}
+FROM (
+    SELECT key, size, version, media_type, expires_at, checksum
+    FROM kvcore_entries INDEXED BY kvcore_entries_live
+    WHERE NOT is_tombstone AND key >= :start AND key < :stop
+    UNION ALL
+    SELECT key, size, version, media_type, expires_at, checksum
+    FROM kvcore_long_entries INDEXED BY kvcore_long_entries_live
+    WHERE NOT is_tombstone AND key >= :start AND key < :stop
+    ORDER BY key
+    LIMIT :limit
+);

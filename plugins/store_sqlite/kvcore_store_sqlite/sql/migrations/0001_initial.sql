@@ -4,7 +4,6 @@ PRAGMA application_id = 1802920818;
 -- The migrations that have been applied to this database.
 CREATE TABLE kvcore_migrations (
     number INTEGER PRIMARY KEY,
-    checksum TEXT NOT NULL,
     oldest_version TEXT -- the oldest release of kvcore that may use the database with this migration
 ) STRICT;
 
@@ -14,6 +13,7 @@ CREATE TABLE kvcore_migrations (
 -- size: the size of the value in bytes, or NULL for a tombstone.
 -- large_id: the row of `kvcore_large_values` that has the value, or NULL if the value is in the column `value`.
 -- is_tombstone: whether `size` is NULL. The index for listings needs this as a separate column: see below.
+-- checksum, value_checksum: see checksums.py. `value_checksum` is NULL for a tombstone.
 CREATE TABLE kvcore_entries (
     key TEXT NOT NULL PRIMARY KEY COLLATE BINARY,
     version TEXT NOT NULL,
@@ -22,10 +22,12 @@ CREATE TABLE kvcore_entries (
     size INTEGER,
     large_id INTEGER,
     is_tombstone INTEGER NOT NULL DEFAULT 0,
+    checksum INTEGER NOT NULL,
+    value_checksum INTEGER,
     value BLOB
 ) STRICT, WITHOUT ROWID;
 
--- The same for keys of more than 400 bytes.
+-- The same table for keys of more than 400 bytes.
 CREATE TABLE kvcore_long_entries (
     key TEXT NOT NULL PRIMARY KEY COLLATE BINARY,
     version TEXT NOT NULL,
@@ -34,6 +36,8 @@ CREATE TABLE kvcore_long_entries (
     size INTEGER,
     large_id INTEGER,
     is_tombstone INTEGER NOT NULL DEFAULT 0,
+    checksum INTEGER NOT NULL,
+    value_checksum INTEGER,
     value BLOB
 ) STRICT, WITHOUT ROWID;
 
@@ -85,6 +89,7 @@ BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 CREATE TABLE kvcore_results (
     digest BLOB NOT NULL,
     expires_at INTEGER NOT NULL,
+    checksum INTEGER NOT NULL, -- the CRC-32 of `result`
     result BLOB NOT NULL
 ) STRICT;
 
@@ -92,11 +97,12 @@ CREATE UNIQUE INDEX kvcore_results_by_digest ON kvcore_results (digest);
 CREATE INDEX kvcore_results_by_time ON kvcore_results (expires_at);
 
 -- The change log: one row for each transaction that changed keys. `at` is Unix time in microseconds. `record` is JSON:
--- the keys and their versions. `total_changes` counts the keys of this row and all earlier ones.
+-- the keys and their versions. `total_changes` counts the keys of this row and all earlier rows.
 CREATE TABLE kvcore_changes (
     number INTEGER PRIMARY KEY,
     at INTEGER NOT NULL,
     total_changes INTEGER NOT NULL,
+    checksum INTEGER NOT NULL, -- the CRC-32 of `record`
     record BLOB NOT NULL
 ) STRICT;
 
@@ -116,10 +122,11 @@ CREATE TABLE kvcore_fences (
 CREATE UNIQUE INDEX kvcore_fences_by_version ON kvcore_fences (version);
 CREATE INDEX kvcore_fences_by_prefix ON kvcore_fences (prefix, version);
 
--- Removing a tombstone or a fence raises the purge horizon to its version, in the same transaction.
-CREATE TRIGGER kvcore_entries_forgotten AFTER DELETE ON kvcore_entries
+-- Removing a tombstone or a fence raises the purge horizon to its version, in the same transaction. A version that
+-- is not hexadecimal is damaged, and must not become the horizon, because every write is compared with the horizon.
+CREATE TRIGGER kvcore_entries_forgotten AFTER DELETE ON kvcore_entries WHEN old.version NOT GLOB '*[^0-9a-f]*'
 BEGIN UPDATE kvcore_store SET horizon = substr(old.version, -24) WHERE horizon < substr(old.version, -24); END;
-CREATE TRIGGER kvcore_long_entries_forgotten AFTER DELETE ON kvcore_long_entries
+CREATE TRIGGER kvcore_long_entries_forgotten AFTER DELETE ON kvcore_long_entries WHEN old.version NOT GLOB '*[^0-9a-f]*'
 BEGIN UPDATE kvcore_store SET horizon = substr(old.version, -24) WHERE horizon < substr(old.version, -24); END;
-CREATE TRIGGER kvcore_fences_forgotten AFTER DELETE ON kvcore_fences
+CREATE TRIGGER kvcore_fences_forgotten AFTER DELETE ON kvcore_fences WHEN old.version NOT GLOB '*[^0-9a-f]*'
 BEGIN UPDATE kvcore_store SET horizon = old.version WHERE horizon < old.version; END;

@@ -1,0 +1,57 @@
+"""Detects damaged entries. SQLite checks the structure of its pages, but not their content.
+
+Each row has two checksums (CRC-32). One covers the *metadata*: the key, version, media type and expiry. The other
+covers the value, so that writes and listings can verify the metadata without reading a large value.
+
+A damaged entry is returned as an `UnreadableEntry`, instead of raising an error, so that the other keys of the same
+call still work. The core refuses to serve such an entry, but lets clients overwrite and delete it.
+
+If the metadata is damaged, none of it is used. A flipped bit could otherwise move the version into the year 3000, and
+every write of the key would lose against it. The entry gets the current time as its version instead. That sorts after
+the true version, which a cache may still have, and before the version of the next write.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+from zlib import crc32
+
+from kvcore.plugin import Entry, UnreadableEntry, Version, version_at
+
+__all__ = ("compute_checksums", "damaged_entry", "verify_metadata", "verify_value")
+
+_DAMAGED: Final = (
+    "it is damaged in the database. Overwrite or delete the key. `kvctl sqlite check` lists all damaged keys"
+)
+
+
+def compute_checksums(key: str, entry: Entry) -> tuple[int, int | None]:
+    """Return the checksums of the metadata and of the value. A tombstone has no checksum of its value."""
+    # The same bytes as in `verify_metadata`.
+    metadata = f"{key}\0{entry.version}\0{entry.media_type}\0{entry.expires_at_ms!r}"
+    return crc32(metadata.encode()), None if entry.value is None else crc32(entry.value)
+
+
+def verify_metadata(
+    key: bytes, version: bytes, media_type: bytes, expires_at_ms: int | None, checksum: int, value: bytes | None
+) -> Entry:
+    """Return the entry that the columns of a row hold, or an `UnreadableEntry` if its metadata is damaged."""
+    if checksum != crc32(b"%b\0%b\0%b\0%r" % (key, version or b"", media_type or b"", expires_at_ms)):
+        return damaged_entry()
+    return Entry(Version(version.decode()), value, media_type.decode(), expires_at_ms)
+
+
+def verify_value(entry: Entry, value_checksum: int | None) -> Entry:
+    """Return a result of `verify_metadata`, or an `UnreadableEntry` if its value is damaged."""
+    if value_checksum == (None if entry.value is None else crc32(entry.value)) or isinstance(entry, UnreadableEntry):
+        return entry
+    return UnreadableEntry(
+        entry.version, b"", f"@damaged:0 {entry.media_type}", entry.expires_at_ms, _DAMAGED, is_damaged=True
+    )
+
+
+def damaged_entry() -> UnreadableEntry:
+    """Return the entry for a key of which nothing can be trusted."""
+    version = version_at(time.time_ns() // 1_000_000)
+    return UnreadableEntry(version, b"", "@damaged:0 application/octet-stream", None, _DAMAGED, is_damaged=True)
