@@ -21,7 +21,7 @@ updates:
     groups:
       javascript: {patterns: ["*"]}
     ignore:
-      # The tests need these major versions: they run on Node.js 18, and with both Keyv 5 and 6.
+      # The tests need these major versions: they run on Node.js 20, and with both Keyv 5 and 6.
       - dependency-name: "*"
         update-types: ["version-update:semver-major"]
 

@@ -32,6 +32,10 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           micromamba-root-path: /opt/micromamba
           init-shell: none
+      - name: Install the oldest Node.js that the TypeScript client declares
+        uses: actions/setup-node@v6
+        with:
+          node-version: "20"
       - run: ./test.sh all
       - if: ${{ !cancelled() }}
         run: ./test.sh -e speed

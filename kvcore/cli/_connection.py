@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import inspect
 import os
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
-from urllib.parse import urlsplit
 
 import typer
 
@@ -30,32 +28,18 @@ from kvcore.system.environment import (
     LOCAL_URL,
     TOKEN_VARIABLE,
     URL_VARIABLE,
+    complete_url,
     decode_text,
 )
 
 if TYPE_CHECKING:
     from kvcore.client import Client, Retries, TlsContext
 
-__all__ = ("READ_FIRST_HINT", "RETRY_HINT", "Connection", "complete_url", "connected", "format_error")
+__all__ = ("READ_FIRST_HINT", "RETRY_HINT", "Connection", "connected", "format_error")
 
 RETRY_HINT: Final = "it is safe to send it again"
 READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
 """What to do if a conditional write without an idempotency key has an unknown outcome."""
-_ADDRESS: Final = re.compile(r"(?P<host>\[[^\]]+\]|[^:/]*)(?::(?P<port>[0-9]+))?(?P<path>/.*)?")
-
-
-def complete_url(text: str) -> str:
-    """Return the URL for an address without a scheme, such as `host:9000`, `host` or `:9000`.
-
-    The default host and port are those of `kvctl serve`. The scheme is https for port 443, and http otherwise. Text
-    that is not such an address is returned unchanged.
-    """
-    match = _ADDRESS.fullmatch(f":{text}" if text.isdigit() else text)
-    if match is None or not (match["host"] or match["port"]):
-        return text
-    local = urlsplit(LOCAL_URL)
-    scheme = "https" if match["port"] == "443" else "http"
-    return f"{scheme}://{match['host'] or local.hostname}:{match['port'] or local.port}{match['path'] or ''}"
 
 
 def _file_option(text: str, variable: str | None = None) -> Any:

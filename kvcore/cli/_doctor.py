@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvcore.cli._connection import Connection, complete_url, connected
+from kvcore.cli._connection import Connection, connected
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
+from kvcore.system.environment import complete_url
 from kvcore.system.secret import redact_all
 
 if TYPE_CHECKING:

@@ -11,6 +11,7 @@ from urllib.parse import quote
 import msgspec
 
 from kvcore.client._arguments import build_embedded_value, build_query, to_int, to_str
+from kvcore.client._batch_operations import Put
 from kvcore.client._responses import (
     ReceivedResponse,
     has_problem,
@@ -19,7 +20,8 @@ from kvcore.client._responses import (
     raise_for_status,
     unexpected_response_error,
 )
-from kvcore.client._retry import Call, Retrier, Steps, async_method, sync_method
+from kvcore.client._retry import Call, Retrier, Steps, async_method, cover_attempts, sync_method
+from kvcore.client._tracker import Tracker
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON
 from kvcore.wire import admin as wire
@@ -37,7 +39,7 @@ T = TypeVar("T")
 _PROBE_TIMEOUT_S: Final = 5.0
 """How long a node waits for its probe to return."""
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
-"""How long a node may take when there is much to do."""
+"""The extra time that a node gets to respond to a request below /admin."""
 
 
 class EntryToRestore(msgspec.Struct, frozen=True):
@@ -64,8 +66,9 @@ class RestoreOutcome(msgspec.Struct, frozen=True):
 class AdminOperations:
     """The operations of `Admin` and `AsyncAdmin`."""
 
-    def __init__(self, retrier: Retrier) -> None:
+    def __init__(self, retrier: Retrier, tracker: Tracker) -> None:
         self._retrier = retrier
+        self._tracker = tracker
 
     def cluster(self) -> Steps[Cluster]:
         """Return every node, worker and server with its role, version and health, and the cluster's traffic."""
@@ -119,7 +122,7 @@ class AdminOperations:
         """Return a dead letter with its value, or None if it does not exist."""
         id = to_str("id", id)  # noqa: A001 - as above
         if not id.strip("."):
-            raise RequestError(f"{id!r} is not the id of a dead letter")  # and would be another path
+            raise RequestError(f"{id!r} is not the id of a dead letter")  # "." and ".." would name another path
 
         def parse(response: ReceivedResponse) -> DeadLetter | None:
             if has_problem(response, "no-such-dead-letter"):
@@ -133,7 +136,7 @@ class AdminOperations:
     def replay(self, ids: Iterable[str]) -> Steps[int]:
         """Put dead letters back on the queue, and return how many existed.
 
-        If the store rejects one again, it becomes a dead letter again. If a response is lost, the client retries the
+        A write that the store rejects again becomes a dead letter again. If a response is lost, the client retries the
         request, and the dead letters that were replayed the first time are not counted.
         """
         return self._settle("replay", ids)
@@ -147,11 +150,11 @@ class AdminOperations:
 
         The client sends requests until nothing is left, and calls `progress` with the number so far after each.
         """
-        removed = 0
+        removed, is_first = 0, True
         while True:
             call = _build_post("/purge", {}, json_parser(Data[wire.Purged]))
-            result = (yield from self._retrier.run_part(call, may_have_applied=removed > 0)).data
-            removed += result.removed
+            result = (yield from self._retrier.run_part(call, is_first=is_first)).data
+            removed, is_first = removed + result.removed, False
             if progress:
                 progress(removed)
             if not result.more:
@@ -160,7 +163,7 @@ class AdminOperations:
     def erase_history(
         self, *, key: str | None = None, prefix: str | None = None, progress: Callable[[int], object] | None = None
     ) -> Steps[int]:
-        """Erase the earlier versions of a key or a prefix, and their values in deletions. Return how many values.
+        """Erase the earlier versions of a key or a prefix, and their values in deletions. Return their number.
 
         The current values stay. The client calls `progress` with the number so far after each request.
 
@@ -176,7 +179,7 @@ class AdminOperations:
                 wait_s=_SLOW_OPERATION_TIMEOUT_S,
                 parse=json_parser(ErasedPage),
             )
-            page = yield from self._retrier.run_part(call, may_have_applied=erased > 0)
+            page = yield from self._retrier.run_part(call, is_first=cursor is None)
             erased += page.data.erased
             if progress:
                 progress(erased)
@@ -214,7 +217,10 @@ class AdminOperations:
                     raise result.after(may_have_applied=any(map(_may_be_restored, results)))
             return results
 
-        return self._retrier.run(_build_post("/restore", wire.RestoreRequest(entries=wire_entries), parse))
+        call = _build_post("/restore", wire.RestoreRequest(entries=wire_entries), parse)
+        attempts, puts = self._retrier.begin(call), [Put(entry.key, None) for entry in wire_entries]
+        results = yield from self._tracker.track(puts, self._retrier.run(call, attempts))
+        return [cover_attempts(result, is_write=True, may_have_applied=attempts.may_have_applied) for result in results]
 
     def post(self, path: str, body: object, type_: type[T]) -> Steps[T]:
         """Send JSON to the route of a plugin at `/admin` + `path`, and return its response as `type_`.
@@ -224,11 +230,11 @@ class AdminOperations:
         return self._retrier.run(_build_post(path, body, json_parser(type_)))
 
     def _settle(self, action: str, ids: Iterable[str]) -> Steps[int]:
-        count, has_sent, remaining = 0, False, (to_str("id", letter_id) for letter_id in ids)
+        count, is_first, remaining = 0, True, (to_str("id", letter_id) for letter_id in ids)
         while chunk := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
             call = _build_post(f"/dead-letters/{action}", {"ids": chunk}, json_parser(Data[dict[str, int]]))
-            count += sum((yield from self._retrier.run_part(call, may_have_applied=has_sent)).data.values())
-            has_sent = True
+            count += sum((yield from self._retrier.run_part(call, is_first=is_first)).data.values())
+            is_first = False
         return count
 
     def _get(self, path: str, type_: type[Data[T]]) -> Steps[T]:
@@ -286,7 +292,7 @@ class AsyncAdmin:
 
 
 def _build_post(path: str, body: Any, parse: Callable[[ReceivedResponse], T]) -> Call[T]:
-    """Return a request that changes something. All of them are safe to repeat."""
+    """Return a request that changes something. Every such request below /admin is safe to repeat."""
     return Call(
         method="POST",
         target=f"/admin{path}",

@@ -1,81 +1,61 @@
-"""The transport of `AsyncClient`: aiohttp."""
+"""The transport of `AsyncClient`, on aiohttp."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from functools import cache
-from typing import Any
+import weakref
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any, Final
 
 import aiohttp
 from yarl import URL
 
-from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s, split_upload
-from kvcore.client._reset import prepare_reset
+from kvcore.client._endpoint import CHUNK_BYTES, Endpoint, get_connect_timeout_s, reset_connection, split_upload
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.errors import UnavailableError
 
 __all__ = ("AiohttpTransport",)
 
+_CONNECT_ERRORS: Final = (aiohttp.ClientConnectorError, aiohttp.ClientHttpProxyError, aiohttp.ConnectionTimeoutError)
+
 
 class AiohttpTransport:
-    """Sends each request once, in the event loop that created it. Its caller limits the connections."""
+    """Sends each request once. It belongs to one event loop. The dispatcher limits the number of connections."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
-        self._headers = endpoint.headers
-        self._options: dict[str, Any] = {"allow_redirects": False}
-        self._connect_errors: tuple[type[Exception], ...] = (
-            aiohttp.ClientConnectorError,
-            aiohttp.ClientHttpProxyError,
-            aiohttp.ConnectionTimeoutError,
-        )
-        options: dict[str, Any] = {"limit": 0, "ssl": endpoint.ssl_context or True}
-        proxy = endpoint.proxy
-        if proxy and proxy.is_socks:
-            import aiohttp_socks as socks  # noqa: PLC0415 - an optional package
-
-            password = proxy.password.reveal() if proxy.password else None
-            connector: aiohttp.TCPConnector = _remove_finalizer(socks.ProxyConnector)(
-                host=proxy.host, port=proxy.port, username=proxy.username, password=password, rdns=True, **options
-            )
-            self._connect_errors += (socks.ProxyError, socks.ProxyConnectionError, socks.ProxyTimeoutError)
-        else:
-            connector = _remove_finalizer(aiohttp.TCPConnector)(**options)
-            if proxy:
-                self._options["proxy"] = proxy.origin
-                if endpoint.base.scheme == "https":
-                    self._options["proxy_headers"] = proxy.proxy_headers()
-                else:  # there is no tunnel, so the proxy reads the request itself
-                    self._headers = endpoint.headers | proxy.proxy_headers()
-        self._session: aiohttp.ClientSession = _remove_finalizer(aiohttp.ClientSession)(
-            connector=connector,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            middlewares=(self._send_once,),
-            response_class=_ResettingResponse,
-        )
+        self._options: dict[str, Any] = {"allow_redirects": False, "skip_auto_headers": ("Content-Type",)}
+        if proxy := endpoint.proxy:
+            self._options |= {"proxy": proxy.origin, "proxy_headers": proxy.proxy_headers()}
+        self._session: aiohttp.ClientSession | None = None
+        self._lifetime = _open_session(endpoint)
+        # This reference outlasts the transport. Without it, the garbage collector could finalize the session together
+        # with the transport, and aiohttp would log an error before asyncio has closed the generator.
+        weakref.finalize(self, lambda _: None, self._lifetime)
 
     async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse:
-        """Return the response. `timeout_s` limits each wait for the node, and `deadline_s` all of them together.
+        """Return the response. `timeout_s` limits each wait for the node, and `deadline_s` all waits together.
 
         Raises:
             UnavailableError: there is no response. `outcome` says whether the request may have been sent.
         """
-        headers = {**self._headers, **call.headers}
+        self._session = self._session or await anext(self._lifetime, None)
+        if self._session is None:
+            raise RuntimeError("the client is closed")
+        headers = {**self._endpoint.headers, **call.headers}
         body: Any = call.body
         deadline_at = asyncio.get_running_loop().time() + deadline_s
         try:
-            # aiohttp's own timeout starts only after the upload.
+            # This timer covers the upload, because aiohttp's `sock_read` starts only after the upload.
             async with asyncio.timeout(timeout_s) as timer:
-                if body is not None and len(body) > UPLOAD_CHUNK_BYTES:
+                if body is not None and len(body) > CHUNK_BYTES:
                     headers["Content-Length"], body = str(len(body)), _upload(body, timer, timeout_s, deadline_at)
                 response = await self._session.request(
                     call.method,
                     URL(self._endpoint.url + call.target, encoded=True),
                     data=body,
                     headers=headers,
-                    skip_auto_headers=("Content-Type",),
                     timeout=aiohttp.ClientTimeout(connect=get_connect_timeout_s(timeout_s), sock_read=timeout_s),
                     **self._options,
                 )
@@ -83,67 +63,67 @@ class AiohttpTransport:
                     timer.reschedule(deadline_at)
                     return ReceivedResponse(response.status, response.headers, await response.read(), self._endpoint)
         except (aiohttp.ClientError, OSError) as error:
-            raise self._translate_error(error) from None
+            raise _translate_error(self._endpoint, error) from None
 
     async def close(self) -> None:
         """Close the connections."""
-        await self._session.close()
+        await self._lifetime.aclose()
 
-    async def _send_once(self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> Any:
-        """Keep aiohttp from repeating a PUT or DELETE, which would hide that the first may have been applied."""
+
+class _Connector(aiohttp.TCPConnector):
+    """Remembers the transport and the socket of each request, which aiohttp does not show to a middleware."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        super().__init__(limit=0, ssl=endpoint.ssl_context or True)
+        self.in_use: dict[aiohttp.ClientRequest, tuple[asyncio.Transport, Any]] = {}
+
+    async def connect(self, req: aiohttp.ClientRequest, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(req, *args, **kwargs)
+        if transport := connection.transport:
+            self.in_use[req] = transport, transport.get_extra_info("socket")
+        return connection
+
+
+async def _open_session(endpoint: Endpoint) -> AsyncGenerator[aiohttp.ClientSession]:
+    """Yield a session, and close it when the generator is closed.
+
+    `asyncio.run` closes all generators before it ends (PEP 525). So a client that outlives an event loop leaves no
+    connections of that loop behind.
+    """
+    connector = _Connector(endpoint)
+
+    async def send_once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         try:
             return await handler(request)
-        except (*self._connect_errors, aiohttp.ClientError, OSError) as error:  # type: ignore[misc]  # a starred tuple
-            raise self._translate_error(error) from None
-
-    def _translate_error(self, error: Exception) -> UnavailableError:
-        reason = "" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
-        if isinstance(error, self._connect_errors):
-            return self._endpoint.connect_error(reason)
-        return self._endpoint.response_error(reason)
-
-
-class _ResettingResponse(aiohttp.ClientResponse):
-    """Resets the connection if the wait for the response ends early.
-
-    aiohttp would close it gracefully: send the rest of the request and, with TLS, wait for the node to agree.
-    """
-
-    async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
-        try:
-            return await super().start(connection)
-        except (Exception, asyncio.CancelledError):  # not GeneratorExit: the loop may be closed, or a parent's
-            if (transport := connection.transport) is not None and not transport.is_closing():
-                prepare_reset(transport.get_extra_info("socket").fileno())
+        except (Exception, asyncio.CancelledError) as error:
+            transport, sock = connector.in_use.get(request, (None, None))
+            if transport and sock and sock.fileno() >= 0:
+                reset_connection(sock.fileno())
                 transport.abort()
+            if isinstance(error, aiohttp.ClientError | OSError):
+                # After its own error, aiohttp would repeat a PUT or DELETE, and hide that the first may be applied.
+                raise _translate_error(endpoint, error) from None
             raise
+        finally:
+            connector.in_use.pop(request, None)
 
-
-class _NoFinalizer:
-    def __init_subclass__(cls) -> None:
-        """Skip aiohttp's warning about subclasses. This one changes nothing but the finalizer."""
-
-    def __del__(self) -> None:
-        """Leave the sockets to the garbage collector."""
-
-
-@cache
-def _remove_finalizer(base: type) -> Any:
-    """Return a subclass for a program that ends, or drops its event loop, without closing the client.
-
-    A session would log an error. A connector would also remove its sockets from the selector, which a forked process
-    shares with its parent. Our own finalizer could not prevent that, because those of a cycle run in any order.
-    """
-    return type(base.__name__, (_NoFinalizer, base), {})
+    jar = aiohttp.DummyCookieJar()
+    async with aiohttp.ClientSession(connector=connector, cookie_jar=jar, middlewares=(send_once,)) as session:
+        yield session
 
 
 async def _upload(
     body: bytes, timer: asyncio.Timeout, timeout_s: float, deadline_at: float
 ) -> AsyncIterator[memoryview]:
-    """Yield a body in chunks, and restart the timeout with each."""
+    """Yield a body in chunks, and restart the timeout for each chunk."""
     for chunk in split_upload(body):
         try:
             timer.reschedule(min(asyncio.get_running_loop().time() + timeout_s, deadline_at))
-        except RuntimeError:  # the response has come before the end of the upload
+        except RuntimeError:  # the response has arrived before the end of the upload
             return
         yield chunk
+
+
+def _translate_error(endpoint: Endpoint, error: Exception) -> UnavailableError:
+    reason = "" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
+    return endpoint.connect_error(reason) if isinstance(error, _CONNECT_ERRORS) else endpoint.response_error(reason)

@@ -24,7 +24,6 @@ __all__ = (
     "build_headers",
     "build_query",
     "encode_body",
-    "from_numpy",
     "percent_encode",
     "to_float",
     "to_int",
@@ -40,23 +39,14 @@ _ALWAYS_JSON_TYPES: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
 
 
 # --- strings and numbers ----------------------------------------------------------------------------------------------
-# Subclasses, enums and NumPy's scalars become built-in types. Each function raises TypeError for anything else.
-
-
-def from_numpy(argument: Any) -> Any:
-    """Return the bool, number or string in a NumPy scalar or an array without dimensions.
-
-    Return anything else unchanged.
-    """
-    kind = getattr(getattr(argument, "dtype", None), "kind", None)
-    return argument.item() if kind in ("b", "i", "u", "f", "U") and getattr(argument, "ndim", None) == 0 else argument
+# Subclasses and enums become built-in types. Each function raises TypeError for an argument of another type.
 
 
 def to_str(name: str, argument: object) -> str:
     """Return the characters of a string. `str()` would return the name of an enum member instead."""
     if type(argument) is str:
         return argument
-    argument = argument.data if isinstance(argument, UserString) else from_numpy(argument)
+    argument = argument.data if isinstance(argument, UserString) else argument
     if not isinstance(argument, str):
         raise TypeError(f"{name} must be a string, not {type(argument).__name__}")
     return str.__str__(argument)
@@ -79,19 +69,17 @@ def to_key(argument: object) -> str:
 
 
 def to_float(name: str, argument: Any) -> float:
-    """Return a number. A bool is a mistake, not a number.
+    """Return a number as a float. A bool is refused, because it is probably a mistake.
 
     Raises:
-        RequestError: it is NaN.
+        RequestError: the number is NaN.
     """
-    if type(argument) is not float:
-        argument = from_numpy(argument)
-    if isinstance(argument, bool) or not (isinstance(argument, Real | Decimal) or hasattr(argument, "__index__")):
+    if isinstance(argument, bool) or not isinstance(argument, Real | Decimal):
         raise TypeError(f"{name} must be a number, not {type(argument).__name__}")
     try:
         number = float(argument)
     except OverflowError:
-        return math.inf if argument > 0 else -math.inf
+        return -math.inf if argument < 0 else math.inf
     except ValueError:  # a signaling NaN
         number = math.nan
     if math.isnan(number):
@@ -103,12 +91,11 @@ def to_int(name: str, argument: Any) -> int:
     """Return a whole number, which may be written as 2.0.
 
     Raises:
-        RequestError: it has a fraction, or is infinite.
+        RequestError: the number has a fraction, or is infinite.
     """
     if type(argument) is int:
         return argument
-    argument = from_numpy(argument)
-    if math.isinf(to_float(name, argument)) or (not hasattr(argument, "__index__") and int(argument) != argument):
+    if math.isinf(to_float(name, argument)) or int(argument) != argument:
         raise RequestError(f"{name} must be a whole number, not {argument}")
     return int(argument)
 
@@ -121,7 +108,7 @@ def to_whole_seconds(name: str, argument: float | None) -> int | None:
     """Return a duration, rounded up to the whole seconds that a node takes.
 
     Raises:
-        RequestError: it is not finite.
+        RequestError: the duration is not finite.
     """
     if argument is None or type(argument) is int:
         return argument
@@ -153,8 +140,8 @@ def encode_body(value: Any, media_type: str | None) -> tuple[bytes, str]:
 def _check_json(value: Any, *, is_typed: bool) -> None:
     """Raise an error if a value would come back from JSON as something else.
 
-    msgspec would convert it: NaN to null, sets to lists, dates and bytes to text, the key 1 to "1". All but the first
-    come back by type from the fields of a dataclass or a Struct (`is_typed`).
+    msgspec writes NaN as null, a set as a list, dates and bytes as text, and the dict key 1 as "1". Inside a dataclass
+    or a Struct (`is_typed`) only NaN is refused, because the types of the fields restore the other values.
     """
     if type(value) in _ALWAYS_JSON_TYPES or (type(value) is float and math.isfinite(value)):
         return
@@ -171,7 +158,7 @@ def _check_json(value: Any, *, is_typed: bool) -> None:
     elif hasattr(type(value), "__attrs_attrs__"):
         members, is_typed = [getattr(value, field.name, None) for field in value.__attrs_attrs__], True
     else:
-        _check_scalar(from_numpy(value), is_typed=is_typed)
+        _check_scalar(value, is_typed=is_typed)
         return
     for member in members:
         _check_json(member, is_typed=is_typed)
@@ -190,8 +177,6 @@ def _check_scalar(value: Any, *, is_typed: bool) -> None:
 def _to_builtin(value: Any) -> object:
     if isinstance(value, Mapping):
         return dict(value)
-    if isinstance(value := from_numpy(value), bool):
-        return value
     if isinstance(value, (str, UserString)):
         return to_str("value", value)
     if isinstance(value, Real):
@@ -203,15 +188,15 @@ _encode_json: Final = msgspec.json.Encoder(enc_hook=_to_builtin, decimal_format=
 
 
 def build_embedded_value(key: str, value: bytes, media_type: str) -> dict[str, Any]:
-    """Return the members of an `EmbeddedValue`. JSON with white space around it is sent in base64, which keeps it.
+    """Return the members of an `EmbeddedValue`. JSON with white space around it is sent in base64, to keep its bytes.
 
     Raises:
         RequestError: the media type is JSON, but the value is not.
     """
     if media_type == JSON:
         try:
-            _skip_json(value)  # invalid JSON could end the document that contains it
-            if not value.isascii():  # decoding makes a copy
+            _skip_json(value)  # a value such as `1},{` would change the request that contains it
+            if not value.isascii():  # check UTF-8 only if needed, because decoding makes a copy
                 value.decode()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RequestError(f"the value of {key!r} is not valid JSON: {error}") from None
@@ -252,7 +237,7 @@ def build_headers(headers: Mapping[str, str | None]) -> dict[str, str]:
     """Return the headers that are not None.
 
     Raises:
-        RequestError: one is not visible ASCII, for example because it has a line break.
+        RequestError: a header is not visible ASCII, for example because it has a line break.
     """
     result = {name: to_str(name, text) for name, text in headers.items() if text is not None}
     for name, text in result.items():

@@ -141,10 +141,7 @@ Patch = Increment | Merge | Expire
 Operation = Put | Get | Delete | Patch | Check
 
 Result = Written | Value | KvcoreError | None
-"""`Put` and `Delete` return `Written`.
-
-`Get` and patches return the value. `Check`, and `Get` of a missing key, return None.
-"""
+"""`Written` for a `Put` or `Delete`, the value for a `Get` or a patch, and None for a `Check` or a missing key."""
 
 
 def encode_operation(operation: Operation) -> bytes:
@@ -208,7 +205,7 @@ def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.
 
 
 def build_batch_body(payloads: Iterable[bytes], *, is_atomic: bool = False) -> bytes:
-    """Return the body for encoded operations. It copies each only once."""
+    """Return the body for encoded operations. It copies each operation only once."""
     parts = [part for payload in payloads for part in (b",", payload)]
     parts[:1] = [b'{"atomic":true,"operations":[' if is_atomic else b'{"operations":[']
     return b"".join([*parts, b"]}"])
@@ -232,8 +229,8 @@ def parse_results(
 ) -> list[Result]:
     """Return the result of each operation, or raise the error of the whole request.
 
-    A response leaves out white space around JSON. With `exact_values`, such a read has a result for
-    `needs_single_read`.
+    The response to a batch leaves out the white space around a JSON value. With `exact_values`, the result of such a
+    read is a `ResponseTooLargeError`, so that `needs_single_read` makes the caller read the exact bytes.
     """
     raise_for_status(response)
     items = parse_json(response, wire.BatchResults).data
@@ -246,7 +243,7 @@ def parse_results(
 
 
 def needs_single_read(result: object, min_version: str) -> bool:
-    """Return True if a read in a batch has not returned its whole value, or one older than `min_version`."""
+    """Return True if a read in a batch has not returned the exact value, or may be older than `min_version`."""
     if isinstance(result, Value):
         return result.version < min_version
     return isinstance(result, ResponseTooLargeError) or (result is None and bool(min_version))

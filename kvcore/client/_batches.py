@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from kvcore.client._arguments import to_str
@@ -16,50 +17,48 @@ from kvcore.client._batch_operations import (
     Patch,
     Put,
     Result,
-    Written,
     build_batch_call,
     encode_operation,
     needs_single_read,
     parse_results,
 )
-from kvcore.client._responses import SeenVersions
-from kvcore.client._retry import Call, Retrier, RetryWindow, Steps
-from kvcore.errors import (
-    AccessError,
-    ConditionFailedError,
-    KvcoreError,
-    RequestError,
-    UnavailableError,
-    ValueGoneError,
-    ValueTooLargeError,
-)
+from kvcore.client._retry import Call, Retrier, RetryWindow, Steps, cover_attempts
+from kvcore.client._tracker import Tracker
+from kvcore.errors import KvcoreError, RequestError, UnavailableError, ValueTooLargeError
 from kvcore.model import Ack
 from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.kv import Value
 
 __all__ = ("BatchSender",)
 
-Chunk = list[tuple[Operation, bytes]]
-"""The operations of one request, each with its JSON."""
+
+class _Item(msgspec.Struct):
+    """An operation with its JSON. `result` is from its last response, and `may_have_applied` covers all attempts."""
+
+    operation: Operation
+    payload: bytes
+    result: Result = None
+    may_have_applied: bool = False
+
+    def should_retry(self) -> bool:
+        """Return True if the operation has failed, may succeed later, and is safe to repeat."""
+        is_safe = not self.may_have_applied or _is_idempotent(self.operation)
+        return isinstance(self.result, UnavailableError) and is_safe
+
+    def cover(self, result: Result) -> Result:
+        """Return what to report if this result is the last one."""
+        is_write = not isinstance(self.operation, Get)
+        return cover_attempts(result, is_write=is_write, may_have_applied=self.may_have_applied)
 
 
-class BatchSender:
-    """Runs many operations in batches. `read` reads a single key."""
+class BatchSender(msgspec.Struct):
+    """Runs any number of operations. A *chunk* is the operations of one request. `read` reads a single key."""
 
-    def __init__(
-        self,
-        retrier: Retrier,
-        seen_versions: SeenVersions,
-        read: Callable[[str], Steps[Value | None]],
-        *,
-        ack: Ack | None,
-        from_store: bool,
-    ) -> None:
-        self._retrier = retrier
-        self._seen_versions = seen_versions
-        self._read = read
-        self._ack = ack
-        self._from_store = from_store
+    retrier: Retrier
+    tracker: Tracker
+    read: Callable[[str], Steps[Value | None]]
+    ack: Ack | None
+    from_store: bool
 
     def run(self, operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Steps[list[Result]]:
         """Return the result of each operation. See `Operations.batch`."""
@@ -69,7 +68,10 @@ class BatchSender:
         while chunks:
             chunk = chunks.popleft()
             try:
-                results += yield from self._run_chunk(chunk)
+                steps = self._run_chunk(chunk)
+                results += yield from self.tracker.track(
+                    [item.operation for item in chunk], steps, from_store=self.from_store
+                )
             except ValueTooLargeError as error:
                 if is_single:
                     raise
@@ -81,84 +83,68 @@ class BatchSender:
             except KvcoreError as error:
                 if not results:
                     raise
-                results += [error] * len(chunk)
+                results += [item.cover(error) for item in chunk]
                 not_sent = UnavailableError("not sent, because an earlier request failed", outcome="not-applied")
                 results += [not_sent for remaining in chunks for _ in remaining]
                 break
         return results
 
-    def _run_chunk(self, chunk: Chunk) -> Steps[list[Result]]:
+    def _run_chunk(self, chunk: list[_Item]) -> Steps[list[Result]]:
         window = RetryWindow()
         call = self._build_call(chunk, window)
-        attempts = self._retrier.begin(call)
-        results = yield from self._send(chunk, call)
-        while failed_indexes := [
-            index for index, result in enumerate(results) if _should_retry(chunk[index][0], result)
-        ]:
-            retry_chunk = [chunk[index] for index in failed_indexes]
-            if not all(_was_not_applied(results[index]) for index in failed_indexes):
+        rounds = self.retrier.begin(call)
+        yield from self._send(chunk, call)
+        while failed := [item for item in chunk if item.should_retry()]:
+            if any(item.may_have_applied for item in failed):
                 window.open()
             try:
-                yield attempts.next_delay_s(UnavailableError("some operations failed", outcome="not-applied"))
-                retry_results = yield from self._send(retry_chunk, self._build_call(retry_chunk, window))
+                yield rounds.next_delay_s(UnavailableError("some operations failed", outcome="not-applied"))
+                yield from self._send(failed, self._build_call(failed, window))
             except KvcoreError as error:
-                for index in failed_indexes:
-                    results[index] = _merge_outcome(
-                        chunk[index][0], results[index], may_have_applied=not _was_not_applied(error)
-                    )
+                for item in failed:
+                    item.may_have_applied |= error.outcome == "unknown"
                 break
-            for index, result in zip(failed_indexes, retry_results, strict=True):
-                results[index] = _merge_outcome(
-                    chunk[index][0], result, may_have_applied=not _was_not_applied(results[index])
-                )
-        for index, (operation, _) in enumerate(chunk):
-            if isinstance(operation, Get) and needs_single_read(
-                results[index], self._seen_versions.newest(operation.key)
-            ):
+        for item in chunk:
+            key = item.operation.key
+            if isinstance(item.operation, Get) and needs_single_read(item.result, self.tracker.get_newest_version(key)):
                 try:
-                    results[index] = yield from self._read(operation.key)
+                    item.result = yield from self.read(key)
                 except KvcoreError as error:
-                    results[index] = error
-            result = results[index]
-            if isinstance(result, Written | Value | ConditionFailedError | ValueGoneError) and result.version:
-                self._seen_versions.record(operation.key, result.version)
-        return results
+                    item.result = error
+        return [item.cover(item.result) for item in chunk]
 
-    def _send(self, chunk: Chunk, call: Call[list[Result]]) -> Steps[list[Result]]:
-        """Return the results in the first response that arrives. They also cover the attempts without a response."""
-        attempts = self._retrier.begin(call)
-        results = yield from self._retrier.run(call, attempts)
-        return [
-            _merge_outcome(operation, result, may_have_applied=attempts.may_have_applied)
-            for (operation, _), result in zip(chunk, results, strict=True)
-        ]
+    def _send(self, items: list[_Item], call: Call[list[Result]]) -> Steps[None]:
+        """Send a request until a response arrives, and give each item its result."""
+        attempts = self.retrier.begin(call)
+        for item, result in zip(items, (yield from self.retrier.run(call, attempts)), strict=True):
+            item.result = result
+            if attempts.may_have_applied or (isinstance(result, UnavailableError) and result.outcome == "unknown"):
+                item.may_have_applied = True
 
-    def _build_call(self, chunk: Chunk, window: RetryWindow) -> Call[list[Result]]:
-        operations = [operation for operation, _ in chunk]
+    def _build_call(self, items: list[_Item], window: RetryWindow) -> Call[list[Result]]:
+        operations = [item.operation for item in items]
         parse = partial(parse_results, operations, exact_values=True)
         return replace(
-            build_batch_call([payload for _, payload in chunk], parse, ack=self._ack, from_store=self._from_store),
+            build_batch_call([item.payload for item in items], parse, ack=self.ack, from_store=self.from_store),
             is_write=any(not isinstance(operation, Get) for operation in operations),
             idempotent=all(map(_is_idempotent, operations)),
             window=window if any(map(_has_short_lived_key, operations)) else None,
         )
 
 
-def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Iterator[Chunk]:
-    """Divide operations into requests. Each has a key only once, so that operations on one key keep their order."""
-    chunk: Chunk = []
-    keys: set[str] = set()
+def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Iterator[list[_Item]]:
+    """Divide operations into requests. A request has each key only once, so operations on a key keep their order."""
+    chunk: dict[str, _Item] = {}
     size = 0
     for operation in map(_prepare, operations):
         payload = encode_operation(operation)
-        if chunk and (len(chunk) == max_operations or size + len(payload) > max_bytes or operation.key in keys):
-            yield chunk
-            chunk, keys, size = [], set(), 0
-        chunk.append((operation, payload))
-        keys.add(operation.key)
+        if chunk and (len(chunk) == max_operations or size + len(payload) > max_bytes or operation.key in chunk):
+            yield list(chunk.values())
+            chunk, size = {}, 0
+        chunk[operation.key] = _Item(operation, payload)
         size += len(payload) + 1
     if chunk:
-        yield chunk
+        yield list(chunk.values())
 
 
 def _prepare(operation: Operation) -> Operation:
@@ -180,23 +166,3 @@ def _is_idempotent(operation: Operation) -> bool:
     if isinstance(operation, Get | Check) or operation.idempotency_key:
         return True
     return operation.if_match is None and not (isinstance(operation, Put) and operation.if_absent)
-
-
-def _should_retry(operation: Operation, result: Result) -> bool:
-    """Return True if an operation failed, may succeed later, and is safe to repeat."""
-    return isinstance(result, UnavailableError) and (result.outcome == "not-applied" or _is_idempotent(operation))
-
-
-def _was_not_applied(result: Result) -> bool:
-    """Return True if an attempt has certainly changed nothing.
-
-    A `RequestError` can stand for an unreadable response.
-    """
-    return result.outcome == "not-applied" if isinstance(result, UnavailableError) else isinstance(result, AccessError)
-
-
-def _merge_outcome(operation: Operation, result: Result, *, may_have_applied: bool) -> Result:
-    """Return the result of an operation, given whether another attempt may have been applied."""
-    if isinstance(result, UnavailableError) and not isinstance(operation, Get):
-        return result.after(may_have_applied=may_have_applied)
-    return result

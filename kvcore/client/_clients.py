@@ -25,11 +25,11 @@ from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._near_cache import NearCache, NearCacheStats
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
-from kvcore.client._responses import ReceivedResponse, SeenVersions, raise_for_status
+from kvcore.client._responses import ReceivedResponse, raise_for_status
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retrier, Retries, Steps, Wait, async_method, sync_method
+from kvcore.client._tracker import Tracker
 from kvcore.client._watch import OnRetry, Watch
 from kvcore.errors import KvcoreError, RequestError, SettingsError
-from kvcore.system.environment import LOCAL_URL
 from kvcore.system.secret import Secret
 from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
@@ -44,9 +44,9 @@ DEFAULT_WAIT_S: Final = 20
 DEFAULT_LOCK_TTL_S: Final = 15
 _DEFAULT_CACHE_BYTES: Final = 64 << 20
 _MAX_LOCK_WATCHES: Final = 50
-"""Each takes a connection, and is woken by every release."""
+"""The most locks that wait on the change feed. Each of them takes a connection, and is woken by every release."""
 _SSL_CONTEXT_BASE: Final = SSLContext.__mro__[-2]
-"""gevent replaces `SSLContext` with a subclass. A context from before its patches is not an instance of that."""
+"""The base class of all contexts. gevent replaces `SSLContext`, so an older context is not an instance of it."""
 
 
 class _BaseClient(Generic[Pool]):
@@ -56,7 +56,7 @@ class _BaseClient(Generic[Pool]):
 
     def __init__(
         self,
-        url: str = LOCAL_URL,
+        url: str | None = None,
         *,
         token: str | Secret | None = None,
         retries: Retries | None = None,
@@ -78,14 +78,12 @@ class _BaseClient(Generic[Pool]):
             _check_type(name, function, Callable, "a function")
         if (max_connections := to_int("max_connections", max_connections)) < 1:
             raise SettingsError("max_connections must be at least 1")
-        socks_package = self._connections_class.SOCKS_PACKAGE
-        self._endpoint = Endpoint(
-            url, token, headers=headers or {}, ssl_context=ssl_context, socks_package=socks_package
-        )
+        self._endpoint = Endpoint(url, token, headers or {}, ssl_context)
         self._retries = retries or Retries()
         self._retrier = Retrier(self._retries, clock, _build_url_check(self._endpoint))
         self._near_cache = self._build_near_cache(cache_prefixes, cache_max_bytes, clock)
-        self._operations = Operations(self._retrier, SeenVersions(0), self._near_cache)
+        self._tracker = Tracker(self._near_cache)
+        self._operations = Operations(self._retrier, self._tracker)
         self._connections: Pool = self._connections_class(self._endpoint, max_connections, transport)
         self._is_session = False
         self._sleep = sleep
@@ -100,7 +98,8 @@ class _BaseClient(Generic[Pool]):
         """
         session = object.__new__(type(self))
         vars(session).update(vars(self))
-        session._operations = Operations(self._retrier, SeenVersions(to_int("max_keys", max_keys)), self._near_cache)
+        session._tracker = Tracker(self._near_cache, to_int("max_keys", max_keys))
+        session._operations = Operations(self._retrier, session._tracker)
         session._is_session = True
         return session
 
@@ -118,14 +117,14 @@ class _BaseClient(Generic[Pool]):
             raise SettingsError("cache_max_bytes must be at least 1")
         if not (prefixes := [to_str("each of cache_prefixes", prefix) for prefix in prefixes]):
             return None
-        # If a fill fails, the read goes to the node, with all its retries.
+        # A fill gets one attempt. If that fails, the near cache makes an ordinary read, which has all its retries.
         timeout_s = min(self._retries.try_timeout_s, self._retries.deadline_s / 2, MAX_ATTEMPT_S)
         once = self._retrier.with_retries(replace(self._retries, tries=1, deadline_s=timeout_s))
         return NearCache(
             prefixes,
             max_bytes,
-            operations=Operations(self._retrier, SeenVersions(0)),
-            fills=Operations(once, SeenVersions(0)),
+            operations=Operations(self._retrier, Tracker()),
+            fills=Operations(once, Tracker()),
             fill_timeout_s=timeout_s,
             start=self._start_steps,
             clock=clock,
@@ -144,10 +143,18 @@ class _BaseClient(Generic[Pool]):
             ttl_s,
             timeout_s,
             retrier=self._retrier,
+            tracker=self._tracker,
             retries=self._retries,
             clock=self._clock,
             watch_permits=self._lock_watches.get(),
         )
+
+    def _reopen(self) -> Self:
+        if not self._is_session:
+            self._connections.is_closed = False
+            if self._near_cache:
+                self._near_cache.is_closed = False
+        return self
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client cannot be pickled or copied: pass its URL, and create a client in the other process")
@@ -162,12 +169,12 @@ def _check_type(name: str, argument: object, expected: Any, description: str) ->
 
 
 def _build_url_check(endpoint: Endpoint) -> Call[None] | None:
-    """Return a call that fails if the URL is that of the keys, and not of a node. None if it cannot be."""
+    """For a URL that ends in /kv, return a call that fails unless a node is really mounted at that path."""
     if not endpoint.base.path.endswith("/kv"):
         return None
 
     def parse(response: ReceivedResponse) -> None:
-        # A node serves this path to everyone. A key is refused, is missing, or has a version.
+        # A node serves /health/live to everyone. With a wrong URL, this request reads the key "health/live" instead.
         if response.status in (401, 403, 404) or "etag" in response.headers:
             raise RequestError(f"no node is mounted at {endpoint.url}: if this is the URL of the keys, remove /kv")
         raise_for_status(response)
@@ -176,7 +183,7 @@ def _build_url_check(endpoint: Endpoint) -> Call[None] | None:
 
 
 def _sync_method_with_hits(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:
-    """Return `Client.get`, which serves a hit of the near cache at once. The steps would take much longer."""
+    """Return `Client.get`, which serves a hit of the near cache directly, because running steps is much slower."""
     get: Any = sync_method(operation)
 
     @wraps(get)
@@ -191,7 +198,7 @@ def _sync_method_with_hits(operation: Callable[Concatenate[Any, P], Steps[T]]) -
 def _async_method_with_hits(
     operation: Callable[Concatenate[Any, P], Steps[T]],
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """Do the same for `AsyncClient`."""
+    """Return `AsyncClient.get`. See `_sync_method_with_hits`."""
     get: Any = async_method(operation)
 
     @wraps(get)
@@ -208,6 +215,7 @@ class Client(_BaseClient[Connections]):
 
     Concurrent calls are joined into batches. Each keeps its own result, error, deadline and retries.
 
+    `url`: the node. Without it, the client reads `KVCORE_URL` (default http://127.0.0.1:8000) and `KVCORE_TOKEN`.
     `token`: a token from `kvctl token create`. It does not appear in errors and logs.
     `max_connections`: the most requests in progress. Further calls wait. Each watch has a connection of its own.
     `ssl_context`: a `TlsContext` with your CA and client certificate, or any other `ssl.SSLContext`.
@@ -216,8 +224,8 @@ class Client(_BaseClient[Connections]):
     feed. It serves no value more than 5 s after a newer one was stored. `cache_max_bytes`: its size; None is 64 MiB.
     `transport`, `sleep` and `clock` (in seconds) are for kvcore's tests.
 
-    The client uses `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables, and raises `SettingsError` if one
-    is invalid.
+    The client uses `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables, and raises `SettingsError` if a
+    variable is invalid.
 
     Every method except a watch retries requests as `retries` says. After that, it raises one of these errors:
 
@@ -343,17 +351,17 @@ class Client(_BaseClient[Connections]):
     @property
     def admin(self) -> Admin:
         """The administration of the node."""
-        return Admin(AdminOperations(self._retrier), self._run_steps)
+        return Admin(AdminOperations(self._retrier, self._tracker), self._run_steps)
 
     def close(self) -> None:
-        """Close the connections."""
+        """Close the connections, and empty the near cache. Entering the client opens it again."""
         if not self._is_session:
             if self._near_cache:
                 self._near_cache.close()
             self._connections.close()
 
     def __enter__(self) -> Self:
-        return self
+        return self._reopen()
 
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -386,13 +394,14 @@ class Client(_BaseClient[Connections]):
             result: T = stop.value
             return result
         finally:
-            steps.close()  # after an interruption, so that nobody waits for their fill
+            steps.close()  # after an interrupt, this runs the cleanup of the steps, such as updating the near cache
 
 
 class AsyncClient(_BaseClient[AsyncConnections]):
     """The same as `Client`, for asyncio. Tasks, event loops and forked processes can share it.
 
-    A cancelled write may still be applied.
+    A cancelled write may still be applied. If you run an event loop without `asyncio.run` or `asyncio.Runner`, close
+    the client before the loop ends.
     """
 
     _connections_class = AsyncConnections
@@ -482,17 +491,17 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     @property
     def admin(self) -> AsyncAdmin:
         """The administration of the node."""
-        return AsyncAdmin(AdminOperations(self._retrier), self._run_steps)
+        return AsyncAdmin(AdminOperations(self._retrier, self._tracker), self._run_steps)
 
     async def close(self) -> None:
-        """Close the connections."""
+        """Close the connections, and empty the near cache. Entering the client opens it again."""
         if not self._is_session:
             if self._near_cache:
                 self._near_cache.close()
             await self._connections.close()
 
     async def __aenter__(self) -> Self:
-        return self
+        return self._reopen()
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -525,4 +534,4 @@ class AsyncClient(_BaseClient[AsyncConnections]):
             result: T = stop.value
             return result
         finally:
-            steps.close()  # after a cancellation, so that nobody waits for their fill
+            steps.close()  # after a cancellation, this runs the cleanup of the steps, such as updating the near cache

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import sys
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from time import monotonic
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._request_queue import Group, RequestQueue, Waiter
@@ -22,12 +20,12 @@ from kvcore.errors import KvcoreError, UnavailableError, unwrap
 __all__ = ("AsyncDispatcher", "AsyncTransport", "Dispatcher", "Transport")
 
 _MAX_JOINABLE_IN_THREADS: Final = 8
-"""Threads arrive one by one, so only those beyond this number are joined.
+"""The most requests in progress for one kind of joinable call. Further threads wait, and then share a batch.
 
-With fewer, slow calls would delay the others.
+A lower number would join more calls, but a few slow calls would then delay all others.
 """
 _MAX_JOINABLE_IN_TASKS: Final = 32
-"""So many full batches stay below the 10,000 items that may wait in a node."""
+"""The same limit for tasks. 32 full batches stay below the 10,000 operations that may wait in a node."""
 _DEADLINE_TOLERANCE_S: Final = 0.05
 _INTERRUPTED: Final = "the request was interrupted"
 _get_deadline: Final = attrgetter("deadline_at")
@@ -44,7 +42,7 @@ class Transport(Protocol):
 
 
 class AsyncTransport(Protocol):
-    """The same as `Transport`, for one event loop."""
+    """A `Transport` for one event loop."""
 
     async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse: ...
 
@@ -77,7 +75,7 @@ class Dispatcher:
         self._endpoint = endpoint
         self.transport = transport
         self._queue = RequestQueue(max_connections, _MAX_JOINABLE_IN_THREADS)
-        self._lock = threading.RLock()  # a signal handler or a finalizer may use the client too
+        self._lock = threading.RLock()  # reentrant, because a signal handler or a finalizer may use the client too
         self._waiters: dict[int, Waiter] = {}
 
     def send(self, attempt: Attempt) -> object:
@@ -89,7 +87,7 @@ class Dispatcher:
         if attempt.call.is_long_poll:
             return self.transport.send(attempt.call, attempt.timeout_s, attempt.deadline_s)
         thread, future = threading.get_ident(), _ThreadFuture()
-        if thread in self._waiters:  # an exception from a signal handler has interrupted the cleanup below
+        if thread in self._waiters:  # an exception from a signal handler has interrupted an earlier `_leave`
             self._leave(thread)
         try:
             with self._lock:
@@ -121,7 +119,7 @@ class Dispatcher:
 
     def _start_requests(self) -> None:
         while self._queue and (group := self._queue.take()):
-            # The sender cannot leave before the response, so it must be the caller that may wait longest.
+            # The sending thread cannot return before the response arrives, so choose the one with the last deadline.
             max(group.waiters, key=_get_deadline).future.set_result(_SEND)
             group.has_sender = True
 
@@ -153,14 +151,12 @@ class AsyncDispatcher:
         self._new_waiters: list[Waiter] = []
         self._is_start_scheduled = False
         self._tasks: set[asyncio.Task[None]] = set()
-        self._lifetime = _close_at_end(transport)
-        _start_generator(self._lifetime, self._loop)
 
     async def close(self) -> None:
         """End the background tasks, and close the transport."""
-        if tasks := [task for task in self._tasks if not self._loop.is_closed() and task.cancel()]:
+        if tasks := [task for task in self._tasks if task.cancel()]:
             await asyncio.wait(tasks)
-        await self._lifetime.aclose()
+        await self.transport.close()
 
     def start_task(self, work: Callable[[], Awaitable[None]], *, name: str) -> None:
         """Run a function in the background, until it returns or the client is closed."""
@@ -171,8 +167,6 @@ class AsyncDispatcher:
 
         self._tasks.add(task := self._loop.create_task(run(), name=name))
         task.add_done_callback(self._tasks.discard)
-        # After `run_until_complete`, the loop may never run again. asyncio would report the task as an error.
-        task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
 
     async def send(self, attempt: Attempt) -> object:
         """Return the reply to an attempt. See `Dispatcher.send`."""
@@ -215,7 +209,8 @@ class AsyncDispatcher:
                 group.task.add_done_callback(partial(self._fail_remaining, group))
         new_waiters, self._new_waiters = self._new_waiters, []
         for waiter in new_waiters:
-            # A timer takes a third of the time of a joined call, and most have the deadline of their request anyway.
+            # A timer would take a third of the CPU time of a joined call. Most calls need none, because their request
+            # times out no later than they do.
             needs_timer = (
                 waiter.group is None
                 or waiter.attempt.deadline_s <= waiter.attempt.timeout_s
@@ -247,32 +242,6 @@ class AsyncDispatcher:
             self._schedule_start()
 
 
-def _start_generator(generator: AsyncGenerator[None], loop: asyncio.AbstractEventLoop) -> None:
-    """Run a generator up to its `yield`. asyncio's own finalizer would warn if the loop never runs again."""
-
-    def finalize(deleted: AsyncGenerator[Any, Any]) -> None:
-        with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(lambda: loop.create_task(deleted.aclose()))
-
-    hooks = sys.get_asyncgen_hooks()
-    sys.set_asyncgen_hooks(hooks.firstiter, finalize)
-    try:
-        with suppress(StopIteration):
-            generator.asend(None).send(None)
-    finally:
-        sys.set_asyncgen_hooks(*hooks)
-
-
-async def _close_at_end(transport: AsyncTransport) -> AsyncGenerator[None]:
-    """Close a transport with this generator. asyncio closes generators on deletion, and before a loop ends."""
-    pid = os.getpid()
-    try:
-        yield
-    finally:
-        if os.getpid() == pid:  # a forked process shares the selector and the sockets with its parent
-            await transport.close()
-
-
 def _wake(group: Group, replies: list[object]) -> None:
     for waiter, reply in zip(group.waiters, replies, strict=True):
         if not waiter.future.done():
@@ -280,7 +249,7 @@ def _wake(group: Group, replies: list[object]) -> None:
 
 
 def _fail(group: Group, endpoint: Endpoint, cause: str = "") -> None:
-    """Wake the callers that still wait, although their request has ended. For a read, this does not count as a try."""
+    """Wake the callers of an interrupted request. A read is sent again alone, and a write has an unknown outcome."""
     for waiter in group.waiters:
         if not waiter.future.done():
             is_joined_read = (join := waiter.attempt.call.join) is not None and join.kind == "read"

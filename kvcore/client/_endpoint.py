@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
+import socket
 import ssl
+import struct
 from base64 import b64encode
 from collections.abc import Iterator, Mapping
-from importlib.util import find_spec
+from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from typing import Final, Self
 from urllib.parse import quote, unquote, urlsplit
@@ -18,23 +21,30 @@ from kvcore import __version__
 from kvcore.client._arguments import build_headers, to_str
 from kvcore.client._tls import get_default_context
 from kvcore.errors import RequestError, SettingsError, UnavailableError
-from kvcore.system.environment import is_loopback
+from kvcore.system.environment import (
+    LOCAL_URL,
+    TOKEN_VARIABLE,
+    URL_VARIABLE,
+    complete_url,
+    get_kvcore_variables,
+    is_loopback,
+)
 from kvcore.system.secret import Secret, has_password
 
-__all__ = ("UPLOAD_CHUNK_BYTES", "Endpoint", "Url", "get_connect_timeout_s", "get_proxy", "split_upload")
+__all__ = ("CHUNK_BYTES", "Endpoint", "get_connect_timeout_s", "reset_connection", "split_upload")
 
-UPLOAD_CHUNK_BYTES: Final = 64 << 10
-"""A larger body is sent in parts, so that the timeout ends a stalled upload, and not a slow one."""
+CHUNK_BYTES: Final = 64 << 10
+"""A larger body is sent in chunks of this size, so that the timeout ends a stalled upload, but not a slow one."""
 _MAX_CONNECT_TIMEOUT_S: Final = 5.0
 _TOKEN: Final = re.compile(r"[!-~]+")
 _HOST: Final = re.compile(r"[\w.:%-]+")
-_DEFAULT_PORTS: Final = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _CERTIFICATE_ALERT: Final = re.compile(r"ALERT_(?:\w*CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR)")
 """OpenSSL's names for the ways in which a server refuses a client certificate."""
 
 
 class Url(msgspec.Struct, frozen=True):
-    """The URL of a node or a proxy. `origin` has no password, and `path` no slash at its end."""
+    """The URL of a node or a proxy. `origin` has no password, and `path` does not end with a slash."""
 
     scheme: str
     host: str
@@ -46,7 +56,7 @@ class Url(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> Self | None:
-        """Return a URL, or None if the text is not one, or has a query."""
+        """Return a URL, or None if the text is not an HTTP URL without a query."""
         try:
             parts = urlsplit(text)
             host, port = (parts.hostname or "").encode("idna").decode(), parts.port
@@ -66,11 +76,6 @@ class Url(msgspec.Struct, frozen=True):
             None if parts.password is None else Secret(unquote(parts.password)),
         )
 
-    @property
-    def is_socks(self) -> bool:
-        """True for a SOCKS proxy."""
-        return self.scheme.startswith("socks")
-
     def proxy_headers(self) -> dict[str, str]:
         """Return the header that logs in to this HTTP proxy, if the URL has a user."""
         if self.username is None:
@@ -80,22 +85,27 @@ class Url(msgspec.Struct, frozen=True):
 
 
 class Endpoint:
-    """A node, and what every request to it needs. `socks_package` is the module and the package for a SOCKS proxy.
+    """A node, and what every request to it needs.
 
     Raises:
         RequestError: the URL, the token or a header is invalid.
-        SettingsError: the variables for the proxy or the certificates are invalid.
+        SettingsError: the variables for the URL, the proxy or the certificates are invalid.
     """
 
     def __init__(
         self,
-        url: str,
+        url: str | None,
         token: str | Secret | None,
-        *,
         headers: Mapping[str, str],
         ssl_context: ssl.SSLContext | None,
-        socks_package: tuple[str, str],
     ) -> None:
+        if url is None:
+            # KVCORE_TOKEN belongs to the node in KVCORE_URL, so a URL that the program names never gets that token.
+            variables = get_kvcore_variables(os.environ)
+            url = complete_url(variables.get(URL_VARIABLE, LOCAL_URL))
+            token = variables.get(TOKEN_VARIABLE) if token is None else token
+            if Url.parse(url) is None:
+                raise SettingsError(f"{URL_VARIABLE} is not the URL of a node, such as {LOCAL_URL}")
         self.base = _parse_node_url(to_str("url", url))
         self.url = self.base.origin + self.base.path
         self.headers = {"User-Agent": f"kvcore/{__version__}", "Accept-Encoding": "gzip"}
@@ -105,9 +115,12 @@ class Endpoint:
             if not _TOKEN.fullmatch(token):
                 raise RequestError("the token must be visible ASCII without spaces and line breaks")
             self.headers["Authorization"] = f"Bearer {token}"
-        self.proxy = get_proxy(self.base, socks_package)
+        self.proxy = _get_proxy(self.base)
+        # A proxy reads and forwards a plain request. For HTTPS it opens a tunnel, and sees no header of the request.
+        self.is_forwarded = self.proxy is not None and self.base.scheme == "http"
         self.proxy_hint = ""
         if self.proxy is not None:
+            self.headers |= self.proxy.proxy_headers() if self.is_forwarded else {}
             self.proxy_hint = (
                 f"the request went through the proxy {self.proxy.origin}, which the environment names;"
                 f" to reach the node directly, add {self.base.host} to NO_PROXY"
@@ -158,7 +171,7 @@ def _suggest_trust(reason: str) -> str:
 def get_connect_timeout_s(timeout_s: float) -> float:
     """Return how long connecting may take.
 
-    It ends before the attempt does, so its failure is known as "not-applied".
+    This is less than the timeout of the attempt, so that the client knows that it has sent nothing.
     """
     return min(timeout_s * 0.9, _MAX_CONNECT_TIMEOUT_S)
 
@@ -166,13 +179,25 @@ def get_connect_timeout_s(timeout_s: float) -> float:
 def split_upload(body: bytes) -> Iterator[memoryview]:
     """Yield the parts of a large body, without copying them."""
     view = memoryview(body)
-    for start in range(0, len(body), UPLOAD_CHUNK_BYTES):
-        yield view[start : start + UPLOAD_CHUNK_BYTES]
+    for start in range(0, len(body), CHUNK_BYTES):
+        yield view[start : start + CHUNK_BYTES]
+
+
+def reset_connection(fileno: int) -> None:
+    """End the connection of an attempt that the client abandons, so that the node drops its write.
+
+    Closing the socket is not enough. The node would not notice while a forked process has the socket too. And the
+    kernel would go on sending the request, which could then arrive after a partition: see SO_LINGER in socket(7).
+    """
+    # This uses a duplicate, because uvloop's sockets have no `shutdown`. OSError means that the connection has ended.
+    with suppress(OSError), socket.socket(fileno=socket.dup(fileno)) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.shutdown(socket.SHUT_RDWR)
 
 
 def _parse_node_url(text: str) -> Url:
     url = Url.parse(text)
-    if url is None or url.is_socks:
+    if url is None:
         safe_text = "a string with a password" if has_password(text) else repr(text)
         raise RequestError(f"{safe_text} is not the URL of a node, such as http://127.0.0.1:8000")
     if url.username is not None:
@@ -183,27 +208,26 @@ def _parse_node_url(text: str) -> Url:
 # --- proxies ----------------------------------------------------------------------------------------------------------
 
 
-def get_proxy(url: Url, socks_package: tuple[str, str]) -> Url | None:
+def _get_proxy(url: Url) -> Url | None:
     """Return the proxy for a URL, or None.
 
     The variables are HTTP_PROXY, HTTPS_PROXY, ALL_PROXY and NO_PROXY, in upper or lower case. Nodes on this machine
     never need a proxy.
 
     Raises:
-        SettingsError: the variable does not have the URL of a usable proxy.
+        SettingsError: the variable does not have the URL of an HTTP proxy.
     """
     proxies = getproxies_environment()
     text = (proxies.get(url.scheme) or proxies.get("all", "")).strip()
     if not text or is_loopback(url.host) or _bypasses_proxy(url, proxies.get("no", "")):
         return None
     variable = f"{url.scheme if url.scheme in proxies else 'all'}_proxy".upper()
-    hint = f"correct it, or add {url.host} to NO_PROXY to reach the node directly"
     proxy = Url.parse(text if "://" in text else f"http://{text}")
     if proxy is None:
-        raise SettingsError(f"{variable} is not the URL of a proxy, such as http://proxy:3128; {hint}")
-    module, package = socks_package
-    if proxy.is_socks and find_spec(module) is None:
-        raise SettingsError(f"{variable} names a SOCKS proxy, which needs the Python package {package}; {hint}")
+        raise SettingsError(
+            f"{variable} is not the URL of an HTTP proxy, such as http://proxy:3128;"
+            f" correct it, or add {url.host} to NO_PROXY to reach the node directly"
+        )
     return proxy
 
 
@@ -220,5 +244,5 @@ def _bypasses_proxy(url: Url, no_proxy: str) -> bool:
 def _is_in_network(host: str, network: str) -> bool:
     try:
         return ip_address(host) in ip_network(network, strict=False)
-    except ValueError:  # one of them is a name
+    except ValueError:  # the host or the network is a name
         return False

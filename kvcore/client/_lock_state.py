@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from kvcore.client._arguments import to_float, to_key, to_whole_seconds
 from kvcore.client._batch_operations import Check, Delete, Expire, Get, Put, Written
 from kvcore.client._operations import Operations
-from kvcore.client._responses import SeenVersions
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Retrier, Retries, Steps, backoff_s
+from kvcore.client._tracker import Tracker
 from kvcore.client._watch import build_changes_call
 from kvcore.errors import (
     ConditionFailedError,
@@ -33,9 +33,9 @@ __all__ = ("LockState",)
 
 _RENEW_AFTER: Final = 1 / 3
 _LOST_AFTER: Final = 0.8
-"""Parts of the TTL. The last fifth is for the holder to stop, and for clocks that differ."""
+"""Fractions of the TTL. The last fifth gives the holder time to stop, and allows for clocks that differ."""
 _MIN_CALL_TIMEOUT_S: Final = 3.0
-"""How long a call may take although the timeout or the lock has run out."""
+"""Each request gets at least this time, even if `timeout_s` has passed or the lock has expired."""
 _MAX_POLL_S: Final = 20.0
 
 
@@ -49,6 +49,7 @@ class LockState:
         timeout_s: float | None,
         *,
         retrier: Retrier,
+        tracker: Tracker,
         retries: Retries,
         clock: Callable[[], float],
         watch_permits: Semaphore,
@@ -63,6 +64,7 @@ class LockState:
         self.loss_reason = ""
         self._ttl_s = ttl_s
         self._retrier = retrier
+        self._tracker = tracker
         self._retries = retries
         self._clock = clock
         self._watch_permits = watch_permits
@@ -78,7 +80,7 @@ class LockState:
     # --- acquiring ----------------------------------------------------------------------------------------------------
 
     def acquire(self) -> Steps[None]:
-        """Wait for the lock and take it. If this fails or is interrupted, run `release`."""
+        """Wait for the lock and take it. If this fails or is interrupted, the caller must run `release`."""
         deadline_at = self._clock() + self._timeout_s
         outages = 0
         is_first = True
@@ -105,12 +107,12 @@ class LockState:
         try:
             yield from self._create(deadline_at)
         except KvcoreError as error:
-            self._may_own_key = isinstance(error, UnavailableError) and error.outcome == "unknown"
+            self._may_own_key = error.outcome == "unknown"
             if isinstance(error, ConditionFailedError):
                 return False
             raise
         self._extend(first_sent_at)
-        # A request that has waited long, for example for a connection, leaves too little time for the block.
+        # If the request took so long that a renewal is already due, renew first, so that the block has enough time.
         if self.renewal_delay_s() or (yield from self._renew_late_lock()):
             return True
         yield from self.release()  # the response came too late to be trusted
@@ -129,7 +131,7 @@ class LockState:
         return bool(self.remaining_s())
 
     def _create(self, deadline_at: float) -> Steps[None]:
-        # With the read, a token that could not renew the lock fails here.
+        # A renewal needs the scope `read`. The `Get` makes a token without that scope fail now instead of later.
         operations = (Put(self.name, self.holder, ttl_s=self._ttl_s, if_absent=True), Get(self.name))
         key = SHORT_LIVED_PREFIX + self.holder
         written, _ = yield from self._operations_until(deadline_at).transaction(operations, idempotency_key=key)
@@ -140,7 +142,7 @@ class LockState:
         cursor = None
         polls = 0
         while self._clock() < deadline_at:
-            # The cursor comes before the read, so the feed has every release that the read misses.
+            # Take the cursor before reading the key, so that the feed reports every release after the read.
             cursor = cursor or (yield from self._read_cursor(deadline_at))
             [value] = yield from self._operations_until(deadline_at).transaction([Get(self.name)])
             if not isinstance(value, Value):
@@ -199,7 +201,7 @@ class LockState:
         return not (self.loss_reason or self._is_stopped)
 
     def lose(self, reason: str) -> None:
-        """Mark the lock as lost. After the end of the block, a renewal may fail because of the release."""
+        """Mark the lock as lost, unless its block has ended: the release can make a late renewal fail."""
         if not (self.loss_reason or self._is_stopped):
             self.loss_reason = reason
 
@@ -235,7 +237,7 @@ class LockState:
         return self._build_operations(timeout_s, tries=1).transaction(operations, idempotency_key=False)
 
     def _extend(self, sent_at: float) -> None:
-        """Count the TTL from before the request. The node cannot have started it earlier."""
+        """Count the TTL from when the request was sent, because the node cannot have started the TTL any earlier."""
         self._renew_at = sent_at + self._ttl_s * _RENEW_AFTER
         self._lost_at = sent_at + self._ttl_s * _LOST_AFTER
 
@@ -252,8 +254,9 @@ class LockState:
             return
         self._may_own_key = False
         if not self.fencing_token:
-            # The request may still be on its way. After a repeat with its idempotency key, it has no effect. If its
-            # result has expired, the repeat at worst takes a free lock, which the next step deletes.
+            # The request that creates the key may still be on its way, and could arrive after the delete below. So
+            # repeat that request first: once the store knows its idempotency key, the late original has no effect.
+            # At worst the repeat takes a free lock, which the delete then releases.
             with suppress(KvcoreError):
                 yield from self._create(self._clock())
         try:
@@ -273,5 +276,5 @@ class LockState:
     def _build_operations(self, timeout_s: float, *, tries: int | None) -> Operations:
         deadline_s = min(max(timeout_s, 0.001), self._retries.deadline_s)
         retries = replace(self._retries, deadline_s=deadline_s, tries=tries or self._retries.tries)
-        # A holder must not lose its lock because its own client is busy.
-        return Operations(self._retrier.with_retries(retries, is_urgent=bool(self.fencing_token)), SeenVersions(0))
+        # The requests of a holder are urgent, so that a busy client does not make it lose the lock.
+        return Operations(self._retrier.with_retries(retries, is_urgent=bool(self.fencing_token)), self._tracker)

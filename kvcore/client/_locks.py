@@ -79,7 +79,7 @@ class Lock(_BaseLock[threading.Event]):
         self._enter_once()
         try:
             self._run_steps(self._state.acquire())
-            for target in (self._watch_clock, self._renew):  # separate, because a renewal can hang
+            for target in (self._watch_clock, self._renew):  # two threads, because a renewal can hang
                 thread = threading.Thread(target=target, name="kvcore-lock", daemon=True)
                 thread.start()
                 self._threads.append(thread)
@@ -104,7 +104,7 @@ class Lock(_BaseLock[threading.Event]):
         try:
             while self._state.is_active():
                 self._stopped.wait(self._state.renewal_delay_s())
-                if self._is_inherited():  # a greenlet survives a fork, and would keep the lock of a dead parent
+                if self._is_inherited():  # a greenlet survives a fork, and must not renew its parent's lock
                     return
                 self._run_steps(self._state.renew())
         except Exception as error:  # noqa: BLE001 - for example, the client was closed

@@ -12,7 +12,6 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from kvcore.client._arguments import to_str
 from kvcore.client._batch_operations import Delete, Get, Operation, Result, Written
 from kvcore.client._near_memory import (
     FRESH_S,
@@ -39,14 +38,14 @@ Page = TypeVar("Page", bound=ChangePage | KeyPage)
 
 _POLL_WAIT_S: Final = 1
 _POLL: Final = Retries(try_timeout_s=3.0, deadline_s=10.0, max_delay_s=2.0)
-"""A poll that hangs is of no use, so it soon tries another connection."""
+"""The timeouts are short, so that a follower whose poll hangs soon tries another connection."""
 _REFUSED_DELAY_S: Final = 10.0
 _FIRST_POLL_WAIT_S: Final = 0.5
-"""Reads wait this long for a follower that starts. Otherwise each thread of a new process would ask the node."""
+"""Reads wait this long for the first poll. Otherwise each thread of a new process would send its own request."""
 _MAX_READS_AT_ONCE: Final = 1000
-"""Then a read pauses. Hits never wait, so a loop of them would starve the follower and other tasks or greenlets."""
+"""After this many reads, one read lets other tasks or greenlets run. A loop of hits would starve them otherwise."""
 _MAX_SILENCE_S: Final = 30.0
-"""A follower that has not polled for this long is replaced: its event loop has stopped."""
+"""A follower that has not polled for this long is replaced. It may never have started, or its loop may be stopped."""
 
 _logger: Final = logging.getLogger("kvcore.client")
 
@@ -55,7 +54,7 @@ class NearCacheStats(msgspec.Struct, frozen=True, kw_only=True):
     """The near cache of this process.
 
     `hits` and `misses` count the keys that were read from memory, and from a node. `keys` and `size_bytes` say what is
-    in memory. `is_following` is True if some prefix is in use, and the change feed of each such prefix works.
+    in memory. `is_following` is True if at least one prefix is being read, and the feeds of all such prefixes work.
     """
 
     hits: int = 0
@@ -80,8 +79,8 @@ class _Reads(Protocol):
 class NearCache:
     """The near cache of a client.
 
-    `operations` reads as a client without a near cache does. `fills` does so without retries. `start` runs steps in a
-    thread or task of their own.
+    A *fill* reads missing keys from the store. A *follower* is the thread or task that polls the feed of a prefix.
+    `operations` reads past the near cache, and `fills` does the same without retries. `start` starts a follower.
     """
 
     def __init__(
@@ -104,7 +103,7 @@ class NearCache:
         self._fill_timeout_s = fill_timeout_s
         self._start = start
         self._clock = clock
-        self._is_closed = False
+        self.is_closed = False
         self._reads = 0
 
     def get_stats(self) -> NearCacheStats:
@@ -121,7 +120,7 @@ class NearCache:
 
     def close(self) -> None:
         """Drop all entries. The followers end after their current poll."""
-        self._is_closed = True
+        self.is_closed = True
         memory = self._memory.get()
         with memory.lock:
             for feed in memory.feeds:
@@ -131,7 +130,7 @@ class NearCache:
     # --- reads --------------------------------------------------------------------------------------------------------
 
     def find(self, key: object) -> NearEntry | None:
-        """Return the entry of a key if it may be served. After many hits in a row, return None: see `read`."""
+        """Return the entry of a key if it may be served. Return None if `read` is due to let other tasks run."""
         self._reads += 1
         return self._memory.get().find(key) if type(key) is str and self._reads < _MAX_READS_AT_ONCE else None
 
@@ -146,7 +145,7 @@ class NearCache:
             yield from self._ensure_follower(memory, feed)
         values = yield from self._find_or_fill(memory, keys)
         last_seen = {key: memory.get_last_seen(key) for key in keys if key not in values}
-        if len(last_seen) > 1:  # a batch has no `min_version`, but mostly needs none
+        if len(last_seen) > 1:  # try one batch first: it has no `min_version`, but its values are usually new enough
             found = yield from self._operations.get_many(last_seen)
             for key, seen in last_seen.items():
                 value = found.get(key)
@@ -158,16 +157,16 @@ class NearCache:
         return values
 
     def _find_or_fill(self, memory: NearMemory, keys: Sequence[str]) -> Steps[dict[str, Value | None]]:
-        """Find keys in memory, read them from the store, or wait for those who do. Leave out a key if that fails.
+        """Return keys from memory, or from a fill, which another caller may have started. Leave out keys that fail.
 
-        The node's cache must not fill: its value may be stale, or a queued write that the store will reject. No change
-        would report either.
+        A fill never reads the node's cache. That cache may have a stale value, or a queued write that the store will
+        reject. The change feed would report neither, so the wrong value would stay.
         """
         own = Fill()
         own.result.set_running_or_notify_cancel()  # so that no waiter can cancel it
         stored: dict[str, Value | None] = {}
         try:
-            with memory.lock:  # no fill may end between the two steps
+            with memory.lock:  # so that no fill ends between the lookup and `begin_fills`
                 values = {key: entry.value for key in keys if (entry := memory.find(key))}
                 memory.misses += len(keys) - len(values)
                 fills = memory.begin_fills((key for key in keys if key not in values), own)
@@ -181,7 +180,7 @@ class NearCache:
                 if not fill.result.done():
                     break
             result = fill.result.result()
-            # The store may have read it before this call began, and before it expired.
+            # Another caller's fill may have read the value before this call began, and it may have expired since.
             if key in result and (fill is own or time.time() < get_expiry_unix_s(result[key])):
                 values[key] = result[key]
         return values
@@ -193,7 +192,7 @@ class NearCache:
         return {key: result for key, result in zip(keys, results, strict=True) if isinstance(result, Value | None)}
 
     def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[dict[str, Value | None]]:
-        """Read a key as a session does. Leave it out if it must be read again."""
+        """Read a key from the node, no older than its last seen state. Return {} if the read must be repeated."""
         seen = memory.get_last_seen(key)
         wait_s = 0 if seen.is_stored else wait_s
         try:
@@ -209,35 +208,20 @@ class NearCache:
         return {key: value} if memory.record_read(key, value, seen, from_store=False) else {}
 
     def _confirm(self, key: str, value: Value, seen: LastSeen, wait_s: float) -> Steps[Value | None]:
-        """Read a key again that was missing, and now has a value. The node's cache may have lost the delete."""
+        """Check a value for a key that was last seen missing, because the node's cache may have lost the delete."""
         if value.version != seen.version:
-            with suppress(UnavailableError):  # accepted writes go on while the store is down
+            with suppress(UnavailableError):  # trust the value while the store is down: accepted writes go on
                 return (yield from self._operations.get(key, from_store=True)) and value
             return value
-        if get_expiry_unix_s(value) < time.time() + FRESH_S:  # it has expired by the clock of another node
+        if get_expiry_unix_s(value) < time.time() + FRESH_S:  # the miss was its expiry, by another node's clock
             return None
         next_version = f"{int(value.version.ljust(48, '0'), 16) + 1:048x}"
         return (yield from self._operations.get(key, min_version=next_version, wait_s=wait_s))
 
     # --- the other operations of the client ---------------------------------------------------------------------------
 
-    def track(self, operations: Sequence[Operation], steps: Steps[T], *, from_store: bool) -> Steps[T]:
-        """Run operations that bypass the near cache, and let later reads see what they have written and read.
-
-        `steps` returns the result of the only operation, or a list. `from_store` applies to the reads.
-        """
-        keys = [to_str("key", operation.key) for operation in operations]
-        results: Sequence[object] = [KvcoreError()] * len(keys)
-        try:
-            result = yield from steps
-            results = result if isinstance(result, list) else [result]
-            return result
-        finally:
-            for key, operation, outcome in zip(keys, operations, results, strict=False):
-                if key.startswith(self.prefixes):
-                    self._record_result(key, operation, outcome, from_store=from_store)
-
-    def _record_result(self, key: str, operation: Operation, result: object, *, from_store: bool) -> None:
+    def record_result(self, key: str, operation: Operation, result: object, *, from_store: bool) -> None:
+        """Let later reads see the result of an operation that has bypassed the near cache."""
         memory = self._memory.get()
         with memory.lock:
             if isinstance(result, Written):
@@ -252,7 +236,8 @@ class NearCache:
     def track_page(self, steps: Steps[Page]) -> Steps[Page]:
         """Read a page of changes or keys, and let later reads see them.
 
-        A watcher often hears of a change before the follower does. If it then read the old value, it would keep it.
+        An application's watch often gets a change before the follower does. If the application then read the key and
+        got the old value, no further change would tell it to read again.
         """
         page = yield from steps
         self._memory.get().apply_changes(page.changes if isinstance(page, ChangePage) else page.items)
@@ -262,46 +247,42 @@ class NearCache:
         """Return True if a key with this prefix can be in the near cache."""
         return prefix.startswith(self.prefixes) or any(own.startswith(prefix) for own in self.prefixes)
 
-    def track_prefix(self, prefix: str, steps: Steps[T]) -> Steps[T]:
-        """Run steps that change keys with a prefix in the store, and let later reads see that."""
+    def track_prefix(self, prefix: str | None, steps: Steps[T]) -> Steps[T]:
+        """Run a deletion by prefix, and invalidate its keys, even if it fails or is cancelled.
+
+        For an undo, `prefix` is None. That invalidates all keys, because the responses to an undo name no prefix.
+        """
         memory = self._memory.get()
-        last_seen = memory.list_last_seen(prefix)
+        last_seen = {} if prefix is None else memory.list_last_seen(prefix)
         try:
             result = yield from steps
         finally:
-            memory.invalidate_prefix(prefix)
-        for key, seen in last_seen.items():  # a write that was queued is now stored, or never will be
+            memory.invalidate_prefix(prefix or "")
+        for key, seen in last_seen.items():  # after the deletion, no earlier write is still waiting for the store
             memory.replace_last_seen(key, seen, replace(seen, is_stored=True))
         return result
-
-    def track_undo(self, steps: Steps[T]) -> Steps[T]:
-        """Run an undo, and let later reads see it. Its responses name no prefix, so this invalidates all keys."""
-        try:
-            return (yield from steps)
-        finally:
-            self._memory.get().invalidate_prefix("")
 
     # --- the feed -----------------------------------------------------------------------------------------------------
 
     def _ensure_follower(self, memory: NearMemory, feed: PrefixFeed) -> Steps[None]:
         with memory.lock:
             now = feed.read_at = self._clock()
-            if not self._is_closed and (feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S):
+            if not self.is_closed and (feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S):
                 first_poll: Future[None] = Future()
                 feed.follower = feed.first_poll = first_poll
                 first_poll.set_running_or_notify_cancel()
                 feed.started_at = feed.polled_at = now
-                with suppress(RuntimeError):  # no new thread, for example at exit; reads go to the node
+                with suppress(RuntimeError):  # no thread can start, for example at exit; reads then go to the node
                     self._start(self._follow(memory, feed, first_poll))
         if (wait_s := feed.started_at + _FIRST_POLL_WAIT_S - now) > 0 and feed.follower and not feed.first_poll.done():
             yield Wait(feed.first_poll, wait_s)
 
     def _follow(self, memory: NearMemory, feed: PrefixFeed, first_poll: Future[None]) -> Steps[None]:
-        """Poll a feed until another follower takes over, or all its entries are too old to be served."""
+        """Poll a feed until another follower takes over, or nobody has read its prefix for `MAX_AGE_S`."""
         failures, wait_s, has_warned = 0, 0, False
         try:
             while feed.follower is first_poll and self._clock() - feed.read_at < MAX_AGE_S:
-                if self._memory.get() is not memory:  # a greenlet survives a fork
+                if self._memory.get() is not memory:  # this is a greenlet that a forked process has inherited
                     return
                 delay_s = 0.0
                 try:
@@ -344,6 +325,6 @@ class NearCache:
         return page
 
     def _warn(self, feed: PrefixFeed, error: KvcoreError) -> bool:
-        if not self._is_closed:  # the last poll can outlast the client, and fail because the node stops next
+        if not self.is_closed:  # a poll that outlasts its client often fails because the node is stopped too
             _logger.warning("The near cache of %r is off until the change feed works again: %s", feed.prefix, error)
         return True

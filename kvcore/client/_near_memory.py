@@ -5,9 +5,9 @@ later write. Three rules keep an outdated entry from being served:
 
 * A change drops the entry of its key, and cancels its fill. Otherwise a slow fill would bring the old value back after
   the only change that could have dropped it.
-* An entry is served only while its feed is *fresh*: a poll that was sent in the last `FRESH_S` came back complete. The
-  time of the response would prove nothing, because a proxy can hold it back.
-* If the feed has a gap, all its entries and fills go.
+* An entry is served only while its feed is *fresh*: a poll that was sent in the last `FRESH_S` has returned all
+  changes. The time at which the response arrived would prove nothing, because a proxy can delay a response.
+* If the feed has a gap, all its entries are dropped, and all its fills are cancelled.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from kvcore.wire.kv import Value
 __all__ = ("FRESH_S", "MAX_AGE_S", "Fill", "LastSeen", "NearEntry", "NearMemory", "PrefixFeed", "get_expiry_unix_s")
 
 FRESH_S: Final = 4.0
-"""A second below the 5 s that we promise. A healthy feed needs two: the wait of one poll, and that of the next."""
+"""One second below the promised 5 s. On a quiet feed, the last answered poll was sent up to 2 s ago."""
 MAX_AGE_S: Final = 300.0
-"""An entry is read again after this time. That repairs what no feed reports, such as a read from a former primary."""
+"""An entry is read again after this time. This repairs faults that no feed reports, such as a stale primary."""
 _OVERHEAD_BYTES: Final = 400
-"""What Python needs for an entry or a `LastSeen`, without its key and value."""
+"""The memory that Python needs for an entry or a `LastSeen`, without its key and value."""
 _MAX_LAST_SEEN_BYTES: Final = 16 << 20
 
 
@@ -49,13 +49,14 @@ class LastSeen(msgspec.Struct, frozen=True):
     is_stored: bool = True
 
     def admits(self, value: Value | None, *, from_store: bool) -> bool:
-        """Return True if the result of a read is not older than this."""
+        """Return True if the result of a read is not older than this state."""
         if value is None:
             return self.is_missing or not self.version or (from_store and self.is_stored)
         if not self.is_missing:
             return value.version >= self.version
-        # The store lacks accepted deletes, and the cache may lack stored ones. So only the tier that has shown a key as
-        # missing can show that it exists again. The store may have the same version again after an import.
+        # The store lacks accepted deletes, and the node's cache may lack stored deletes. So only the tier that has
+        # shown the key as missing can show that it exists again. That needs a newer version, except in the store,
+        # where an import can bring the same version back.
         return from_store == self.is_stored and (value.version, from_store) > (self.version, False)
 
 
@@ -106,13 +107,13 @@ def get_expiry_unix_s(value: Value | None) -> float:
 
 
 class NearMemory:
-    """Any thread may call the methods. `find` takes no lock."""
+    """The near cache of one process. Any thread may call the methods. `find` takes no lock, so that hits are fast."""
 
     def __init__(self, prefixes: Sequence[str], max_bytes: int, clock: Callable[[], float]) -> None:
         self.feeds = [PrefixFeed(prefix, clock) for prefix in prefixes]
         self.entries: OrderedDict[str, NearEntry] = OrderedDict()
         self.hits = self.misses = self.size_bytes = 0
-        self.lock = threading.RLock()  # a signal handler or a finalizer may use the client too
+        self.lock = threading.RLock()  # reentrant, because a signal handler or a finalizer may use the client too
         self._max_bytes = max_bytes
         self._fills: dict[str, Fill] = {}
         self._last_seen: OrderedDict[str, LastSeen] = OrderedDict()
@@ -125,7 +126,8 @@ class NearMemory:
     def find(self, key: str) -> NearEntry | None:
         """Return the entry of a key if it may be served, and count the hit."""
         entry = self.entries.get(key)
-        # In this order: the poll that makes the feed fresh may have dropped the entry, which ends its time.
+        # Check the expiry last. Meanwhile, one poll may have dropped this entry and made the feed fresh. Dropping an
+        # entry sets its expiry to 0, so the last check notices that.
         if entry is None or not entry.feed.is_fresh() or time.time() >= entry.expires_at_unix_s:
             return None
         entry.was_read = True
@@ -135,13 +137,13 @@ class NearMemory:
     # --- fills --------------------------------------------------------------------------------------------------------
 
     def begin_fills(self, keys: Iterable[str], own: Fill) -> dict[str, Fill]:
-        """Return the fill of each key whose feed is fresh. Add the keys that have none yet to `own`."""
+        """Return the fill of each key whose feed is fresh. Keys without a fill are added to the fill `own`."""
         fills = {}
         with self.lock:
             for key in keys:
                 if self.get_feed(key).is_fresh():
                     if key not in self._fills:
-                        self._drop(key)  # it may have expired
+                        self._drop(key)  # the key may still have an expired entry
                         own.last_seen[key] = self.get_last_seen(key)
                     fills[key] = self._fills.setdefault(key, own)
         return fills
@@ -194,7 +196,7 @@ class NearMemory:
 
     def _drop(self, key: str) -> None:
         if (entry := self.entries.get(key)) is not None:
-            self._set_last_seen(key, self.get_last_seen(key))  # it may have been evicted while the entry had hits
+            self._set_last_seen(key, self.get_last_seen(key))  # the state may have been evicted; keep it
             entry.expires_at_unix_s = 0.0
             self.size_bytes -= self.entries.pop(key).size_bytes
 
@@ -219,14 +221,14 @@ class NearMemory:
                 self._set_last_seen(key, new)
 
     def advance_last_seen(self, key: str, seen: LastSeen) -> None:
-        """Note a version that the client has written or read. If it is new, invalidate the key."""
+        """Note a version that the client has written or read. If the version is new, invalidate the key."""
         with self.lock:
             if seen.version > self.get_last_seen(key).version:
                 self.invalidate(key)
                 self._set_last_seen(key, seen)
 
     def record_read(self, key: str, value: Value | None, seen: LastSeen, *, from_store: bool) -> bool:
-        """Note a read that began with the last seen state `seen`. Return False if it must be read again."""
+        """Note a read that began with the last seen state `seen`. Return False if the read must be repeated."""
         with self.lock:
             if value is None:
                 return self._record_miss(key, seen, from_store=from_store)
@@ -266,7 +268,7 @@ class NearMemory:
                 feed.confirm(sent_at, sent_at_unix_s)
 
     def apply_changes(self, changes: Iterable[Change | ListedKey]) -> None:
-        """Handle what the store has reported about keys. They may come in any order, and more than once."""
+        """Handle what the store has reported about keys. Changes may come in any order, and more than once."""
         with self.lock:
             for change in changes:
                 self._apply_change(change)
@@ -276,15 +278,16 @@ class NearMemory:
         seen, entry = self.get_last_seen(key), self.entries.get(key)
         if entry is None and seen is _NEVER_SEEN and key not in self._fills:
             return
-        # The fill after a write is often faster than the feed. An expiry has the version of its value.
+        # Keep an entry that already shows this change, because the fill after a write is often faster than the feed.
+        # The version alone does not decide that: an expiry is reported as a delete with the version of the value.
         if entry is None or (entry.value and entry.value.version) != (None if is_deleted else change.version):
             self.invalidate(key)
-        # A change that creates the key may be older than a 404.
+        # A key that was last seen missing stays missing, because this write may be older than that 404.
         if change.version >= seen.version and (is_deleted or not seen.is_missing):
             self._set_last_seen(key, LastSeen(change.version, is_missing=is_deleted))
 
     def reset(self, feed: PrefixFeed) -> None:
-        """Drop all that depends on a feed, and start it again at its end."""
+        """Drop the entries and fills of a feed, and let the next poll start at "now"."""
         with self.lock:
             feed.confirm(float("-inf"), float("-inf"))
             feed.cursor = NOW

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import UserString
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TypeVar, overload
 
 from msgspec.structs import replace
@@ -12,7 +12,6 @@ from kvcore.client._arguments import (
     build_headers,
     build_query,
     encode_body,
-    from_numpy,
     percent_encode,
     to_float,
     to_int,
@@ -42,10 +41,8 @@ from kvcore.client._batch_operations import (
     value_gone_error,
 )
 from kvcore.client._batches import BatchSender
-from kvcore.client._near_cache import NearCache
 from kvcore.client._responses import (
     ReceivedResponse,
-    SeenVersions,
     get_media_type,
     get_version,
     has_problem,
@@ -56,10 +53,10 @@ from kvcore.client._responses import (
     raise_for_status,
     unexpected_response_error,
 )
-from kvcore.client._retry import Call, Join, Retrier, RetryState, RetryWindow, Steps
+from kvcore.client._retry import Call, Join, Retrier, RetryWindow, Steps
+from kvcore.client._tracker import Tracker
 from kvcore.client._watch import build_changes_call
 from kvcore.errors import (
-    ConditionFailedError,
     HistoryFullError,
     KvcoreError,
     RequestError,
@@ -92,10 +89,10 @@ _NO_CACHE: Final = {"Cache-Control": "no-cache"}
 class Operations:
     """The operations of `Client` and `AsyncClient`."""
 
-    def __init__(self, retrier: Retrier, seen_versions: SeenVersions, near_cache: NearCache | None = None) -> None:
+    def __init__(self, retrier: Retrier, tracker: Tracker) -> None:
         self._retrier = retrier
-        self._seen_versions = seen_versions
-        self._near_cache = near_cache
+        self._tracker = tracker
+        self._near_cache = tracker.near_cache
 
     # --- one key ------------------------------------------------------------------------------------------------------
 
@@ -140,11 +137,11 @@ class Operations:
             VersionNotReachedError: the key did not reach `min_version` in time.
         """
         key = to_key(key)
-        steps = self._run_on_key(key, self._build_get_call(key, min_version, wait_s, if_none_match, from_store))
-        if (near := self._near_cache) is None or not key.startswith(near.prefixes):
+        steps = self._retrier.run(self._build_get_call(key, min_version, wait_s, if_none_match, from_store))
+        steps = self._tracker.track((Get(key),), steps, from_store=from_store)
+        if from_store or self._near_cache is None or not key.startswith(self._near_cache.prefixes):
             return steps
-        steps = near.track([Get(key)], steps, from_store=from_store)
-        return steps if from_store else self._get_near(key, min_version, wait_s, if_none_match, steps)
+        return self._get_near(key, min_version, wait_s, if_none_match, steps)
 
     def head(
         self, key: str, *, min_version: str | None = None, wait_s: float = MAX_WAIT_S, from_store: bool = False
@@ -155,7 +152,7 @@ class Operations:
         """
         key = to_key(key)
         steps = self._head(key, min_version, to_float("wait_s", wait_s), from_store)
-        return self._track([Get(key)], steps, from_store=from_store)
+        return self._tracker.track([Get(key)], steps, from_store=from_store)
 
     def _head(self, key: str, min_version: str | None, wait_s: float, from_store: bool) -> Steps[ListedKey | None]:
         def parse(response: ReceivedResponse) -> ListedKey | None:
@@ -164,7 +161,6 @@ class Operations:
             version, size = get_version(response), str(response.headers.get("content-length", ""))
             if response.status != 200 or version is None or not size.isdecimal():
                 return None
-            self._seen_versions.record(key, version)
             media_type = response.headers.get("content-type", "application/octet-stream")
             return ListedKey(key, version, int(size), media_type, parse_expiry(response))
 
@@ -181,10 +177,10 @@ class Operations:
             yield delay_s
         if metadata is not None:
             return metadata
-        # A response to HEAD has no body, so it does not say what is wrong. GET does.
+        # A response to HEAD has no body that could tell a missing key from another problem, so ask again with GET.
         remaining_s = max(wait_s - attempts.elapsed_s(), 0.0)
         get = self._build_get_call(key, min_version, remaining_s, None, from_store)
-        value = yield from self._run_on_key(key, get, attempts)
+        value = yield from self._retrier.run(get, attempts)
         if value is None:
             return None
         return ListedKey(key, value.version, len(value.data), value.media_type, value.expires_at)
@@ -222,7 +218,7 @@ class Operations:
         effective_key = _resolve_idempotency_key(idempotency_key, is_needed=if_absent or if_match is not None)
         operation = Put(key, body, media_type, ttl_s, if_match, if_absent, effective_key)
         target = f"/raw{build_query(key=key, ttl=ttl_s, ack=ack)}"
-        return self._write("PUT", target, {"Content-Type": media_type}, operation, ack)
+        return self._put_or_delete("PUT", target, operation, ack)
 
     def delete(
         self, key: str, *, ack: Ack | None = None, if_match: str | None = None, idempotency_key: str | bool = True
@@ -230,7 +226,7 @@ class Operations:
         """Delete a key. Deleting a key that does not exist succeeds. The parameters are those of `put`."""
         key = to_key(key)
         operation = Delete(key, if_match, _resolve_idempotency_key(idempotency_key, is_needed=if_match is not None))
-        return self._write("DELETE", f"/kv{build_query(key=key, ack=ack)}", {}, operation, ack)
+        return self._put_or_delete("DELETE", f"/kv{build_query(key=key, ack=ack)}", operation, ack)
 
     def increment(
         self,
@@ -313,8 +309,8 @@ class Operations:
     ) -> Steps[dict[str, Written]]:
         """Write any number of values, in a few requests. The parameters are those of `put`.
 
-        This is not a transaction. If a write fails, its error is raised, and the others may have been applied. It is
-        safe to call this again. `batch` returns the result of each write instead.
+        This is not a transaction. If a write fails, its error is raised, with the `outcome` "unknown" if any write may
+        have been applied. It is safe to call this again. `batch` returns the result of each write instead.
         """
         puts = (Put(to_key(key), value, media_type, ttl_s) for key, value in values.items())
         return self._run_many({put.key: put for put in puts}, ack)
@@ -349,10 +345,8 @@ class Operations:
         def read(key: str) -> Steps[Value | None]:
             return self.get(key, from_store=from_store)
 
-        runner = BatchSender(self._retrier, self._seen_versions, read, ack=ack, from_store=from_store)
-        operations = list(operations)
-        steps = runner.run(operations, to_int("max_operations", max_operations), to_int("max_bytes", max_bytes))
-        return self._track(operations, steps, from_store=from_store)
+        sender = BatchSender(self._retrier, self._tracker, read, ack, from_store)
+        return sender.run(operations, to_int("max_operations", max_operations), to_int("max_bytes", max_bytes))
 
     def transaction(
         self, operations: Iterable[Operation], *, idempotency_key: str | bool = True
@@ -374,35 +368,21 @@ class Operations:
         if not operation_list:
             return []
         is_write = any(not isinstance(operation, Get | Check) for operation in operation_list)
-        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=is_write)
 
         def parse(response: ReceivedResponse) -> list[Written | Value | None]:
-            try:
-                results = parse_results(operation_list, response)
-            except ConditionFailedError as error:
-                for failure in error.operations:
-                    if failure.version:
-                        self._seen_versions.record(failure.key, failure.version)
-                raise
-            for operation, result in zip(operation_list, results, strict=True):
-                if isinstance(result, Written | Value | ValueGoneError):
-                    self._seen_versions.record(to_str("key", operation.key), result.version)
+            results = parse_results(operation_list, response)
             for result in results:
                 if isinstance(result, ValueGoneError):
                     raise copy_error(result, results=results)
             return [unwrap(result) for result in results]
 
-        call = Call(
-            method="POST",
-            target="/batch",
-            headers=build_headers({"Content-Type": JSON, "Idempotency-Key": effective_key}),
-            body=build_batch_body(map(encode_operation, operation_list), is_atomic=True),
-            is_write=is_write,
-            idempotent=not is_write or effective_key is not None,
-            window=_build_window(effective_key),
-            parse=parse,
+        body = build_batch_body(map(encode_operation, operation_list), is_atomic=True)
+        call = _build_write(
+            "POST", "/batch", parse, body, _resolve_idempotency_key(idempotency_key, is_needed=is_write)
         )
-        return (yield from self._track(operation_list, self._retrier.run(call)))
+        if not is_write:
+            call = replace(call, is_write=False, idempotent=True)
+        return (yield from self._tracker.track(operation_list, self._retrier.run(call)))
 
     def page(
         self,
@@ -451,7 +431,7 @@ class Operations:
         An empty prefix deletes all keys. With `undo=False` the node keeps nothing, and there is no id. `ack` applies
         only then. The client calls `progress` with the result so far after each request.
 
-        If this fails, call it again for the remaining keys. That is another deletion. `deletions` lists both.
+        If this fails, call it again for the remaining keys. The second call has its own id, and `deletions` lists both.
 
         Raises:
             HistoryFullError: the node has no room to keep the values. Pass `undo=False`.
@@ -459,22 +439,21 @@ class Operations:
         prefix = to_str("prefix", prefix)
         if self._near_cache is None or not self._near_cache.overlaps(prefix):
             return self._delete_prefix(prefix, undo, ack, progress)
-        # The response has no versions, so a fill could not tell if the store has the deletes yet.
+        # Wait for the store. The response names no versions, so the near cache could not tell whether a value that it
+        # reads from the store is older than the deletion.
         return self._near_cache.track_prefix(prefix, self._delete_prefix(prefix, undo, "stored", progress))
 
     def _delete_prefix(
         self, prefix: str, undo: bool, ack: Ack | None, progress: Callable[[DeletedCount], object] | None
     ) -> Steps[DeletedCount]:
-        # Without it, a retry of the first request would start a second deletion, with another id.
-        headers = build_headers({"Idempotency-Key": generate_idempotency_key() if undo else None})
         deleted, cursor = 0, None
         while True:
             query = build_query(prefix=prefix, limit=1000, cursor=cursor, ack=ack, undo=None if undo else "false")
-            call = Call(
-                method="DELETE", target=f"/keys{query}", headers=headers, is_write=True, parse=json_parser(DeletedPage)
-            )
+            # Without an idempotency key, a retry of the first request would start a second deletion, with another id.
+            key = generate_idempotency_key() if undo and cursor is None else None
+            call = _build_write("DELETE", f"/keys{query}", json_parser(DeletedPage), None, key, needs_key=False)
             try:
-                page = yield from self._retrier.run_part(call, may_have_applied=cursor is not None)
+                page = yield from self._retrier.run_part(call, is_first=cursor is None)
             except HistoryFullError as error:
                 raise error.with_advice("pass undo=False") from None
             deleted += page.data.deleted
@@ -541,7 +520,7 @@ class Operations:
             NotInHistoryError: the deletion does not exist, has expired, or was erased.
         """
         steps = self._undo(_check_deletion_id(deletion_id), bool(dry_run), progress)
-        return steps if self._near_cache is None else self._near_cache.track_undo(steps)
+        return steps if self._near_cache is None else self._near_cache.track_prefix(None, steps)
 
     def _undo(self, deletion_id: str, dry_run: bool, progress: Callable[[int], object] | None) -> Steps[UndoCounts]:
         cursor = None
@@ -556,7 +535,7 @@ class Operations:
                 is_write=not dry_run,
                 parse=json_parser(UndoPage),
             )
-            page = yield from self._retrier.run_part(call, may_have_applied=restored > 0 and not dry_run)
+            page = yield from self._retrier.run_part(call, is_first=cursor is None)
             restored += page.data.restored
             already_restored += page.data.already_restored
             skipped += page.data.skipped
@@ -580,7 +559,7 @@ class Operations:
         """
         key = to_key(key)
         call = Call(method="GET", target=f"/history{build_query(key=key)}", parse=json_parser(KeyHistory))
-        return self._track([Get(key)], self._retrier.run(call))
+        return self._tracker.track([Get(key)], self._retrier.run(call))
 
     def get_version(self, key: str, version: str) -> Steps[Value | None]:
         """Return the value that a key had in a version, or None if that version is a delete.
@@ -609,19 +588,11 @@ class Operations:
             ConditionFailedError: the key has another version than `if_match`.
         """
         key = to_key(key)
-        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=True)  # it can push its version out
-        headers = {"Content-Type": JSON, **_build_conditions(if_match, effective_key, if_absent=if_absent)}
-        call = Call(
-            method="POST",
-            target="/history/revert",
-            headers=build_headers(headers),
-            body=encode_json(key, {"key": key, "version": to_str("version", version)}),
-            is_write=True,
-            idempotent=effective_key is not None,
-            window=_build_window(effective_key),
-            parse=_parse_written,
-        )
-        return self._track([Put(key, None)], self._run_on_key(key, call))
+        body = encode_json(key, {"key": key, "version": to_str("version", version)})
+        # A revert needs an idempotency key, because its first attempt can push `version` out of the history.
+        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=True)
+        call = _build_write("POST", "/history/revert", _parse_written, body, effective_key, if_match, if_absent)
+        return self._tracker.track([Put(key, None)], self._retrier.run(call))
 
     # --- the node -----------------------------------------------------------------------------------------------------
 
@@ -629,7 +600,7 @@ class Operations:
         """Return the health of the node, even if it is unhealthy."""
 
         def parse(response: ReceivedResponse) -> Health:
-            if get_media_type(response) != JSON:  # an unhealthy node returns 503, but not with a problem
+            if get_media_type(response) != JSON:  # an unhealthy node sends its health as JSON, with status 503
                 raise_for_status(response)
             return parse_json(response, Health)
 
@@ -666,20 +637,17 @@ class Operations:
 
     # ------------------------------------------------------------------------------------------------------------------
 
-    def _track(self, operations: Sequence[Operation], steps: Steps[T], *, from_store: bool = True) -> Steps[T]:
-        return steps if self._near_cache is None else self._near_cache.track(operations, steps, from_store=from_store)
-
     def _read_near(self, keys: Iterable[str], min_version: str, wait_s: float) -> Steps[dict[str, Value | None]]:
         """Return the values of the keys that the near cache covers, unless they are too old for the caller."""
-        near, seen = self._near_cache, self._seen_versions
+        near = self._near_cache
         if near is None or not (covered := [key for key in keys if key.startswith(near.prefixes)]):
             return {}
         values = yield from near.read(covered, wait_s)
         for key, value in list(values.items()):
-            if needs_single_read(value, max(min_version, seen.newest(key))):
+            if needs_single_read(value, max(min_version, self._tracker.get_newest_version(key))):
                 del values[key]
             elif value is not None:
-                seen.record(key, value.version)
+                self._tracker.record_version(key, value.version)
         return values
 
     def _get_near(
@@ -691,31 +659,12 @@ class Operations:
         value, known = values[key], if_none_match.version if isinstance(if_none_match, Value) else if_none_match
         return if_none_match if value is not None and value.version == known else value
 
-    def _run_on_key(self, key: str, call: Call[T], attempts: RetryState | None = None) -> Steps[T]:
-        steps = self._retrier.run(call, attempts)
-        return self._record_version(key, steps) if self._seen_versions.max_keys else steps
-
-    def _record_version(self, key: str, steps: Steps[T]) -> Steps[T]:
-        try:
-            result = yield from steps
-        except (ConditionFailedError, ValueGoneError) as error:
-            if error.version is not None:
-                self._seen_versions.record(key, error.version)  # the next read must see it
-            raise
-        if result is not None:
-            version = result.version if isinstance(result, Value | Written) else to_str("if_none_match", result)
-            self._seen_versions.record(key, version)
-        return result
-
     def _run_many(
         self, operations: Mapping[str, Get | Put | Delete], ack: Ack | None, *, from_store: bool = False
     ) -> Steps[dict[str, Any]]:
         results = yield from self.batch(operations.values(), ack=ack, from_store=from_store)
         if errors := [result for result in results if isinstance(result, KvcoreError)]:
-            error = errors[0]
-            if isinstance(error, UnavailableError):
-                error = error.after(may_have_applied=any(map(_may_have_applied, results)))
-            raise error
+            raise errors[0].after(may_have_applied=any(map(_may_have_applied, results)))
         return dict(zip(operations, results, strict=True))
 
     def _build_get_call(
@@ -723,7 +672,7 @@ class Operations:
     ) -> Call[Any]:
         # The key is in the query, because proxies change paths: they merge slashes and resolve dots.
         target = f"/raw?key={percent_encode('key', key)}"
-        newest = self._seen_versions.newest(key)
+        newest = self._tracker.get_newest_version(key)
         if min_version is not None:
             newest = max(to_str("min_version", min_version), newest)
         if newest:
@@ -744,48 +693,71 @@ class Operations:
             wait_s=wait_s,
         )
 
-    def _write(
-        self, method: str, target: str, headers: dict[str, str | None], operation: Put | Delete, ack: Ack | None
-    ) -> Steps[Written]:
-        body, if_absent = (operation.value, operation.if_absent) if isinstance(operation, Put) else (None, False)
+    def _put_or_delete(self, method: str, target: str, operation: Put | Delete, ack: Ack | None) -> Steps[Written]:
+        body, media_type, if_absent = None, None, False
+        if isinstance(operation, Put):
+            body, media_type, if_absent = operation.value, operation.media_type, operation.if_absent
         is_conditional = if_absent or operation.if_match is not None
-        if is_conditional or operation.idempotency_key is not None:
-            headers |= _build_conditions(operation.if_match, operation.idempotency_key, if_absent=if_absent)
         join = Join(operation, "conditional" if is_conditional else "write", to_optional_str("ack", ack))
-        call = Call(
-            method=method,
-            target=target,
-            headers=build_headers(headers),
-            body=body,
-            is_write=True,
-            idempotent=not is_conditional or operation.idempotency_key is not None,
-            window=_build_window(operation.idempotency_key) if is_conditional else None,
-            parse=_parse_written,
-            join=join if len(body or b"") <= _MAX_JOINED_BODY_BYTES else None,
+        call = _build_write(
+            method,
+            target,
+            _parse_written,
+            body,
+            operation.idempotency_key,
+            operation.if_match,
+            if_absent,
+            media_type=media_type,
+            needs_key=is_conditional,
+            join=join,
         )
-        return self._track([operation], self._run_on_key(operation.key, call))
+        return self._tracker.track((operation,), self._retrier.run(call))
 
     def _patch(self, patch: Patch, idempotency_key: str | bool) -> Steps[Value]:
-        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=True)
+        key = _resolve_idempotency_key(idempotency_key, is_needed=True)
         members = build_patch(patch)
         body = encode_json(patch.key, {"data": {"key": patch.key, **members}})
-        patch = replace(patch, idempotency_key=effective_key)
-        if isinstance(patch, Merge):
-            patch = replace(patch, patch=members["merge"])  # the caller may change its object meanwhile
+        patch = replace(patch, idempotency_key=key)
+        if isinstance(patch, Merge):  # keep the encoded patch, because the caller may change its object meanwhile
+            patch = replace(patch, patch=members["merge"])
         if_absent = not isinstance(patch, Expire) and patch.if_absent
-        headers = {"Content-Type": JSON, **_build_conditions(patch.if_match, effective_key, if_absent=if_absent)}
-        call = Call(
-            method="PATCH",
-            target="/kv",
-            headers=build_headers(headers),
-            body=body,
-            is_write=True,
-            idempotent=effective_key is not None,
-            window=_build_window(effective_key),
-            parse=_parse_patched_value,
-            join=Join(patch, "conditional") if len(body) <= _MAX_JOINED_BODY_BYTES else None,
-        )
-        return self._track([patch], self._run_on_key(patch.key, call))
+        join = Join(patch, "conditional")
+        call = _build_write("PATCH", "/kv", _parse_patched_value, body, key, patch.if_match, if_absent, join=join)
+        return self._tracker.track((patch,), self._retrier.run(call))
+
+
+def _build_write(
+    method: str,
+    target: str,
+    parse: Callable[[ReceivedResponse], T],
+    body: bytes | None,
+    idempotency_key: str | None,
+    if_match: str | None = None,
+    if_absent: bool = False,
+    *,
+    media_type: str | None = JSON,
+    needs_key: bool = True,
+    join: Join | None = None,
+) -> Call[T]:
+    """Return the request for a write. `needs_key`: repeating the write is safe only with an idempotency key."""
+    headers = {} if body is None else {"Content-Type": media_type}
+    if if_match is not None:
+        headers["If-Match"] = "*" if if_match == "*" else f'"{to_str("if_match", if_match)}"'
+    if if_absent:
+        headers["If-None-Match"] = "*"
+    if idempotency_key is not None:
+        headers["Idempotency-Key"] = idempotency_key
+    return Call(
+        method=method,
+        target=target,
+        headers=build_headers(headers),
+        body=body,
+        is_write=True,
+        idempotent=not needs_key or idempotency_key is not None,
+        window=RetryWindow() if idempotency_key and is_short_lived(idempotency_key) else None,
+        parse=parse,
+        join=join if len(body or b"") <= _MAX_JOINED_BODY_BYTES else None,
+    )
 
 
 def _parse_value(response: ReceivedResponse) -> Value | None:
@@ -824,7 +796,7 @@ def _parse_patched_value(response: ReceivedResponse) -> Value:
 
 def _check_deletion_id(deletion_id: str) -> str:
     deletion_id = to_str("deletion_id", deletion_id)
-    if not is_version(deletion_id):  # and could be another path
+    if not is_version(deletion_id):  # other text, such as "..", could name another path
         raise RequestError(f"{deletion_id!r} is not the id of a deletion, which has 24 hex digits")
     return deletion_id
 
@@ -836,23 +808,10 @@ def _to_keys(keys: Iterable[str]) -> Iterable[str]:
 
 
 def _may_have_applied(result: Result) -> bool:
-    return result.outcome == "unknown" if isinstance(result, UnavailableError) else isinstance(result, Written)
-
-
-def _build_conditions(if_match: str | None, idempotency_key: str | None, *, if_absent: bool) -> dict[str, str | None]:
-    if_match = to_optional_str("if_match", if_match)
-    return {
-        "If-Match": if_match if if_match in (None, "*") else f'"{if_match}"',
-        "If-None-Match": "*" if if_absent else None,
-        "Idempotency-Key": idempotency_key,
-    }
-
-
-def _build_window(idempotency_key: str | None) -> RetryWindow | None:
-    return RetryWindow() if is_short_lived(idempotency_key) else None
+    return result.outcome == "unknown" if isinstance(result, KvcoreError) else isinstance(result, Written)
 
 
 def _resolve_idempotency_key(idempotency_key: str | bool, *, is_needed: bool) -> str | None:
-    if idempotency_key is not True and not isinstance(from_numpy(idempotency_key), bool | None):
+    if idempotency_key is not True and not isinstance(idempotency_key, bool | None):
         return to_str("idempotency_key", idempotency_key)
     return generate_idempotency_key() if idempotency_key and is_needed else None

@@ -19,7 +19,8 @@ class PerProcess(Generic[T]):
 
     def __init__(self, create: Callable[[], T]) -> None:
         self._create = create
-        # A child keeps the values of its parent. Closing them could wait for a lock, or change the parent's event loop.
+        # A child keeps the values of its parent, and never uses them. If it finalized them, it could wait for a lock
+        # that another thread held during the fork, or remove sockets from the selector of the parent's event loop.
         self._values: dict[int, T] = {}
 
     def get(self) -> T:
@@ -28,3 +29,7 @@ class PerProcess(Generic[T]):
             return self._values[os.getpid()]
         except KeyError:
             return self._values.setdefault(os.getpid(), self._create())
+
+    def pop(self) -> T | None:
+        """Remove and return the value of this process, if there is one. The next `get` creates another."""
+        return self._values.pop(os.getpid(), None)

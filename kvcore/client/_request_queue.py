@@ -25,16 +25,13 @@ __all__ = ("Group", "RequestQueue", "Waiter")
 
 _MAX_OPERATIONS: Final = 250
 _MAX_BYTES: Final = 256 << 10
-"""The limits of a joined batch.
-
-They are far below those of a node, which can start on one while the next is on its way.
-"""
+"""The limits of a joined batch. They are low, so that a node can work on one batch while the next is on its way."""
 _SHARED_REFUSALS: Final = (401, 429)
-"""Each call would get these statuses alone too."""
+"""If a batch is refused with one of these statuses, each of its calls would be refused alone too."""
 
 
 class Waiter(msgspec.Struct, eq=False):
-    """An attempt of a call. `future` is for the dispatcher to wake the caller; it is done if the caller has left."""
+    """An attempt that waits. The dispatcher wakes its caller through `future`, which is done once the caller leaves."""
 
     attempt: Attempt
     deadline_at: float
@@ -48,35 +45,24 @@ class Waiter(msgspec.Struct, eq=False):
         return min(self.attempt.timeout_s, deadline_s), deadline_s
 
 
-class Group:
-    """The calls that share one request. A single call sends its own request."""
+class Group(msgspec.Struct, eq=False):
+    """The calls that share one request. A group of one call sends that call's own request instead of a batch."""
 
-    __slots__ = (
-        "_joins",
-        "_operations",
-        "deadline_at",
-        "has_reply",
-        "has_sender",
-        "queue_key",
-        "remaining",
-        "task",
-        "waiters",
-    )
-
-    def __init__(self, queue_key: Hashable) -> None:
-        self.queue_key = queue_key
-        self.waiters: list[Waiter] = []
-        self.remaining = 0
-        self.has_reply = False
-        self.deadline_at = 0.0
-        self.task: Any = None
-        self.has_sender = False
+    queue_key: Hashable
+    waiters: list[Waiter] = []
+    remaining: int = 0
+    has_reply: bool = False
+    has_sender: bool = False
+    deadline_at: float = 0.0
+    task: Any = None
+    _joins: list[Join] = []
+    _operations: list[Any] = []
 
     def build_batch(self) -> Call[ReceivedResponse] | None:
         """Return the request of the joined calls, or None if one of them is invalid.
 
-        Reads of one key share an operation. Increments of one key do not: each keeps its own idempotency key, so it
-        counts once, whichever calls share its retry.
+        Reads of one key share an operation. Increments of one key do not: each increment keeps its own
+        idempotency key, so that it counts once even if its retry is joined with other calls.
         """
         joins = self._joins = cast("list[Join]", [waiter.attempt.call.join for waiter in self.waiters])
         self._operations = [join.operation for join in joins]
@@ -106,7 +92,7 @@ class Group:
                 return list(map(_get_reply, self._joins, results))
         if isinstance(reply, KvcoreError):
             return [copy_error(reply) for _ in self.waiters]
-        # A refused batch has changed nothing. Its cause may be a single call, or a limit for batches.
+        # A refused batch has changed nothing. The cause may be one call or a limit on batches, so send each call alone.
         is_refused = reply is None or (400 <= reply.status < 500 and reply.status not in _SHARED_REFUSALS)
         return [SEND_ALONE if is_refused else reply] * len(self.waiters)
 
@@ -120,10 +106,10 @@ def _get_reply(join: Join, result: object) -> object:
 
 
 class RequestQueue:
-    """Limits requests in progress to `max_requests`, and those of joinable calls to `max_joinable` of each kind.
+    """Allows `max_requests` requests in progress, and among them `max_joinable` for each kind of joinable call.
 
-    Only calls of one kind are joined, so a cached read never waits for a write, and an accepted write never for the
-    store.
+    Only calls of one kind are joined, so a cached read never waits for a write, and an accepted write never waits
+    for the store.
     """
 
     def __init__(self, max_requests: int, max_joinable: int) -> None:
@@ -179,8 +165,8 @@ class RequestQueue:
     def abandon(self, waiter: Waiter, group: Group) -> None:
         """Note that a caller has left a batch that has no reply yet.
 
-        The connection stays open for the others, so the node may still apply its write. Later writes of the key wait
-        until the request has ended, or the abandoned write could undo them.
+        The connection stays open for the other callers, so the node may still apply the abandoned write. Later writes
+        of its key wait until the request has ended, because the abandoned write could otherwise overwrite them.
         """
         call = waiter.attempt.call
         if call.is_write and call.join is not None and group in self._active:
@@ -192,7 +178,7 @@ class RequestQueue:
             self._max_operations = max(min(self._max_operations, len(group.waiters) // 2), 2)
 
     def _could_be_undone(self, attempt: Attempt) -> bool:
-        """Return True if an attempt may write an abandoned key. Only a joinable call tells its key."""
+        """Return True if an attempt may write an abandoned key. A call that cannot be joined may write any key."""
         if not attempt.call.is_write or attempt.is_urgent:
             return False
         join = attempt.call.join

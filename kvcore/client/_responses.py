@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from datetime import datetime
-from threading import RLock
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from kvcore.client._endpoint import Endpoint
-from kvcore.client._per_process import PerProcess
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import VERSION_PATTERN
 from kvcore.wire.decoding import json_decoder
@@ -20,7 +17,6 @@ from kvcore.wire.problems import Problem, build_error
 
 __all__ = (
     "ReceivedResponse",
-    "SeenVersions",
     "get_media_type",
     "get_version",
     "has_problem",
@@ -44,29 +40,6 @@ class ReceivedResponse(msgspec.Struct, frozen=True):
     headers: Mapping[str, str]
     body: bytes
     endpoint: Endpoint
-
-
-class SeenVersions:
-    """The newest known versions of the keys that a session used last."""
-
-    def __init__(self, max_keys: int) -> None:
-        self.max_keys = max_keys
-        self._versions: OrderedDict[str, str] = OrderedDict()
-        self._lock = PerProcess(RLock)  # a signal handler may use the client too
-
-    def record(self, key: str, version: str) -> None:
-        """Remember a version, unless a newer one is known."""
-        if not self.max_keys:
-            return
-        with self._lock.get():
-            self._versions[key] = max(version, self._versions.get(key, ""))
-            self._versions.move_to_end(key)
-            if len(self._versions) > self.max_keys:
-                self._versions.popitem(last=False)
-
-    def newest(self, key: str) -> str:
-        """Return the newest known version of a key, or an empty string."""
-        return self._versions.get(key, "")
 
 
 def json_parser(type_: type[T]) -> Callable[[ReceivedResponse], T]:
@@ -110,14 +83,15 @@ def _explain(problem: Problem, endpoint: Endpoint) -> str | None:
     if name in ("no-such-resource", "method-not-allowed"):
         hint = f"; if the node is not mounted at {endpoint.base.path}, remove that from the URL"
         return f"{endpoint.url}: {problem.detail}{hint if endpoint.base.path else ''}"
-    # A node takes a path below /kv for a key, and refuses an unknown path to a token with prefixes.
+    # A wrong path in the URL can cause these problems too: a node treats any path below /kv as a key, and responds
+    # with 403 instead of 404 to a token that is limited to prefixes.
     if name in ("invalid-request", "forbidden") and endpoint.base.path:
         return f"{endpoint.url}: {problem.detail}"
     return None
 
 
 def has_problem(response: ReceivedResponse, name: str) -> bool:
-    """Return True if a response is this problem.
+    """Return True if a response is the problem with this name.
 
     Raises:
         RequestError, UnavailableError: the response is an error, but not from a node.
@@ -137,7 +111,8 @@ def unexpected_response_error(response: ReceivedResponse) -> KvcoreError:
     message = f"{response.endpoint.url} responded with {response.status}, but not as kvcore does; {hint}"
     if response.status >= 500:
         return UnavailableError(message, retry_after_s=parse_retry_after(response))
-    return RequestError(message)
+    error = RequestError(message)
+    return error.with_outcome("unknown") if response.status < 300 else error  # it may be a damaged success
 
 
 def get_media_type(response: ReceivedResponse) -> str:

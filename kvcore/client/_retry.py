@@ -1,4 +1,12 @@
-"""Operations without I/O, which both clients share, and how they retry requests."""
+"""Operations without I/O, which both clients share, and the rules for their retries and outcomes.
+
+A refusal tells the caller that nothing was changed, so it must hold for the whole call. For example, a node applies a
+write, the response is lost, the token expires, and the retry gets 401. Reporting that 401 would be wrong. So every
+write follows these rules:
+
+* If an earlier *attempt* may have been applied, the outcome is "unknown". See `cover_attempts`.
+* If an earlier *part* of the call was sent, such as a page of a deletion, the outcome is "unknown". See `run_part`.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +47,7 @@ __all__ = (
     "Wait",
     "async_method",
     "backoff_s",
+    "cover_attempts",
     "sync_method",
 )
 
@@ -49,7 +58,7 @@ T_co = TypeVar("T_co", covariant=True)
 MAX_ATTEMPT_S: Final = 1e6
 """Sockets and timers refuse infinity, so no attempt waits longer than this."""
 _NODE_BYTES_PER_S: Final = 2 << 20
-"""How fast a busy node checks and stores a large body. Sending it again too early would only add to its work."""
+"""How fast a busy node checks and stores a large body. An earlier retry would only add to the node's work."""
 
 
 class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -80,10 +89,7 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Join(msgspec.Struct, frozen=True):
-    """A call as an operation of a batch.
-
-    Calls can share a batch if they have the same `kind`, `ack` and `from_store`.
-    """
+    """A call as an operation of a batch. Calls with the same `kind`, `ack` and `from_store` can share a batch."""
 
     operation: Any
     kind: Literal["read", "write", "conditional"]
@@ -95,8 +101,8 @@ class Join(msgspec.Struct, frozen=True):
 class RetryWindow:
     """The time in which a request with a short-lived idempotency key is safe to repeat.
 
-    It counts from the first attempt that may have been applied. It also asks the wall clock, because the monotonic one
-    stops while the machine sleeps.
+    The window starts with the first attempt that may have been applied. It is measured on the wall clock too, because
+    the monotonic clock stops while the machine sleeps.
     """
 
     def __init__(self) -> None:
@@ -123,9 +129,10 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
     """A request. `parse` returns the result from the response, or raises the error in the response.
 
     `is_write`: the request can change something. `idempotent`: sending it twice has the same effect as sending it once.
-    `no_retry`: never send it again. `wait_s`: how long the node may wait before it responds.
-    `is_long_poll`: it waits for a change, so it does not count against the connections of the client.
-    `window`: it has a short-lived idempotency key. Calls with the same keys share their window.
+    `no_retry`: the request is never sent again. `wait_s`: how long the node may wait before it responds.
+    `is_long_poll`: the request waits for a change, so it does not count towards `max_connections`.
+    `join`: the same call as an operation, if the call can share a batch with others.
+    `window`: set if the request has a short-lived idempotency key. Requests with the same keys share one window.
     """
 
     method: str
@@ -145,9 +152,8 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
 class Attempt(msgspec.Struct, frozen=True):
     """A request to send now.
 
-    It may wait `timeout_s` for the node, and `deadline_s` including the wait for a connection.
-
-    `is_urgent`: it does not queue behind the other calls of the client.
+    `timeout_s` limits each wait for the node. `deadline_s` limits the whole attempt, with its wait for a connection.
+    `is_urgent`: the attempt does not queue behind the other calls of the client.
     """
 
     call: Call[object]
@@ -164,13 +170,14 @@ class Wait(msgspec.Struct, frozen=True):
 
 
 Steps = Generator[Attempt | Wait | float, Any, T]
-"""An operation without I/O. It yields waits, pauses in seconds, and attempts, which get a response or an error.
+"""An operation without I/O. It yields an `Attempt`, a `Wait`, or a pause in seconds, and the client carries that out.
 
-An attempt that was joined with others gets its result from the batch instead of a response, or `SEND_ALONE`.
+The reply to an attempt is its response. If the attempt was joined with others, the reply is its result from the batch,
+or `SEND_ALONE`. If the attempt fails, the client throws the error into the generator.
 """
 
 SEND_ALONE: Final = object()
-"""The batch has not done the operation, or has no usable result for it."""
+"""The reply that tells a joined call to send its own request: the batch was refused, or its result is not usable."""
 
 
 class RetryState:
@@ -193,7 +200,7 @@ class RetryState:
         return self._clock() - self._started_at
 
     def next_attempt(self, call: Call[object]) -> Attempt:
-        """Return an attempt of this call, or of one that shares its time.
+        """Return an attempt of `call`, which may differ from the first call, but counts towards the same limits.
 
         Raises:
             UnavailableError: the window has closed, for example while the process was stopped.
@@ -219,9 +226,7 @@ class RetryState:
         Raises:
             UnavailableError: there must not be another attempt. `outcome` covers all attempts.
         """
-        if not self._call.is_write:
-            error = error.with_outcome("not-applied")
-        error = error.after(may_have_applied=self.may_have_applied)
+        error = cover_attempts(error, is_write=self._call.is_write, may_have_applied=self.may_have_applied)
         self.may_have_applied = error.outcome == "unknown"
         window = self._call.window
         if window is not None and self.may_have_applied:
@@ -238,6 +243,25 @@ class RetryState:
         ):
             raise error
         return delay_s
+
+
+def cover_attempts(result: T, *, is_write: bool, may_have_applied: bool) -> T | UnavailableError:
+    """Return what to report for an operation, given the result or the error of its last attempt.
+
+    `may_have_applied`: an earlier attempt of the operation has an unknown outcome.
+    """
+    if not isinstance(result, KvcoreError):
+        return result
+    if not is_write:
+        return result.with_outcome("not-applied") if result.outcome == "unknown" else result
+    # The store gives these two errors to all attempts with the same idempotency key, so they are final.
+    if not may_have_applied or isinstance(result, ConditionFailedError | ValueGoneError):
+        return result
+    if isinstance(result, UnavailableError):
+        return result.with_outcome("unknown")
+    unknown = UnavailableError(f"an attempt failed, and its retry was refused: {result}", outcome="unknown")
+    unknown.__cause__ = result
+    return unknown
 
 
 def backoff_s(retries: Retries, failures: int, retry_after_s: float) -> float:
@@ -259,7 +283,7 @@ class Retrier:
         self._clock = clock
 
     def with_retries(self, retries: Retries, *, is_urgent: bool = False) -> Retrier:
-        """Return a copy with other limits. It checks the URL unless this one already has."""
+        """Return a copy with other limits. The copy checks the URL, unless that check has already succeeded."""
         return Retrier(retries, self._clock, self._url_check, is_urgent=is_urgent)
 
     def begin(self, call: Call[object], *, extra_s: float = 0.0) -> RetryState:
@@ -267,7 +291,7 @@ class Retrier:
         return RetryState(call, self._retries, self._clock, extra_s, self._is_urgent)
 
     def run(self, call: Call[T], attempts: RetryState | None = None) -> Steps[T]:
-        """Return the result of a call. It can share the attempts of an earlier call.
+        """Return the result of a call. Pass `attempts` to continue counting, or to look at the attempts afterwards.
 
         Raises:
             KvcoreError: the last attempt failed.
@@ -284,21 +308,23 @@ class Retrier:
             except UnavailableError as error:
                 delay_s = attempts.next_delay_s(error)
             except KvcoreError as error:
-                # These two errors cover all attempts, which share an idempotency key. Others cover only the last.
-                if attempts.may_have_applied and not isinstance(error, ConditionFailedError | ValueGoneError):
-                    raise UnavailableError(f"an attempt failed, and its retry was refused: {error}") from error
-                raise
+                covered = cover_attempts(error, is_write=call.is_write, may_have_applied=attempts.may_have_applied)
+                raise covered from covered.__cause__
             yield delay_s
 
-    def run_part(self, call: Call[T], *, may_have_applied: bool) -> Steps[T]:
-        """Return the result of one of several calls. `may_have_applied`: an earlier one may have changed something."""
+    def run_part(self, call: Call[T], *, is_first: bool) -> Steps[T]:
+        """Return the result of one of the requests that make up a call.
+
+        An earlier part counts as applied even if it has reported no change, because the change may have been made by
+        an attempt whose response was lost.
+        """
         try:
             return (yield from self.run(call))
         except KvcoreError as error:
-            raise error.after(may_have_applied=may_have_applied) from None
+            raise error.after(may_have_applied=call.is_write and not is_first) from None
 
     def check_url(self, attempts: RetryState) -> Steps[None]:
-        """Raise RequestError if the URL is that of the keys, or UnavailableError if that cannot be checked now."""
+        """Raise RequestError if the URL wrongly ends in /kv, or UnavailableError if the node cannot be asked now."""
         if (check := self._url_check) is not None:
             try:
                 check.parse((yield attempts.next_attempt(check)))

@@ -19,7 +19,7 @@ __all__ = ("TlsContext", "get_default_context")
 class TlsContext(ssl.SSLContext):
     """An `ssl_context` from PEM files. When you replace a file, new connections use it within a second.
 
-    `ca_file`: the authorities to trust. By default, those of a client without `ssl_context`.
+    `ca_file`: the authorities to trust. By default, SSL_CERT_FILE, SSL_CERT_DIR or the list of certifi.
     `cert_file`: the client certificate, followed by its intermediate certificates.
     `key_file`: its private key, without a password. By default, the key is in `cert_file`.
 
@@ -44,7 +44,7 @@ class TlsContext(ssl.SSLContext):
         if key_file and not cert_file:
             raise SettingsError("a client key needs its certificate: name that file too")
         files = [os.fspath(file) if file else None for file in (ca_file, cert_file, key_file)]
-        # OpenSSL cannot forget a CA, and a failed load would break a context. So each change makes a new one.
+        # Each change creates a new context, because OpenSSL cannot remove a CA, and a failed load breaks a context.
         self._current = ReloadedFiles(filter(None, files), partial(_create_context, *files))
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvcore.client._arguments import build_query, to_int, to_str, to_whole_seconds
 from kvcore.client._responses import ReceivedResponse, json_parser, parse_retry_after
-from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retries, Steps, backoff_s
+from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retries, Steps, backoff_s, cover_attempts
 from kvcore.errors import RequestError, UnavailableError
 from kvcore.wire.changes import ChangePage
 
@@ -55,7 +55,8 @@ class Watch:
         self._wait_s = wait_s
         self._on_retry = on_retry
         self._started = False
-        # The first request must not wait: if a long poll for "now" failed, the next "now" would be later.
+        # The first request does not wait, so that it quickly turns "now" into a cursor. If a long poll for "now"
+        # failed, its retry would start at a later "now", and miss the changes in between.
         self._caught_up = False
 
     def next_page(self) -> Steps[ChangePage]:
@@ -86,4 +87,4 @@ class Watch:
             # Once the URL has worked, 404 is from a proxy without nodes, or from a node that is not upgraded yet.
             if response.status in (408, 429) or (response.status == 404 and self._started):
                 raise UnavailableError(str(error), retry_after_s=parse_retry_after(response)) from error
-            raise
+            raise cover_attempts(error, is_write=False, may_have_applied=False) from None

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from ipaddress import ip_address
 from typing import Final
+from urllib.parse import urlsplit
 
 __all__ = (
     "CLIENT_CERT_VARIABLE",
@@ -17,6 +18,7 @@ __all__ = (
     "SETTING_PREFIX",
     "TOKEN_VARIABLE",
     "URL_VARIABLE",
+    "complete_url",
     "decode_text",
     "get_kvcore_variables",
     "get_variable_name",
@@ -28,9 +30,9 @@ SETTING_PREFIX: Final = "KVCORE_"
 CONFIG_VARIABLE: Final = "KVCORE_CONFIG"
 """The configuration file of a node or worker."""
 URL_VARIABLE: Final = "KVCORE_URL"
-"""The URL of the node that `kvctl` uses."""
+"""The URL of the node that `kvctl` and the Python client use."""
 TOKEN_VARIABLE: Final = "KVCORE_TOKEN"  # noqa: S105 - the name of a variable, not a token
-"""The token that `kvctl` sends."""
+"""The token for that node."""
 CLIENT_CERT_VARIABLE: Final = "KVCORE_CLIENT_CERT_FILE"
 """The file with the client certificate of `kvctl`."""
 CLIENT_KEY_VARIABLE: Final = "KVCORE_CLIENT_KEY_FILE"
@@ -59,6 +61,7 @@ NOT_SETTINGS: Final = (
 LOCAL_URL: Final = "http://127.0.0.1:8000"
 """The default URL of a node on this machine."""
 
+_ADDRESS: Final = re.compile(r"(?P<host>\[[^\]]+\]|[^:/]*)(?::(?P<port>[0-9]+))?(?P<path>/.*)?")
 _SERVICE_LINK: Final = re.compile(
     r"""KVCORE(?:_[A-Z0-9]+)*?_(?:
         SERVICE_HOST=.* | SERVICE_PORT(?:_[A-Z0-9_]+)?=\d*
@@ -88,6 +91,20 @@ def get_kvcore_variables(environment: Mapping[str, str]) -> dict[str, str]:
         if is_kvcore and (text := _unquote(environment[name])):
             variables.setdefault(name.upper(), text)
     return variables
+
+
+def complete_url(text: str) -> str:
+    """Return the URL for an address without a scheme, such as `host:9000`, `host` or `:9000`.
+
+    The default host and port are those of `kvctl serve`. The scheme is https for port 443, and http otherwise. Text
+    that is not such an address is returned unchanged.
+    """
+    match = _ADDRESS.fullmatch(f":{text}" if text.isdigit() else text)
+    if match is None or not (match["host"] or match["port"]):
+        return text
+    local = urlsplit(LOCAL_URL)
+    scheme = "https" if match["port"] == "443" else "http"
+    return f"{scheme}://{match['host'] or local.hostname}:{match['port'] or local.port}{match['path'] or ''}"
 
 
 def is_loopback(host: str) -> bool:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterator
+import json
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from secrets import token_hex
 from typing import Any, Final
 
+import httpx
 import pytest
 from django.core.cache import caches
 from django.core.cache.backends.base import BaseCache
@@ -15,13 +17,14 @@ from django.test import override_settings
 from litestar.stores.base import Store
 
 from deploy.servers.nodes import running_node
-from kvcore.client import Delete, Get, Put, Retries
-from kvcore.client._batch_operations import parse_results
+from kvcore.client import Retries
 from kvcore.contrib.django import KvcoreCache, SessionStore
 from kvcore.contrib.litestar import KvcoreStore
 from kvcore.errors import ForbiddenError, UnauthenticatedError, UnavailableError, ValueTooLargeError
 from tests.api.test_auth import format_token_entry
 from tests.support.adapters import set_up_django
+from tests.support.fake_node import failed_result
+from tests.support.intercepting_proxy import Forward, intercepting_proxy
 from tests.support.tokens import new_token
 
 TOKEN, READ_TOKEN = new_token(), new_token()
@@ -166,36 +169,34 @@ async def test_a_refused_value_is_reported_and_leaves_no_old_one(url: str, value
             assert await call(adapters, (kind, "get", (key,))) is None, case[:2]
 
 
-def fail_operations(kind: type[Get | Put | Delete]) -> Callable[..., Any]:
-    """Return a parser of batches in which such operations on the key "bad" have failed."""
-
-    def parse(operations: list[Any], *arguments: Any, **options: Any) -> list[Any]:
-        failure = UnavailableError("the store timed out", outcome="unknown")
-        return [
-            failure if isinstance(operation, kind) and operation.key.endswith(":bad") else result
-            for operation, result in zip(operations, parse_results(operations, *arguments, **options), strict=True)
-        ]
-
-    return parse
-
-
 @pytest.mark.parametrize(
     ("name", "kind", "left"),
     [
-        ("get_many", Get, dict.fromkeys(["large", "bad", "good"], "old")),
-        ("set_many", Put, {"good": "new"}),
-        ("delete_many", Delete, {}),
+        ("get_many", "get", dict.fromkeys(["large", "bad", "good"], "old")),
+        ("set_many", "put", {"good": "new"}),
+        ("delete_many", "delete", {}),
     ],
 )
-async def test_a_batch_that_fails_in_part_raises(
-    url: str, monkeypatch: pytest.MonkeyPatch, name: str, kind: type[Get | Put | Delete], left: dict[str, str]
-) -> None:
+async def test_a_batch_that_fails_in_part_raises(url: str, name: str, kind: str, left: dict[str, str]) -> None:
     """`set_many` deletes each key that it could not write, whatever the reason."""
     values = {"large": LARGE, "bad": "new", "good": "new"}
-    async with open_adapters(url, TOKEN, token_hex(8)) as adapters:
-        for case in add_async([("cache", name, (values,))]):
-            adapters["cache"].set_many(dict.fromkeys(values, "old"))
-            with monkeypatch.context() as patch:
-                patch.setattr("kvcore.client._batches.parse_results", fail_operations(kind))
+    is_failing = False
+
+    def fail_bad_key(request: httpx.Request, forward: Forward) -> httpx.Response:
+        response = forward()
+        if not (is_failing and request.url.path == "/batch" and response.is_success):
+            return response
+        results = response.json()["data"]
+        for index, operation in enumerate(json.loads(request.content)["operations"]):
+            if operation["op"] == kind and operation["key"].endswith(":bad"):
+                results[index] = failed_result(operation["key"], 503, "unavailable", outcome="unknown")
+        return httpx.Response(200, json={"data": results})
+
+    with intercepting_proxy(url, fail_bad_key) as proxy_url:
+        async with open_adapters(proxy_url, TOKEN, token_hex(8)) as adapters:
+            for case in add_async([("cache", name, (values,))]):
+                adapters["cache"].set_many(dict.fromkeys(values, "old"))
+                is_failing = True
                 assert isinstance(await call(adapters, case), UnavailableError)
-            assert adapters["cache"].get_many(values) == left
+                is_failing = False
+                assert adapters["cache"].get_many(values) == left

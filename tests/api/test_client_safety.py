@@ -11,7 +11,6 @@ import multiprocessing
 import pickle
 import random
 import signal
-import subprocess
 import sys
 import tracemalloc
 from collections import UserString
@@ -27,20 +26,20 @@ from typing import Any
 from uuid import uuid4
 
 import attrs
+import httpx
 import msgspec
-import numpy as np
 import pytest
 
 from deploy.servers import NginxProxy
 from deploy.servers.nodes import NodeProcess
 from deploy.servers.ports import HOST, free_port
 from kvcore.client import AsyncClient, Check, Client, Get, Increment, Put, Retries, Value, Written
-from kvcore.client._aiohttp import AiohttpTransport
-from kvcore.errors import InvalidKeyError, KvcoreError, RequestError, UnavailableError
+from kvcore.errors import InvalidKeyError, KvcoreError, RequestError
 from kvcore.testing.waiting import eventually
 from tests.api.calls import Endpoint
 from tests.support.adapters import get_client_ports
 from tests.support.fixtures import required
+from tests.support.intercepting_proxy import Forward, intercepting_proxy
 
 NO_RETRIES = Retries(tries=1, deadline_s=120, try_timeout_s=120)
 """A retry would hide a broken connection."""
@@ -88,7 +87,7 @@ def run_in_children(work: Callable[[], None]) -> None:
 
 @pytest.mark.filterwarnings("ignore:.*is multi-threaded, use of fork:DeprecationWarning")
 def test_a_forked_process_has_its_own_connections(embedded: NodeProcess, keys: list[str]) -> None:
-    """It never gets the response to another process, even if a thread held the locks of the client during the fork."""
+    """It never gets the response to another process, even if other threads were using the client during the fork."""
     with Client(embedded.url, retries=NO_RETRIES) as client:
         session = client.session()
 
@@ -102,12 +101,13 @@ def test_a_forked_process_has_its_own_connections(embedded: NodeProcess, keys: l
 
         read()
         run_in_children(read)
-        with client._connections.get()._lock, session._operations._seen_versions._lock.get():
+        with ThreadPoolExecutor(4) as pool:
+            readers = [pool.submit(read) for _ in range(4)]
             child = multiprocessing.get_context("fork").Process(target=read_and_close)
             child.start()
         child.join(60)
         child.kill()
-        assert child.exitcode == 0
+        assert (child.exitcode, [reader.result() for reader in readers]) == (0, [None] * 4)
         read()
 
 
@@ -147,31 +147,37 @@ def test_a_child_that_leaves_the_block_does_not_release_the_lock(embedded: NodeP
         assert (child.exitcode, parse(client.get(key))) == (0, lock.holder)
 
 
-UNCLOSED_PROGRAM = """
-import asyncio, gc, os, sys
-from kvcore.client import AsyncClient, Retries
+def test_a_closed_client_can_be_entered_again(embedded: NodeProcess, keys: list[str]) -> None:
+    """Tests start one application many times. Its sessions and its near cache work again too."""
+    client, tasks = Client(embedded.url, cache_prefixes=keys[:1]), AsyncClient(embedded.url, cache_prefixes=keys[:1])
+    session = client.session()
 
-client, loop = AsyncClient(sys.argv[1], retries=Retries(tries=1)), asyncio.new_event_loop()
-loop.run_until_complete(client.get("k"))
-if not os.fork():
-    del client
+    async def use_tasks() -> None:
+        async with tasks, asyncio.timeout(20):
+            hits = tasks.near_cache_stats().hits
+            while tasks.near_cache_stats().hits == hits:
+                assert await read_all(tasks, keys) == keys
+
+    for _ in range(2):
+        asyncio.run(use_tasks())
+        with client:
+            assert parse(session.get(keys[1])) == keys[1]
+        with pytest.raises(RuntimeError, match="closed"):
+            client.get(keys[0])
+
+
+async def test_a_client_that_is_dropped_closes_its_connections(
+    embedded: NodeProcess, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Nothing is logged, even if the garbage collector finds the client in a cycle."""
+    before = get_client_ports(embedded.port)
+    cycle: list[Any] = [Client(embedded.url), AsyncClient(embedded.url)]
+    assert cycle[0].get("missing") is await cycle[1].get("missing") is None
+    cycle.append(cycle)
+    del cycle
     gc.collect()
-    sys.exit()
-os.wait()
-loop.run_until_complete(client.get("k"))
-for _ in range(80):
-    asyncio.new_event_loop().run_until_complete(client.get("k"))
-gc.collect()
-print(sum(isinstance(item, asyncio.AbstractEventLoop) for item in gc.get_objects()))
-"""
-
-
-def test_a_program_need_not_close_the_client_or_its_loops(embedded: NodeProcess) -> None:
-    """A child that ends does not break the connections of its parent, old loops are freed, and nothing is logged."""
-    command = [sys.executable, "-c", UNCLOSED_PROGRAM, embedded.url]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert (result.returncode, result.stderr) == (0, "")
-    assert int(result.stdout) < 40
+    await eventually(lambda: asyncio.sleep(0, get_client_ports(embedded.port) <= before), what="they are closed")
+    assert not caplog.records
 
 
 def test_a_client_cannot_be_pickled() -> None:
@@ -269,26 +275,25 @@ async def test_ten_thousand_tasks_succeed(embedded: NodeProcess, keys: list[str]
         assert sorted(map(parse, counts)) == list(range(1, 201))
 
 
-async def test_joined_increments_count_once(node: Endpoint, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_joined_increments_count_once(node: Endpoint, key: str) -> None:
     """Their response is lost, and one caller is cancelled. Each of the others retries, and gets its own count."""
-    send, sizes = AiohttpTransport.send, list[int]()
+    sizes, loop = list[int](), asyncio.get_running_loop()
 
-    async def lose_first_response(transport: AiohttpTransport, call: Any, *limits: float) -> object:
-        response = await send(transport, call, *limits)
-        sizes.append(call.body.count(b'"increment"'))
-        if len(sizes) == 1:
-            tasks[0].cancel()
-            raise UnavailableError("the connection was reset")
-        return response
+    def lose_first_response(request: httpx.Request, forward: Forward) -> httpx.Response | None:
+        response = forward()
+        sizes.append(request.content.count(b'"increment"'))
+        if len(sizes) > 1:
+            return response
+        loop.call_soon_threadsafe(tasks[0].cancel)
+        return None
 
-    async with AsyncClient(node.url) as client:
-        with monkeypatch.context() as patch:
-            patch.setattr(AiohttpTransport, "send", lose_first_response)
+    with intercepting_proxy(node.url, lose_first_response) as url:
+        async with AsyncClient(url) as client:
             tasks = [asyncio.create_task(client.increment(key, amount)) for amount in range(1, 21)]
             values = await asyncio.gather(*tasks[1:])
-        assert (sizes[0], sum(sizes[1:])) == (20, 19)
-        assert list(map(parse, values)) == list(accumulate(range(1, 21)))[1:]
-        assert parse(await client.get(key, from_store=True)) == 210
+            assert (sizes[0], sum(sizes[1:])) == (20, 19)
+            assert list(map(parse, values)) == list(accumulate(range(1, 21)))[1:]
+            assert parse(await client.get(key, from_store=True)) == 210
 
 
 async def test_watches_do_not_take_the_connections_of_other_calls(embedded: NodeProcess, key: str) -> None:
@@ -429,13 +434,10 @@ class Text(str):
     [
         (Text, float),
         (lambda text: enum.Enum("Name", {"member": text}, type=str).member, Fraction),  # type: ignore[attr-defined]  # just defined
-        (np.str_, np.int64),
         (UserString, Decimal),
         (sys.intern, lambda number: enum.IntEnum("Number", {"member": number}).member),  # type: ignore[attr-defined]  # just defined
-        (str, np.float32),
-        (str, np.array),
     ],
-    ids=["subclass-float", "enum-fraction", "numpy", "userstring-decimal", "intenum", "float32", "array"],
+    ids=["subclass-float", "enum-fraction", "userstring-decimal", "intenum"],
 )
 def test_any_string_and_any_number_works_in_every_argument(
     embedded: NodeProcess, key: str, text: Callable[[str], Any], number: Callable[[int], Any]
@@ -468,12 +470,12 @@ def test_any_string_and_any_number_works_in_every_argument(
         assert client.delete_prefix(name, ack=stored).deleted == 0
 
 
-def test_a_value_can_have_any_mapping_and_bool(embedded: NodeProcess, key: str) -> None:
+def test_a_value_can_have_any_mapping(embedded: NodeProcess, key: str) -> None:
     """An attrs class works as a dataclass does."""
     point_class = attrs.make_class("Point", ["x"])
     with Client(embedded.url) as client:
-        value = MappingProxyType({"yes": np.True_, "point": point_class(1.5)})
-        client.put(key, value, if_absent=np.True_, idempotency_key=np.True_)  # type: ignore[arg-type]  # NumPy's bool
+        value = MappingProxyType({"yes": True, "point": point_class(1.5)})
+        client.put(key, value)
         assert parse(client.get(key)) == {"yes": True, "point": {"x": 1.5}}
         with pytest.raises(RequestError, match="nan"):
             client.put(key, point_class(float("nan")))

@@ -10,6 +10,7 @@ from itertools import count
 from secrets import token_hex
 from typing import Any
 
+import httpx
 import pytest
 from litestar import Litestar, get
 from litestar.logging import LoggingConfig
@@ -23,11 +24,11 @@ from litestar.testing import TestClient
 from deploy.servers import RedisServers
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import AsyncClient
-from kvcore.client._aiohttp import AiohttpTransport
 from kvcore.contrib.litestar import KvcoreStore
-from kvcore.errors import UnavailableError, ValueGoneError
+from kvcore.errors import ValueGoneError
 from tests.api.calls import Endpoint
 from tests.support.adapters import get_client_ports, read_configuration
+from tests.support.intercepting_proxy import Forward, intercepting_proxy
 
 
 @pytest.fixture
@@ -128,20 +129,19 @@ async def test_a_renewal_undoes_no_other_write(store: KvcoreStore, monkeypatch: 
         assert (await store.get(key), await store.expires_in(key)) == expected
 
 
-async def test_a_renewal_survives_a_lost_request(store: KvcoreStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_renewal_survives_a_lost_request(embedded: NodeProcess) -> None:
     """The client repeats it with its idempotency key."""
-    send = AiohttpTransport.send
+    renewals = count()
 
-    async def lose_once(transport: AiohttpTransport, call: Any, *limits: float) -> Any:
-        if call.method != "PATCH":
-            return await send(transport, call, *limits)
-        monkeypatch.undo()
-        raise UnavailableError("connection lost", outcome="unknown")
+    def lose_once(request: httpx.Request, forward: Forward) -> httpx.Response | None:
+        return None if request.method == "PATCH" and not next(renewals) else forward()
 
-    await store.set("key", "value", expires_in=600)
-    monkeypatch.setattr(AiohttpTransport, "send", lose_once)
-    assert await store.get("key", renew_for=6000) == b"value"
-    assert await get_minutes(store, "key") == 100
+    with intercepting_proxy(embedded.url, lose_once) as url:
+        store = KvcoreStore(url, namespace=token_hex(8))
+        async with store:
+            await store.set("key", "value", expires_in=600)
+            assert await store.get("key", renew_for=6000) == b"value"
+            assert await get_minutes(store, "key") == 100
 
 
 async def test_a_renewal_needs_no_value(store: KvcoreStore, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,38 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import multiprocessing
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
-from msgspec.structs import replace
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
-from kvcore.client import AsyncClient, Client, Delete, Increment, NearCacheStats, Put, _near_cache
-from kvcore.client._aiohttp import AiohttpTransport
-from kvcore.client._near_memory import NearMemory
-from kvcore.client._urllib3 import Urllib3Transport
+from kvcore.client import AsyncClient, Client, NearCacheStats, _near_cache
 from kvcore.contrib.django import KvcoreCache
 from kvcore.contrib.litestar import KvcoreStore
 from kvcore.errors import (
     ConditionFailedError,
     SettingsError,
     UnauthenticatedError,
-    UnavailableError,
     VersionNotReachedError,
 )
 from tests.api.calls import Endpoint
 from tests.api.test_auth import format_token_entry
+from tests.support.intercepting_proxy import Forward, hide_changes, intercepting_proxy
 from tests.support.poison_node import PoisonNode
 from tests.support.tokens import new_token
 
@@ -88,76 +83,62 @@ def test_it_follows_the_writes_of_others(near: Client, other: Client, key: str) 
     assert other.near_cache_stats() == NearCacheStats()
 
 
-WRITES: dict[str, tuple[Callable[[Client, str], object], object]] = {
-    "put": (lambda client, key: client.put(key, 2), 2),
-    "delete": (lambda client, key: client.delete(key), None),
-    "increment": (lambda client, key: client.increment(key), 2),
-    "put_many": (lambda client, key: client.put_many({key: 2, "elsewhere/a": 0}), 2),
-    "delete_many": (lambda client, key: client.delete_many([key]), None),
-    "batch": (lambda client, key: client.batch(map(Increment, [key])), 2),
-    "transaction": (lambda client, key: client.transaction([Delete(key), Put(key, 2)]), 2),
-    "delete_prefix": (lambda client, key: client.delete_prefix(key[:-1]), None),
-    "session": (lambda client, key: client.session().put(key, 2), 2),
-}
-
-
 @pytest.fixture
-def without_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the feed report nothing, so that only the client's own calls can drop an entry."""
-    monkeypatch.setattr("kvcore.client._near_memory.NearMemory._apply_change", lambda *_: None)
+def deaf(node: Endpoint, key: str) -> Iterator[Client]:
+    """Provide a client whose follower gets no changes, so that only its own calls can drop an entry."""
+    with intercepting_proxy(node.url, hide_changes) as url, Client(url, cache_prefixes=[key]) as client:
+        yield client
 
 
-@pytest.mark.usefixtures("without_changes")
-@pytest.mark.parametrize("write", WRITES)
-def test_it_sees_its_own_writes_at_once(near: Client, key: str, write: str) -> None:
-    """This holds for each way to write."""
-    near.put(key, 1, ack="stored")
-    wait_for_hit(near, key, 1)
-    call, expected = WRITES[write]
-    call(near, key)
-    assert read(near, key) == expected
+def test_it_sees_its_own_writes_while_they_are_queued(deaf: Client, key: str) -> None:
+    """`test_client_writes.py` covers every kind of write, on a node without a queue."""
+    writes: list[tuple[Callable[[], object], object]] = [
+        (partial(deaf.put, key, 2), 2),
+        (partial(deaf.delete, key), None),
+        (partial(deaf.put_many, {key: 2}), 2),
+        (partial(deaf.delete_many, [key]), None),
+        (partial(deaf.delete_prefix, key[:-1]), None),
+    ]
+    for write, expected in writes:
+        deaf.put(key, 1, ack="stored")
+        wait_for_hit(deaf, key, 1)
+        write()
+        assert read(deaf, key) == expected
 
 
-@pytest.mark.usefixtures("without_changes")
-def test_it_never_goes_back_behind_another_read(near: Client, other: Client, key: str) -> None:
+def test_it_never_goes_back_behind_another_read(deaf: Client, other: Client, key: str) -> None:
     """A failed condition counts too, so that a loop of reads and conditional writes makes progress."""
     first = other.put(key, 1, ack="stored").version
-    wait_for_hit(near, key, 1)
+    wait_for_hit(deaf, key, 1)
     other.put(key, 2, ack="stored")
     with pytest.raises(ConditionFailedError):
-        near.put(key, 0, if_match=first)
-    assert read(near, key) == 2
-    bypasses: list[Callable[[str], object]] = [partial(near.get, from_store=True), near.head]
+        deaf.put(key, 0, if_match=first)
+    assert read(deaf, key) == 2
+    bypasses: list[Callable[[str], object]] = [partial(deaf.get, from_store=True), deaf.head]
     for number, bypass in enumerate(bypasses, start=3):
         other.put(key, number, ack="stored")
         bypass(key)
-        assert read(near, key) == number
-    value = near.get(key, min_version=other.put(key, 5).version)
+        assert read(deaf, key) == number
+    value = deaf.get(key, min_version=other.put(key, 5).version)
     assert value is not None
-    assert value.json() == read(near, key) == 5
-    assert near.get(key, if_none_match=value.version) == value.version
+    assert value.json() == read(deaf, key) == 5
+    assert deaf.get(key, if_none_match=value.version) == value.version
 
 
 @pytest.mark.parametrize("method", ["watch", "changes", "page"])
-def test_it_never_goes_back_behind_a_page(
-    near: Client, other: Client, key: str, method: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_it_never_goes_back_behind_a_page(deaf: Client, other: Client, key: str, method: str) -> None:
     """A watcher that reads the changed key must get the new value, even if the follower is slower."""
-    apply_page = NearMemory.apply_page
-    monkeypatch.setattr(
-        NearMemory, "apply_page", lambda self, feed, page, *at: apply_page(self, feed, replace(page, changes=[]), *at)
-    )
     other.put(key, 1, ack="stored")
-    wait_for_hit(near, key, 1)
+    wait_for_hit(deaf, key, 1)
     cursor = other.changes(key).cursor
     other.put(key, 2, ack="stored")
     if method == "watch":
-        next(near.watch(key, after=cursor))
+        next(deaf.watch(key, after=cursor))
     elif method == "changes":
-        near.changes(key, after=cursor, wait_s=20)
+        deaf.changes(key, after=cursor, wait_s=20)
     else:
-        near.page(key)
-    assert read(near, key) == 2
+        deaf.page(key)
+    assert read(deaf, key) == 2
 
 
 def test_it_stays_within_its_size(node: Endpoint, other: Client, key: str) -> None:
@@ -178,42 +159,45 @@ def test_it_stays_within_its_size(node: Endpoint, other: Client, key: str) -> No
 def test_threads_share_a_request(embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes the first reads of a new client."""
     monkeypatch.setattr(_near_cache, "_FIRST_POLL_WAIT_S", 30)  # for a busy machine
-    reads, send = [], Urllib3Transport.send
+    paths = []
 
-    def record(transport: Any, call: Any, *limits: float) -> Any:
-        reads.extend([] if call.is_long_poll else [call])
-        return send(transport, call, *limits)
+    def record(request: httpx.Request, forward: Forward) -> httpx.Response:
+        paths.append(request.url.path)
+        return forward()
 
-    monkeypatch.setattr(Urllib3Transport, "send", record)
-    with Client(embedded.url, cache_prefixes=[key]) as near, ThreadPoolExecutor(32) as pool:
+    with (
+        intercepting_proxy(embedded.url, record) as url,
+        Client(url, cache_prefixes=[key]) as near,
+        ThreadPoolExecutor(32) as pool,
+    ):
         assert list(pool.map(near.get, [key] * 32)) == [None] * 32
-    assert len(reads) == 1
+    assert [path for path in paths if path != "/changes"] == ["/raw"]
 
 
-async def test_tasks_share_a_request(embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tasks_share_a_request(embedded: NodeProcess, key: str) -> None:
     """If the task that sends it is cancelled, the others go on. Closing the client ends its follower."""
-    reads, send, may_respond = [], AiohttpTransport.send, asyncio.Event()
+    reads, may_respond = [], threading.Event()
 
-    async def record(transport: Any, call: Any, *limits: float) -> Any:
-        if key + "/" in call.target:
-            reads.append(call)
-            await may_respond.wait()
-        return await send(transport, call, *limits)
+    def hold(request: httpx.Request, forward: Forward) -> httpx.Response:
+        if request.url.params.get("key") == key + "/":
+            reads.append(request)
+            may_respond.wait(20)
+        return forward()
 
-    monkeypatch.setattr(AiohttpTransport, "send", record)
-    async with AsyncClient(embedded.url, cache_prefixes=[key]) as near:
-        await near.get(key)
-        while not near.near_cache_stats().is_following:
-            await asyncio.sleep(0.01)  # a condition without an event
-        tasks = []
-        for _ in range(5):
-            tasks.append(asyncio.create_task(near.get(key + "/")))
-            while near.near_cache_stats().misses <= len(tasks) or not reads:
-                await asyncio.sleep(0)  # until the task waits
-        assert len(reads) == 1
-        tasks[0].cancel()
-        may_respond.set()
-        assert await asyncio.wait_for(asyncio.gather(*tasks[1:]), 5) == [None] * 4
+    with intercepting_proxy(embedded.url, hold) as url:
+        async with AsyncClient(url, cache_prefixes=[key]) as near:
+            await near.get(key)
+            while not near.near_cache_stats().is_following:
+                await asyncio.sleep(0.01)  # a condition without an event
+            tasks = []
+            for _ in range(5):
+                tasks.append(asyncio.create_task(near.get(key + "/")))
+                while near.near_cache_stats().misses <= len(tasks) or not reads:
+                    await asyncio.sleep(0.001)  # until the task waits
+            assert len(reads) == 1
+            tasks[0].cancel()
+            may_respond.set()
+            assert await asyncio.wait_for(asyncio.gather(*tasks[1:]), 5) == [None] * 4
     assert not [task for task in asyncio.all_tasks() if task.get_name() == "kvcore-near-cache"]
 
 
@@ -245,42 +229,27 @@ def test_event_loops_take_turns(embedded: NodeProcess, key: str, monkeypatch: py
     asyncio.run(near.close())
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")  # a closed loop cannot close its sockets
-@pytest.mark.parametrize("running_s", [0, 0.2])  # the longer time ends during a long poll
-def test_a_loop_that_never_runs_again_logs_nothing(
-    embedded: NodeProcess, key: str, caplog: pytest.LogCaptureFixture, running_s: float
-) -> None:
-    """Its follower is still pending when it is deleted."""
-    near = AsyncClient(embedded.url, cache_prefixes=[key])
-    with closing(asyncio.new_event_loop()) as loop:
-        loop.run_until_complete(near.get(key))
-        loop.run_until_complete(asyncio.sleep(running_s))  # the follower goes on meanwhile
-    asyncio.run(near.close())
-    del near, loop
-    gc.collect()
-    assert not caplog.records
-
-
-def test_a_closed_client_does_not_warn(
-    embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_closed_client_does_not_warn(embedded: NodeProcess, key: str, caplog: pytest.LogCaptureFixture) -> None:
     """Its last poll fails if the node stops next."""
-    pollers, is_closed, send = [], threading.Event(), Urllib3Transport.send
+    is_waiting, is_closed, before = threading.Event(), threading.Event(), set(threading.enumerate())
 
-    def fail_later(transport: Any, call: Any, *limits: float) -> Any:
-        if not (call.is_long_poll and call.wait_s):
-            return send(transport, call, *limits)
-        pollers.append(threading.current_thread())
+    def fail_later(request: httpx.Request, forward: Forward) -> httpx.Response | None:
+        if request.url.params.get("wait", "0") == "0":
+            return forward()
+        is_waiting.set()
         is_closed.wait(20)
-        raise UnavailableError("the node has stopped")
+        return None
 
-    monkeypatch.setattr(Urllib3Transport, "send", fail_later)
-    with Client(embedded.url, cache_prefixes=[key]) as near:
-        near.get(key)
-        wait_until(lambda: bool(pollers), timeout_s=20, what="a poll waits")
-    is_closed.set()
-    pollers[-1].join()
-    assert not caplog.records
+    with intercepting_proxy(embedded.url, fail_later) as url:
+        with Client(url, cache_prefixes=[key]) as near:
+            near.get(key)
+            assert is_waiting.wait(20)
+            (follower,) = (
+                thread for thread in set(threading.enumerate()) - before if thread.name == "kvcore-near-cache"
+            )
+        is_closed.set()
+        follower.join()
+    assert not [record for record in caplog.records if record.name != "httpx"]  # the proxy uses httpx
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")

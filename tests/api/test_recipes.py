@@ -18,10 +18,9 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from kvcore.client import Client, Lock, Put
-from kvcore.client._urllib3 import Urllib3Transport
 from kvcore.contrib.django import KvcoreCache
-from kvcore.errors import UnavailableError
 from tests.support.fake_node import FakeTransport, kvctl
+from tests.support.intercepting_proxy import Forward, intercepting_proxy
 
 pytestmark = pytest.mark.slow
 
@@ -206,27 +205,33 @@ def test_a_session_slides(embedded: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize("kind", ["recipe", "touch"])
-def test_renewals_keep_no_copies_of_a_session(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewals_keep_no_copies_of_a_session(tmp_path: Path, kind: str) -> None:
     """A renewal also succeeds if its response is lost, and the session changes before the retry."""
     recipe, database, data = load_recipe("Keep a sliding session"), tmp_path / "kvcore.db", secrets.token_hex(25_000)
-    send = Urllib3Transport.send
+    should_lose = threading.Event()
 
-    def change_and_lose(transport: Urllib3Transport, *arguments: Any) -> None:
-        monkeypatch.undo()
-        send(transport, *arguments)
+    def change_and_lose(_: httpx.Request, forward: Forward) -> httpx.Response | None:
+        response = forward()
+        if not should_lose.is_set():
+            return response
+        should_lose.clear()
         client.put(key, data[::-1], ack="stored")
-        raise UnavailableError("connection lost", outcome="unknown")
+        return None
 
-    with running_node({"profile": "embedded", "store.sqlite.path": str(database)}) as node, Client(node.url) as client:
+    with (
+        running_node({"profile": "embedded", "store.sqlite.path": str(database)}) as node,
+        intercepting_proxy(node.url, change_and_lose) as url,
+        Client(url) as client,
+    ):
         if kind == "recipe":
             renew = partial(recipe["load_session"], client, recipe["log_in"](client, data))
         else:
-            cache = KvcoreCache(node.url, {})
+            cache = KvcoreCache(url, {})
             cache.set("session", data, 1800)
             renew = partial(cache.touch, "session", 1800)
         key = next(client.keys()).key
         assert all(renew() for _ in range(100))
-        monkeypatch.setattr(Urllib3Transport, "send", change_and_lose)
+        should_lose.set()
         assert renew() == (data[::-1] if kind == "recipe" else True)
     assert database.stat().st_size < 20 * len(data)
 

@@ -87,6 +87,14 @@ def test_a_file_of_tests_passes(application: Path, node: Endpoint, limited_node:
     assert report["numPassedTests"] == report["numTotalTests"] > 0
 
 
+def test_the_package_is_complete(application: Path) -> None:
+    """It has a README and the project's licence, and no script that npm runs when it installs a package."""
+    package = application / "node_modules" / "kvcore"
+    assert sorted(path.name for path in package.iterdir()) == ["LICENSE", "README.md", "dist", "package.json"]
+    assert (package / "LICENSE").read_text() == (PAGE.parents[2] / "LICENSE").read_text()
+    assert list(json.loads((package / "package.json").read_text())["scripts"]) == ["prepack"]
+
+
 def test_the_types_are_right(application: Path) -> None:
     """The tests compile with `strict`, and without the types of a browser."""
     run("npx tsc", application)

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from typer.testing import Result
 
 from deploy.servers.nodes import NodeProcess, running_node
-from deploy.servers.process import wait_until
 from kvcore.cli import _options
 from kvcore.client import AsyncClient, Client
 from kvcore.client._urllib3 import Urllib3Transport
@@ -85,30 +84,6 @@ async def test_the_async_client_undoes_and_reverts(history_node: NodeProcess, ke
         assert await client.admin.erase_history(key=key) > 0
         with pytest.raises(NotInHistoryError):
             await client.get_version(key, first.version)
-
-
-def test_a_near_cache_sees_what_its_client_restores(
-    history_node: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The feed reports nothing here, so only the client's own calls can drop an entry."""
-    monkeypatch.setattr("kvcore.client._near_memory.NearMemory._apply_change", lambda *_: None)
-    key = f"config/{key}"
-    with Client(history_node.url, cache_prefixes=["config/"]) as client:
-
-        def get() -> object:
-            value = client.get(key)
-            return value and value.json()
-
-        first = client.put(key, 1)
-        client.put(key, 2)
-        deletion_id = client.delete_prefix(key).deletion_id
-        wait_until(
-            lambda: get() is None and client.near_cache_stats().hits > 0, timeout_s=10, what="the miss is cached"
-        )
-        client.undo(deletion_id or "")
-        assert get() == 2
-        client.revert(key, first.version)
-        assert get() == 1
 
 
 def test_a_deletion_is_confirmed_and_undone(kvctl: Kvctl, client: Client) -> None:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
+from functools import cache
 from pathlib import Path
 from typing import Final
 
-from tests.support.fixtures import require_tool
+from tests.support.fixtures import require_tool, skip_or_fail
 
 __all__ = ("ENVIRONMENT", "copy_sources", "install_client", "run")
 
 _ROOT: Final = Path(__file__).parents[2]
 ENVIRONMENT: Final = {
-    "NODE_OPTIONS": "--experimental-global-webcrypto",  # Debian 12 has Node.js 18, where `crypto` needs this flag
     "NO_COLOR": "1",
     "npm_config_audit": "false",
     "npm_config_prefer_offline": "true",
@@ -24,15 +25,24 @@ ENVIRONMENT: Final = {
 def run(script: str, folder: Path, **variables: str) -> str:
     """Run commands that must succeed, and return what they print.
 
-    Without npm, skip the test, or fail it if `CI` is set.
+    Without npm, or with a Node.js that the client does not declare, skip the test, or fail it if `CI` is set.
     """
-    require_tool("npm")
+    _require_node()
     environment = os.environ | ENVIRONMENT | variables
     result = subprocess.run(
         ["sh", "-ec", script], cwd=folder, env=environment, capture_output=True, text=True, check=False, timeout=500
     )
     assert result.returncode == 0, f"{script}: {result.stdout[-10_000:]}{result.stderr[-10_000:]}"
     return result.stdout
+
+
+@cache
+def _require_node() -> None:
+    require_tool("npm")
+    declared = json.loads((_ROOT / "clients/typescript/package.json").read_text())["engines"]["node"]
+    version = subprocess.check_output(["node", "--print", "process.versions.node"], text=True).strip()
+    if int(version.partition(".")[0]) < int(declared.removeprefix(">=")):
+        skip_or_fail(f"the TypeScript client needs Node.js {declared}, but this is {version}")
 
 
 def copy_sources(path: str, destination: Path) -> Path:
@@ -45,5 +55,5 @@ def install_client(application: Path) -> Path:
     """Pack the client and install it in an application. Return the folder of its modules."""
     client = copy_sources("clients/typescript", application.with_name(f"{application.name}-client"))
     run("npm pack", client)
-    run(f"npm install --no-save {client}/kvcore-*.tgz", application)
+    run(f"npm install --no-save --ignore-scripts {client}/kvcore-*.tgz", application)
     return application / "node_modules" / "kvcore" / "dist"

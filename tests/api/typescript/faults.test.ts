@@ -120,6 +120,15 @@ test("a batch repeats only the operations that failed", async () => {
   expect([proxy.requests.length, ...values.map((value) => value?.json())]).toEqual([2, 1, 1]);
 });
 
+test("a refused operation of a batch may have been applied by a lost attempt", async () => {
+  const key = newKey();
+  const data = [{ status: 403, key, problem: buildProblem(403, "forbidden") }];
+  const refuseOperation: Fault = async (response) => send(response, { status: 200, body: JSON.stringify({ data }) });
+  const proxy = await startProxy([lose, refuseOperation]);
+  const results = await proxy.client.batch([{ op: "increment", key }]);
+  expect(results).toMatchObject([{ name: "UnavailableError", outcome: "unknown" }]);
+});
+
 test("a call of several requests stops at a failure, and does not claim that nothing was applied", async () => {
   const key = newKey();
   const forbidden = refuse(403, "forbidden");

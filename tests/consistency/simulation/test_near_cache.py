@@ -67,7 +67,7 @@ BUGS: dict[str, tuple[object, str, Callable[..., Any], list[str], list[str], str
     ),
     "a change leaves a fill alone": (NearMemory, "_apply_change", ignore_fills, ["slow fills"], ["put"], "stale"),
     "the cache fills": (NearCache, "_read_store", fill_from_the_cache, ["rejection", "backlog"], ["put"], "stale"),
-    "own writes are ignored": (NearCache, "_record_result", lambda *_, **__: None, ["backlog"], ["put"], "went back"),
+    "own writes are ignored": (NearCache, "record_result", lambda *_, **__: None, ["backlog"], ["put"], "went back"),
     "own deletions by prefix are ignored": (
         NearCache,
         "overlaps",

@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from kvcore.cli._connection import complete_url
+from kvcore.system.environment import complete_url
 from tests.support.fake_node import FakeNode, data_response, kvctl, problem
 
 

@@ -68,11 +68,11 @@ def test_a_lost_batch_may_have_applied_its_writes(
 
 
 def test_a_call_that_fails_after_its_first_request_was_applied_in_part(node: FakeNode, client: Any) -> None:
-    """This holds for deleting by prefix, even with an empty first page, for the purge and for dead letters."""
+    """This holds for deleting by prefix, the purge and dead letters, even if the first response reports no change."""
     ids = [str(number) for number in range(1001)]
     calls: list[tuple[ScriptedResponse, Any, Any]] = [
         (data_response({"deleted": 0}, cursor="next"), client.delete_prefix, "p"),
-        (data_response({"removed": 1, "more": True}), client.admin.purge, None),
+        (data_response({"removed": 0, "more": True}), client.admin.purge, None),
         (data_response({"replayed": 1}), client.admin.replay, ids),
         (data_response({"discarded": 1}), client.admin.discard, ids),
     ]

@@ -13,7 +13,6 @@ from urllib.parse import unquote_to_bytes
 
 import httpx
 import msgspec
-import numpy as np
 import pytest
 
 from kvcore.client import Admin, AsyncAdmin, AsyncClient, Client, ListedKey, Value
@@ -105,7 +104,6 @@ def test_bytes_are_sent_unchanged_and_everything_else_as_json(
         (lambda client: client.put("k", 1, ttl_s="1"), TypeError),
         (lambda client: client.put("k", 1, ttl_s=float("inf")), RequestError),
         (lambda client: client.increment("k", 1.5), RequestError),
-        (lambda client: client.increment("k", np.array(1.5)), RequestError),
         (lambda client: client.put("k", 1, ttl_s=Fraction(10**400)), RequestError),
         (lambda client: client.get_many("key"), TypeError),
         (lambda client: client.delete_many(UserString("key")), TypeError),

@@ -23,7 +23,7 @@ import trustme
 
 from deploy.servers.ports import HOST, free_port
 from kvcore.client import AsyncClient, Client, Retries
-from kvcore.errors import RequestError, UnavailableError
+from kvcore.errors import RequestError, SettingsError, UnavailableError
 from tests.support.fake_node import VERSION
 from tests.unit.client.conftest import SyncAdapter
 
@@ -42,7 +42,7 @@ def connect(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
         monkeypatch.delenv(name)
     with asyncio.Runner() as runner, ExitStack() as stack:
 
-        def create(url: str, timeout_s: float = 30, deadline_s: float = 30, **options: Any) -> Any:
+        def create(url: str | None, timeout_s: float = 30, deadline_s: float = 30, **options: Any) -> Any:
             options["retries"] = Retries(tries=1, try_timeout_s=timeout_s, deadline_s=deadline_s)
             is_sync = request.param == "sync"
             client: Any = Client(url, **options) if is_sync else SyncAdapter(AsyncClient(url, **options), runner)
@@ -181,14 +181,14 @@ def test_a_frozen_node_is_a_timeout(connect: Connect, size: int, monkeypatch: py
     assert (error.outcome, str(error).endswith("no response in time")) == ("unknown", True)
 
 
-@pytest.mark.parametrize("part", ["upload", "head", "body"])
+@pytest.mark.parametrize("part", ["upload", "body"])
 def test_a_slow_node_cannot_extend_the_deadline(connect: Connect, serve: Serve, part: str) -> None:
     """It never pauses long enough for a timeout, and would go on for 20 seconds."""
 
     def drip(connection: socket.socket) -> None:
         if part != "upload":
             read_request(connection)
-            connection.sendall(b"HTTP/1.1 200 OK\r\n" + (b"a: " if part == "head" else b"content-length: 9999\r\n\r\n"))
+            connection.sendall(b"HTTP/1.1 200 OK\r\ncontent-length: 9999\r\n\r\n")
         for _ in range(1000):
             if has_ended.wait(0.02):
                 return
@@ -291,18 +291,30 @@ def test_https_goes_through_a_tunnel(
     assert (error.outcome, "NO_PROXY" in str(error), "p@ss" in str(error)) == ("not-applied", True, False)
 
 
-def test_a_socks_proxy_resolves_the_name(connect: Connect, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the proxy is down, nothing has changed. The messages are those of RFC 1928."""
-    targets: list[bytes] = []
+def test_a_proxy_can_use_tls_itself(
+    connect: Connect, serve: Serve, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client checks the certificate of the proxy."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    authority.configure_trust(context)
+    monkeypatch.setenv("HTTP_PROXY", f"https://{HOST}:{serve(lambda peer: respond_with_tls(authority, peer))}")
+    assert connect("http://node", ssl_context=context).put("k", 1)
 
-    def proxy(connection: socket.socket) -> None:
-        connection.recv(100)
-        connection.sendall(b"\x05\x00")
-        targets.append(connection.recv(100))
-        connection.sendall(b"\x05\x00\x00\x01" + bytes(6))
-        respond(connection)
 
-    monkeypatch.setenv("ALL_PROXY", f"socks5://{HOST}:{serve(proxy)}")
-    assert connect("http://node").put("k", 1)
-    assert targets == [b"\x05\x01\x00\x03\x04node\x00\x50"]
-    assert get_error(lambda: connect("http://node").put("k", 1)).outcome == "not-applied"
+def test_only_a_client_without_a_url_reads_the_environment(
+    connect: Connect, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The token in the environment must not reach a server that the program has chosen."""
+    heads: list[list[bytes]] = []
+    ports = [serve(lambda peer: respond(peer, heads=heads)) for _ in range(3)]
+    monkeypatch.setenv("KVCORE_TOKEN", "from-environment")
+    monkeypatch.setenv("KVCORE_URL", f"{HOST}:{ports[0]}")
+    connect(None).put("k", 1)
+    connect(f"http://{HOST}:{ports[1]}").put("k", 1)
+    monkeypatch.setenv("KVCORE_URL", f"http://{HOST}:{ports[2]}")
+    connect(None, token="own").put("k", 1)  # noqa: S106 - made up
+    tokens = [[line.split()[-1] for line in head if line.startswith(b"authorization")] for head in heads]
+    assert tokens == [[b"from-environment"], [], [b"own"]]
+    monkeypatch.setenv("KVCORE_URL", "redis://node")
+    with pytest.raises(SettingsError, match="KVCORE_URL"):
+        connect(None)

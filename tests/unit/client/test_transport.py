@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import httpx
 import pytest
 
 from kvcore.client import Client, Retries
-from kvcore.client._endpoint import Url, get_proxy
 from kvcore.errors import RequestError, SettingsError, UnavailableError
 from tests.support.fake_node import FakeNode
 
@@ -48,15 +46,15 @@ def _no_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
     ids=str,
 )
 def test_the_proxy_is_that_of_the_environment(
-    monkeypatch: pytest.MonkeyPatch, url: str, variables: dict[str, str], expected: str | None
+    monkeypatch: pytest.MonkeyPatch, node: FakeNode, url: str, variables: dict[str, str], expected: str | None
 ) -> None:
     """NO_PROXY takes names, domains, addresses and networks. A node on this machine has no proxy."""
     for name, text in variables.items():
         monkeypatch.setenv(name, text)
-    node_url = Url.parse(url)
-    assert node_url is not None
-    proxy = get_proxy(node_url, ("socks", "PySocks"))
-    assert (proxy and proxy.origin) == expected
+    node.respond_with(httpx.ConnectError("refused"))
+    with Client(url, retries=Retries(tries=1)) as client, pytest.raises(UnavailableError) as raised:
+        client.get("k")
+    assert (PROXY if f"the proxy {PROXY}," in str(raised.value) else None) == expected
 
 
 @pytest.mark.parametrize(
@@ -65,7 +63,6 @@ def test_the_proxy_is_that_of_the_environment(
 def test_a_proxy_that_cannot_be_used_is_named(monkeypatch: pytest.MonkeyPatch, proxy: str) -> None:
     """The message names the variable and the way around it, and shows no password."""
     monkeypatch.setenv("HTTP_PROXY", proxy)
-    monkeypatch.setitem(sys.modules, "socks", None)
     with pytest.raises(SettingsError, match=r"^HTTP_PROXY .*NO_PROXY") as raised:
         Client("http://node")
     assert "secret" not in str(raised.value)
