@@ -26,7 +26,6 @@ pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[2] / "docs/use/recipes.md"
 PREFIX = "recipe/"
-WORDS = ("old", "new")
 
 Read = Callable[[], dict[str, str]]
 """Returns what a recipe holds, by the keys without their prefix."""
@@ -59,9 +58,8 @@ class Recipes:
 
     node: NodeProcess
 
-    def __init__(self, target: Client, folder: Path) -> None:
+    def __init__(self, target: Client) -> None:
         self.target = target
-        self.folder = folder
         self.cursors: list[str] = []
 
     @contextmanager
@@ -90,19 +88,9 @@ class Recipes:
         start(load_recipe("Reload configuration")["follow_config"], client, PREFIX, applied.append)
         return lambda: dict(applied[-1])
 
-    def copy(self, client: Client) -> Read:
-        copy = load_recipe("Keep a local copy in a dict")["LocalCopy"](client, PREFIX)
-        return lambda: {name: value.json() for name in "abcdez" if (value := copy.get(PREFIX + name))}
-
     def mirror(self, client: Client) -> Read:
         start(load_recipe("Copy into another kvcore")["mirror"], client, self.target, PREFIX, "cursors/recipe")
         return lambda: {item.key[-1]: item.value.json() for item in self.target.keys(PREFIX, values=True) if item.value}
-
-    def index(self, client: Client) -> Read:
-        code, path = load_recipe("Feed a search index"), self.folder / "index.db"
-        start(code["feed_index"], client, PREFIX, path)
-        wait_until(lambda: bool(self.cursors), timeout_s=60, what="the tables")
-        return lambda: {key[-1]: word for word in reversed(WORDS) for key in code["search"](path, word)}
 
 
 def expect(read: Read, **expected: str) -> None:
@@ -116,13 +104,13 @@ def expect(read: Read, **expected: str) -> None:
     wait_until(matches, timeout_s=30, what=str(expected))
 
 
-@pytest.mark.parametrize("name", ["config", "copy", "mirror", "index"])
+@pytest.mark.parametrize("name", ["config", "mirror"])
 def test_a_recipe_follows_the_store(name: str, embedded: NodeProcess, tmp_path: Path) -> None:
     """It is right after writes, deletes, expiry, its own restart, a crash of the node, and a restored backup."""
     path, backup = tmp_path / "kvcore.db", tmp_path / "backup.db"
     settings = {"store.sqlite.path": str(path)}
     with Client(embedded.url) as target, running_node(settings) as node, Client(node.url) as source:
-        recipes = Recipes(target, tmp_path)
+        recipes = Recipes(target)
         recipes.node = node
         source.batch(Put(PREFIX + key, "old") for key in "abcz")
         source.put("other/e", "old")
@@ -141,7 +129,7 @@ def test_a_recipe_follows_the_store(name: str, embedded: NodeProcess, tmp_path: 
         with recipes.run(name) as read:
             wait_until(lambda: "z" in read(), timeout_s=30, what="the restart")
             expect(read, d="new")
-            assert ("beginning" in recipes.cursors) == (name in ("config", "copy"))
+            assert ("beginning" in recipes.cursors) == (name == "config")
 
             node.kill()
             with running_node(settings) as node, Client(node.url) as source:
@@ -194,7 +182,7 @@ def test_a_rate_is_limited_for_one_window(embedded: NodeProcess) -> None:
 
 def test_a_session_slides(embedded: NodeProcess) -> None:
     """A used session outlives an idle one, but not a logout."""
-    recipe = load_recipe("Keep a sliding session")
+    recipe = load_recipe("Keep a session for 30 minutes")
     with Client(embedded.url) as client:
         used, idle = (recipe["log_in"](client, "ada", 2) for _ in range(2))
         recipe["load_session"](client, used)
@@ -207,7 +195,8 @@ def test_a_session_slides(embedded: NodeProcess) -> None:
 @pytest.mark.parametrize("kind", ["recipe", "touch"])
 def test_renewals_keep_no_copies_of_a_session(tmp_path: Path, kind: str) -> None:
     """A renewal also succeeds if its response is lost, and the session changes before the retry."""
-    recipe, database, data = load_recipe("Keep a sliding session"), tmp_path / "kvcore.db", secrets.token_hex(25_000)
+    recipe = load_recipe("Keep a session for 30 minutes")
+    database, data = tmp_path / "kvcore.db", secrets.token_hex(25_000)
     should_lose = threading.Event()
 
     def change_and_lose(_: httpx.Request, forward: Forward) -> httpx.Response | None:
