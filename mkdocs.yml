@@ -63,8 +63,10 @@ nav:
   - Start:
       - Overview: README.md
       - docs/start/tutorial.md
+      - docs/start/concepts.md
       - docs/start/install.md
       - docs/start/growing.md
+      - docs/start/coming-from.md
       - CHANGELOG.md
   - Use:
       - docs/use/http-api.md
@@ -85,9 +87,11 @@ nav:
       - docs/use/programs.md
   - Understand:
       - docs/understand/guarantees.md
+      - docs/understand/exceptions.md
       - docs/understand/architecture.md
       - docs/understand/performance.md
       - docs/understand/limits.md
+      - docs/understand/stability.md
   - Deploy:
       - docs/deploy/README.md
       - docs/deploy/production.md
@@ -103,6 +107,7 @@ nav:
       - docs/deploy/capacity.md
       - docs/deploy/zones.md
   - Operate:
+      - docs/operate/troubleshooting.md
       - docs/operate/operations.md
       - docs/operate/alerts.md
       - docs/operate/security.md

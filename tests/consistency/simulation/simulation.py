@@ -240,7 +240,7 @@ class SimulatedCluster:
             self._check_leases(now)
 
     def _track_outdated(self, link: str, method: str, requests: Sequence[Any], results: Sequence[Any]) -> None:
-        """Find the reads that "Clocks" in docs/understand/guarantees.md allows, and that no register can explain.
+        """Find the reads that "Clocks" in docs/understand/exceptions.md allows, and that no register can explain.
 
         A key is not cached, so an accepted write gets its version from a slow clock, below one that was already stored.
         The cache shows it until a worker discards it. The checker still tests that the two writes were close enough.
