@@ -207,7 +207,13 @@ groups:
     rules:
       # An open breaker counts only while it is tried again: without requests, it stays open after the tier has recovered.
       - alert: KvcoreCacheDown
-        expr: count by (tier) (kvcore_breaker_open{tier="cache"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0) > 0
+        # A process that is not ready still waits for its store, and does not use the cache until then.
+        expr: >-
+          count by (tier) (
+            kvcore_breaker_open{tier="cache"} == 1
+            and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0
+            unless on (job, instance) kvcore_ready == 0
+          ) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -216,7 +222,10 @@ groups:
 
       - alert: KvcoreInvalidationLag
         # Above cache.max_staleness_s, 5 s by default, a node reads every key from the store.
-        expr: kvcore_cache_invalidation_lag_seconds > 4
+        # While the store is down, no node can read its change log, and KvcoreStoreDown reports that.
+        expr: >-
+          kvcore_cache_invalidation_lag_seconds > 4
+          unless on (job, instance) (kvcore_breaker_open{tier="store"} == 1 or kvcore_ready == 0)
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -241,7 +250,13 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorecachecleared
 
       - alert: KvcoreQueueDown
-        expr: count by (tier) (kvcore_breaker_open{tier="queue"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0) > 0
+        # A process that is not ready still waits for its store, and does not use the queue until then.
+        expr: >-
+          count by (tier) (
+            kvcore_breaker_open{tier="queue"} == 1
+            and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0
+            unless on (job, instance) kvcore_ready == 0
+          ) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -266,7 +281,7 @@ groups:
 
       - alert: KvcoreBackendErrors
         expr: >-
-          sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count{outcome=~"unavailable|timeout|fault"}[5m]))
+          sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count{outcome=~"unavailable|timeout|fault"}[5m]) unless on (job, instance) kvcore_ready == 0)
           / sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count[5m])) > 0.05
           and sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count[5m])) > 0.1
         for: 10m
@@ -354,7 +369,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcoremutationsrejected
 
       - alert: KvcoreWritesPastQueue
-        expr: sum(rate(kvcore_writes_queue_bypassed_total[5m])) > 0
+        expr: sum(rate(kvcore_writes_queue_bypassed_total[5m]) unless on (job, instance) kvcore_ready == 0) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

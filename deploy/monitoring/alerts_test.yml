@@ -377,6 +377,26 @@ tests:
               summary: The cache hit ratio has fallen to 20%, less than half of the last day's
               runbook_url: docs/operate/alerts.md#kvcorehitratiocollapsed
 
+  # A process that waits for its store does not blame the cache or the queue.
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_ready{job="kvcore-node", instance="node-1:8000"}'
+        values: '0x25'
+      - series: 'kvcore_cache_invalidation_lag_seconds{job="kvcore-node", instance="node-1:8000"}'
+        values: '0+60x25'
+      - series: 'kvcore_breaker_open{job="kvcore-node", instance="node-1:8000", tier="cache"}'
+        values: '1x25'
+      - series: 'kvcore_breaker_transitions_total{job="kvcore-node", instance="node-1:8000", tier="cache", state="half-open"}'
+        values: '0+100x25'
+      - series: 'kvcore_breaker_open{job="kvcore-node", instance="node-1:8000", tier="queue"}'
+        values: '1x25'
+      - series: 'kvcore_breaker_transitions_total{job="kvcore-node", instance="node-1:8000", tier="queue", state="half-open"}'
+        values: '0+100x25'
+    alert_rule_test:
+      - {eval_time: 20m, alertname: KvcoreCacheDown, exp_alerts: []}
+      - {eval_time: 20m, alertname: KvcoreQueueDown, exp_alerts: []}
+      - {eval_time: 20m, alertname: KvcoreInvalidationLag, exp_alerts: []}
+
   # Ignores an open breaker without requests.
   - interval: 1m
     input_series:

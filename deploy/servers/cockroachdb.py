@@ -89,6 +89,7 @@ class CockroachCluster(Database):
 
     def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
         self.execute(f"CREATE DATABASE IF NOT EXISTS {self.database}")
+        self.execute(f"ALTER DATABASE {self.database} CONFIGURE ZONE USING gc.ttlseconds = 600")
         wait_until(
             self._is_replicated, timeout_s=_HEALTHY_TIMEOUT_S, what="each CockroachDB node has a copy of everything"
         )

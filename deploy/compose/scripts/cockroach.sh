@@ -36,6 +36,7 @@ init() {
 CREATE USER IF NOT EXISTS kvcore;
 ALTER USER kvcore WITH PASSWORD '$(cat /run/secrets/database_password)';
 CREATE DATABASE IF NOT EXISTS kvcore;
+ALTER DATABASE kvcore CONFIGURE ZONE USING gc.ttlseconds = 600;
 GRANT ALL ON DATABASE kvcore TO kvcore;
 GRANT SYSTEM VIEWACTIVITY, VIEWCLUSTERMETADATA, VIEWCLUSTERSETTING TO kvcore;
 END
@@ -54,6 +55,7 @@ back_up() {
 load_backup() {
     cockroach sql --execute 'DROP DATABASE IF EXISTS kvcore_restored CASCADE' \
         --execute "RESTORE DATABASE kvcore FROM LATEST IN 'nodelocal://1/$1' WITH new_db_name = 'kvcore_restored'" \
+        --execute 'ALTER DATABASE kvcore_restored CONFIGURE ZONE USING gc.ttlseconds = 600' \
         --execute 'GRANT ALL ON DATABASE kvcore_restored TO kvcore' \
         --execute 'GRANT ALL ON TABLE kvcore_restored.public.* TO kvcore'
 }

@@ -179,7 +179,7 @@ class Tier(Generic[B]):
 
     def describe_deadline(self, timeout_s: float) -> str:
         """Return a timeout as text for an error. If it is the tier's deadline, name the setting that raises it."""
-        advice = f": if its server is far away, raise {self.kind}.deadline_s"
+        advice = f": check its server with `kvctl doctor`, or raise {self.kind}.deadline_s if the server is far away"
         return f"{timeout_s:g} s{advice if timeout_s == self.settings.deadline_s else ''}"
 
     def without_breaker(self) -> Tier[B]:

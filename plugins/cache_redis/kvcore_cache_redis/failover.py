@@ -24,6 +24,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from redis.exceptions import AuthenticationError
+
 from kvcore.plugin import STORE_UNKNOWN, IdentityTracker, UnavailableError
 from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import is_cluster, is_forbidden, is_timeout, translate_errors
@@ -36,6 +38,7 @@ logger = logging.getLogger(__name__)
 
 _CHECK_INTERVAL_S: Final = 0.5
 _RETRY_DELAY_S: Final = 0.2
+_UNUSABLE_RETRY_DELAY_S: Final = 2.0
 _CLOSED: Final = "the cache is closed"
 
 
@@ -46,7 +49,7 @@ class MasterMonitor:
         initialized: Set when the first master may be used, or when the first search has failed.
         retries: How often the search for a master was repeated.
         is_cluster: The server runs in cluster mode, so no process can have cached anything.
-        is_unusable: The server runs in cluster mode or forbids a command, so waiting will not help.
+        is_unusable: The server runs in cluster mode, refuses the login or forbids a command. An operator must act.
     """
 
     def __init__(self, settings: RedisSettings, tracker: IdentityTracker | None = None) -> None:
@@ -109,7 +112,7 @@ class MasterMonitor:
                 self._reason = f"unexpected {type(error).__name__}"
             self.initialized.set()
             self._tracker.compared.set()
-            await asyncio.sleep(_RETRY_DELAY_S)  # servers that are down need time to recover
+            await asyncio.sleep(_UNUSABLE_RETRY_DELAY_S if self.is_unusable else _RETRY_DELAY_S)
             self.retries += 1
 
     async def aclose(self) -> None:
@@ -143,7 +146,8 @@ class MasterMonitor:
         except UnavailableError as error:
             self._set_unavailable_reason(str(error))
             self.is_cluster = is_cluster(error.__cause__)
-            self.is_unusable = self.is_cluster or is_forbidden(error.__cause__)
+            is_bad_login = isinstance(error.__cause__, AuthenticationError)
+            self.is_unusable = self.is_cluster or is_bad_login or is_forbidden(error.__cause__)
         finally:
             self._master = None
             await master.aclose(self._reason)

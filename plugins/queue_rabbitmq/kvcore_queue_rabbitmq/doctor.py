@@ -74,7 +74,11 @@ def _remedy(error: Exception, *, uses_tls: bool) -> str:
     if isinstance(cause, ProbableAuthenticationError):
         return "correct the URL or queue.rabbitmq.username and queue.rabbitmq.password. `guest` can only connect from the same machine"
     if NO_ACCESS in str(cause):
-        return "correct the URL or queue.rabbitmq.virtual_host, or use `rabbitmqctl add_vhost` and `rabbitmqctl set_permissions`"
+        return (
+            "correct the URL or queue.rabbitmq.virtual_host, or use `rabbitmqctl add_vhost` and `rabbitmqctl set_permissions`. "
+            "For a limit, see `rabbitmqctl list_vhost_limits --global` and `rabbitmqctl list_user_limits --global`: "
+            "each node and worker needs two connections"
+        )
     # In TLS 1.3 the server checks the client certificate after the handshake, and may only close the connection.
     tls_errors = (ssl.SSLError, ConnectionResetError, BrokenPipeError, EOFError)
     if uses_tls and (isinstance(cause, tls_errors) or isinstance(cause and cause.__cause__, tls_errors)):

@@ -6,14 +6,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from aio_pika.exceptions import CONNECTION_EXCEPTIONS
+from aio_pika.exceptions import CONNECTION_EXCEPTIONS, ProbableAuthenticationError
+from aiormq.exceptions import ChannelAccessRefused, ChannelPreconditionFailed
 
 from kvcore.plugin import FailureOutcome, UnavailableError
 
-__all__ = ("NO_ACCESS", "translate_errors")
+__all__ = ("NO_ACCESS", "is_refusal", "translate_errors")
 
 NO_ACCESS: Final = "Connection.OpenOk"
-"""This text in the driver's error means that the server has refused the virtual host. The driver gives no reason."""
+"""This text in the driver's error means that the server has refused a valid login. The driver drops the reason."""
 
 
 @contextmanager
@@ -24,5 +25,14 @@ def translate_errors(outcome: FailureOutcome) -> Iterator[None]:
     except (*CONNECTION_EXCEPTIONS, EOFError, ValueError) as error:  # ValueError: an invalid host name or port
         detail = ", ".join(str(argument) for argument in error.args if argument) or type(error).__name__
         if NO_ACCESS in detail:
-            detail = "the virtual host does not exist, or the user has no access to it"
+            detail = (
+                "the server refused the connection, and its log says why: a connection limit is reached,"
+                " the virtual host does not exist, or the user has no access to it"
+            )
         raise UnavailableError(f"RabbitMQ: {detail}", outcome=outcome) from error
+
+
+def is_refusal(error: Exception) -> bool:
+    """Return True if the server works, but refuses the login, a permission, or the arguments of a queue."""
+    refusals = (ProbableAuthenticationError, ChannelAccessRefused, ChannelPreconditionFailed)
+    return isinstance(error.__cause__, refusals) or NO_ACCESS in str(error.__cause__)

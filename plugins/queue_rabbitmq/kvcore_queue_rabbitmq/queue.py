@@ -33,7 +33,7 @@ from kvcore_queue_rabbitmq import CAPABILITIES
 from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_background, tls_context
 from kvcore_queue_rabbitmq.consumer import RabbitConsumer, UnackedCounter
 from kvcore_queue_rabbitmq.dead_letters import DeadLetterQueue
-from kvcore_queue_rabbitmq.errors import translate_errors
+from kvcore_queue_rabbitmq.errors import is_refusal, translate_errors
 from kvcore_queue_rabbitmq.ownership import ForeignQueueError, claim
 from kvcore_queue_rabbitmq.policies import PolicyGuard, format_policy_remedy
 from kvcore_queue_rabbitmq.publisher import Publisher
@@ -46,7 +46,8 @@ logger = logging.getLogger(__name__)
 
 _OPEN_TIMEOUT_S: Final = 3.0
 _MAX_RECONNECT_DELAY_S: Final = 0.2
-_FOREIGN_RETRY_DELAY_S: Final = 2.0
+_REFUSED_RETRY_DELAY_S: Final = 2.0
+"""The delay after a host has refused this process twice in a row. Usually only an operator can resolve that."""
 _CONFIRM_VALID_S: Final = 1.0
 """For this long after a confirmed message, `ping` assumes that the queue accepts messages, and publishes nothing."""
 _MAX_PING_BACKLOG: Final = 100
@@ -111,6 +112,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             self.opened.set()
             await self._tracker.known.wait()
         hosts = random.sample(self._settings.hosts, len(self._settings.hosts))
+        refused: set[str] = set()
         for self._attempts, host in enumerate(itertools.cycle(hosts)):
             if self._attempts == len(hosts):
                 self.opened.set()
@@ -119,20 +121,26 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             try:
                 await self._run_session(host)
             except (UnavailableError, TimeoutError) as error:
-                problem = (
-                    str(error)
-                    or f"no reply within {self._settings.connect_timeout_s:g} s (queue.rabbitmq.connect_timeout_s)"
-                )
-                if problem != self._host_errors[host]:
-                    logger.warning("no connection to RabbitMQ at %s: %s", host, problem)
-                    self._host_errors[host] = problem
-                if isinstance(error, ForeignQueueError):
-                    self._object_to_store(problem)
+                self._record_failure(host, error)
+                if not (isinstance(error, ForeignQueueError) or is_refusal(error)):
+                    refused.discard(host)
+                elif host in refused:  # a first refusal may come from a server that is still starting
                     self.opened.set()
-                    await asyncio.sleep(_FOREIGN_RETRY_DELAY_S)  # retry slowly: only an operator can resolve this
+                    await asyncio.sleep(_REFUSED_RETRY_DELAY_S)
+                else:
+                    refused.add(host)
             except Exception:  # the task must go on, or nothing would connect any more
                 logger.exception("unexpected error of the connection to RabbitMQ at %s", host)
             await asyncio.sleep(random.uniform(0, _MAX_RECONNECT_DELAY_S))  # noqa: S311 - spreads the load
+
+    def _record_failure(self, host: str, error: Exception) -> None:
+        timeout_s = self._settings.connect_timeout_s
+        problem = str(error) or f"no reply within {timeout_s:g} s (queue.rabbitmq.connect_timeout_s)"
+        if problem != self._host_errors[host]:
+            logger.warning("no connection to RabbitMQ at %s: %s", host, problem)
+            self._host_errors[host] = problem
+        if isinstance(error, ForeignQueueError):
+            self._object_to_store(problem)
 
     def _object_to_store(self, objection: str) -> None:
         if self._tracker is not None:

@@ -34,10 +34,9 @@ _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION 
 _COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
     # https://www.cockroachlabs.com/docs/stable/session-variables
     "statement_timeout = '30s'",
-    "lock_timeout = 0",
-    # If the statistics say that a table has few rows, the planner would read the whole table for each write.
-    "disallow_full_table_scans = on",
-    "large_full_scan_rows = 0",
+    # Unlike in PostgreSQL, a plain read waits for a writer of its row. After this time the statement fails and is sent
+    # again. Without the limit, the pool would take the silence for a failed server and replace all its connections.
+    "lock_timeout = '250ms'",
     "default_transaction_isolation = 'serializable'",  # prefix fences and the purge rely on this level
     "default_transaction_use_follower_reads = off",  # follower reads return data that is seconds old
 )

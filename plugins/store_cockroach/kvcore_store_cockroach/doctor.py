@@ -6,6 +6,7 @@ import asyncio
 import re
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Final, Literal
 
 import psycopg
@@ -25,6 +26,8 @@ __all__ = ("diagnose",)
 
 _CHECK_TIMEOUT_S: Final = 3.0
 """How long the checks of one server may take."""
+_MAX_GC_TTL_S: Final = 3600
+"""CockroachDB should not keep the old versions of rows for longer. Its default is four hours."""
 _STOP_ONE: Final = "stop the server that was replaced, or make it a standby"
 _CONNECTION_ERRORS: Final = (
     # Patterns for the message of a failed connection, because the driver gives no error code for it. Each has a text
@@ -205,7 +208,22 @@ class _Doctor:
         if connection.server.kind == "PostgreSQL":
             await self._check_postgresql(connection)
         else:
-            await connection.run("log_watermarks")
+            await self._check_cockroachdb(connection)
+
+    async def _check_cockroachdb(self, connection: Connection) -> None:
+        await connection.run("log_watermarks")
+        # https://www.cockroachlabs.com/docs/stable/show-zone-configurations. Some hosted plans forbid the statement.
+        with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.FeatureNotSupported):
+            cursor = await connection.execute("SHOW ZONE CONFIGURATION FOR TABLE kvcore_entries")
+            setting = re.search(r"gc\.ttlseconds = (\d+)", str(await cursor.fetchall()))
+            if setting and int(setting[1]) > _MAX_GC_TTL_S:
+                self._add_finding(
+                    "warning",
+                    "database",
+                    "old versions of rows are kept for hours, so writes of a large, busy key can be held back",
+                    setting[0],
+                    "run `ALTER DATABASE {database} CONFIGURE ZONE USING gc.ttlseconds = 600`",
+                )
 
     async def _check_postgresql(self, connection: Connection) -> None:
         ((standbys,),) = await connection.run("replication")

@@ -81,7 +81,7 @@ _SQLSTATE_RULES: Final = (
     (Retry.SAME_CONNECTION, "too many concurrent writes of the same keys", "40001 40P01 55P03 CR000"),
     (Retry.SAME_CONNECTION, "other nodes keep saving the same results", "23505"),  # see insert_results.sql
     (Retry.SAME_CONNECTION, "CockroachDB limits transactions: set a valid licence key in enterprise.license", "XXC02"),
-    (Retry.OTHER_CONNECTION, "the schema has changed", "0A 26 42P05"),
+    (Retry.OTHER_CONNECTION, "the schema has changed", "26 42P05"),
     (Retry.OTHER_CONNECTION, "the database is read-only: connect to the primary, or allow writes", "25006"),
     (Retry.OTHER_CONNECTION, "the server is starting or stopping", "57P03"),
     (Retry.IN_DOUBT, "the connection was lost", "08"),
@@ -95,6 +95,7 @@ _SQLSTATE_RULES: Final = (
     (Retry.NEVER, "the schema is too new: update kvcore", "42P16"),  # see `schema`
     (Retry.NEVER, "the user lacks privileges: see `kvctl doctor`", "42501"),
     (Retry.NEVER, "the server has no connection, memory or disk space left", "53"),
+    (Retry.NEVER, "this server does not support a statement of kvcore: report this with the server's version", "0A"),
     (Retry.NEVER, "the configuration of the server is damaged", "F0"),
     (Retry.NEVER, "this is a bug in kvcore", "01 02 03 09 0B 0F 0L 0P 0Z 10 20 21 24 25 27 2B 2D 2F"),
     (Retry.NEVER, "this is a bug in kvcore", "34 38 39 3B 42 44 55 HV P0"),
@@ -110,6 +111,9 @@ def classify_error(error: psycopg.Error) -> Failure:
     retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state[:2]) or _BY_STATE["42"]
     if state == "57P05" or format_error(error) in _UNSENT_MESSAGES:
         retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
+    # PostgreSQL and CockroachDB both report an outdated prepared statement as "not supported", with this message.
+    elif state == "0A000" and "cached plan must not change" in format_error(error):
+        retry, reason = Retry.OTHER_CONNECTION, "the schema has changed"
     elif state == "42704" and "the_server_has_changed" in format_error(error):  # see session.sql
         retry, reason = Retry.OTHER_CONNECTION, "the pooler has changed the server"
     # The idle timeout of our transaction has ended the session. The server has not failed, so its other connections

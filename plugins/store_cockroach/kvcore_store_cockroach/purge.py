@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
@@ -19,6 +19,14 @@ _MAX_BYTES: Final = 16 << 20
 """A call stops freeing values after this many bytes, because it locks their rows, and writers have to wait for it."""
 _ROWS_PER_RAISE: Final = 20_000
 """The purge horizon is raised for this many rows at once. Every write reads its row, so it should change rarely."""
+_SWEEP_INTERVAL_S: Final = 60.0
+
+
+class _LowerBounds(NamedTuple):
+    """The times, in Unix milliseconds, from which a purge searches for expired rows and for tombstones and fences."""
+
+    expired_since_ms: int = 0
+    deleted_since_ms: int = 0
 
 
 class Purger:
@@ -33,6 +41,11 @@ class Purger:
 
     So rows are removed only up to a horizon that is *settled*: all writes that were running when it was raised have
     ended. `purge` does not wait for these writes. It remembers them, and a later call checks whether they have ended.
+
+    On CockroachDB, a search from the start of an index passes every entry that was removed within `gc.ttlseconds`:
+    https://www.cockroachlabs.com/docs/stable/understand-hotspots#queueing-hotspot. So only one purge per minute, the
+    *sweep*, begins there. The others begin where the sweep before the last one ended. A row that arrives below that
+    bound, such as a queued write that expired long ago, waits for the next sweep.
     """
 
     def __init__(self, database: Database) -> None:
@@ -42,21 +55,36 @@ class Purger:
         # `_writers` have ended.
         self._settled = self._raised = ZERO
         self._writers: set[TupleRow] = set()
+        self._next_sweep_at = 0.0
+        self._lower_bounds = self._last_sweep_end = _LowerBounds()
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         """Free or remove up to `limit` rows."""
-        limit = min(limit, _MAX_ROWS)
+        now_ms, before_ms = time.time_ns() // 1_000_000, version_ms(before)
+        now_s = asyncio.get_running_loop().time()
+        is_sweep = now_s >= self._next_sweep_at
+        lower = _LowerBounds() if is_sweep else self._lower_bounds
+        bounds = {
+            "expired_since_ms": Int8(lower.expired_since_ms),
+            "now_ms": Int8(now_ms),
+            "deleted_since": version_at(lower.deleted_since_ms),
+            "deleted_since_ms": Int8(lower.deleted_since_ms),
+            "before": version_at(before_ms),
+            "before_ms": Int8(before_ms),
+        }
+        result = await self._purge_between(bounds, min(limit, _MAX_ROWS))
+        if is_sweep and not result.more and not self._writers:  # otherwise the next call continues the sweep
+            self._lower_bounds, self._last_sweep_end = self._last_sweep_end, _LowerBounds(now_ms, before_ms)
+            self._next_sweep_at = now_s + _SWEEP_INTERVAL_S
+        return result
+
+    async def _purge_between(self, bounds: dict[str, Any], limit: int) -> PurgeResult:
         ((removed, expired_count),) = await self._database.run(
             "expire",
-            {
-                "now_ms": Int8(time.time_ns() // 1_000_000),
-                "limit": Int8(limit),
-                "max_bytes": Int8(_MAX_BYTES),
-                "partition": next(self._database.partitions),
-            },
+            bounds
+            | {"limit": Int8(limit), "max_bytes": Int8(_MAX_BYTES), "partition": next(self._database.partitions)},
         )
         has_expired_left = removed < expired_count
-        bounds = {"before": version_at(version_ms(before)), "before_ms": Int8(version_ms(before))}
         removed += await self._remove("purge_results", bounds, limit - removed)
         async with self._lock:
             removed += await self._remove_settled(bounds, limit - removed)

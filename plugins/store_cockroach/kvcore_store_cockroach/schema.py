@@ -172,7 +172,7 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
 
 async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings) -> list[str]:
     await connection.execute("SET statement_timeout = 0")
-    await connection.execute("SET disallow_full_table_scans = off")
+    await connection.execute("SET lock_timeout = 0")
     applied = []
     for name, script in (await _prepare_schema(connection, settings)).items():
         for statement in _split_statements(script):

@@ -22,7 +22,7 @@ from kvcore.system.secret import Secret
 from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq import FACTORY, RabbitSettings
 from kvcore_queue_rabbitmq.doctor import diagnose
-from kvcore_queue_rabbitmq.queue import RabbitQueue
+from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
 from tests.plugins.queue_rabbitmq.queue_operations import REJECTED, accepts_write, connected_queue, next_delivery
 from tests.plugins.rotation import copy_certificates, responds
 from tests.support.fixtures import required
@@ -66,6 +66,7 @@ async def test_the_doctor_changes_nothing(settings: RabbitSettings) -> None:
         ({"hosts": (f"127.0.0.1:{free_port()}",)}, "host", "queue.rabbitmq.hosts"),
         ({"password": Secret("wrong")}, "host", "queue.rabbitmq.password"),
         ({"virtual_host": "not-there"}, "host", "queue.rabbitmq.virtual_host"),
+        ({"virtual_host": "refused-like-a-limit"}, "host", "list_vhost_limits"),
         ({"tls": True}, "host", "queue.rabbitmq.hosts"),
         ({"tls": True, "tls_ca_file": __file__}, "queue.rabbitmq.tls_ca_file", "PEM"),
         ({"max_length": 7}, "queue", "queue.rabbitmq"),
@@ -78,6 +79,18 @@ async def test_finds_wrong_settings(
     """The finding names the host or queue, and the setting to change."""
     findings = await problems(msgspec.structs.replace(settings, **changes), subject)
     assert [finding for finding in findings if remedy in finding.remedy and finding.level == "error"]
+
+
+async def test_a_wrong_password_is_retried_slowly(settings: RabbitSettings) -> None:
+    """The broker logs each refusal, so a tight loop would flood its log."""
+    started_at = time.monotonic()
+    async with open_rabbitmq(msgspec.structs.replace(settings, password=Secret("wrong"))) as queue:
+
+        async def has_tried_a_host_twice() -> bool:
+            return queue.pool().retries > len(settings.hosts)
+
+        await eventually(has_tried_a_host_twice, what="a second round of attempts")
+    assert time.monotonic() - started_at > 2
 
 
 async def test_finds_missing_permissions(settings: RabbitSettings, cluster: RabbitCluster, queue: RabbitQueue) -> None:

@@ -73,6 +73,7 @@ async def test_translates_every_exception_of_the_driver(
         (psycopg.errors.CheckViolation, Retry.REFUSED),
         (psycopg.DataError, Retry.REFUSED),
         (psycopg.errors.InsufficientPrivilege, Retry.NEVER),
+        (psycopg.errors.FeatureNotSupported, Retry.NEVER),
         (psycopg.errors.UndefinedTable, Retry.NEVER),
         (psycopg.errors.DiskFull, Retry.NEVER),
         (psycopg.errors.SyntaxError, Retry.NEVER),
@@ -89,3 +90,10 @@ def test_a_transaction_over_the_licence_limit_did_not_run() -> None:
     error = psycopg.InternalError("words")
     error.sqlstate = "XXC02"
     assert classify_error(error).retry is Retry.SAME_CONNECTION
+
+
+def test_only_an_outdated_plan_is_reported_as_a_changed_schema() -> None:
+    """Both errors have the SQLSTATE 0A000."""
+    outdated = classify_error(psycopg.errors.FeatureNotSupported("cached plan must not change result type"))
+    assert (outdated.retry, outdated.reason) == (Retry.OTHER_CONNECTION, "the schema has changed")
+    assert "does not support" in classify_error(psycopg.errors.FeatureNotSupported("unimplemented")).reason

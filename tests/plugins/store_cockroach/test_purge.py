@@ -34,6 +34,18 @@ async def test_a_call_frees_a_limited_number_of_bytes(store: PgwireStore, monkey
     ]
 
 
+async def test_only_a_sweep_searches_from_the_start(store: PgwireStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other purges free what has just expired, and leave a value that expired long ago to the next sweep."""
+    for interval_s in (0, 3600):
+        monkeypatch.setattr(purge, "_SWEEP_INTERVAL_S", interval_s)
+        await store.purge(ZERO, 10)
+    recent = Entry(version(1), b"value", expires_at_ms=now_ms())
+    await store.apply([Mutation("old", EXPIRED), Mutation("recent", recent)])
+    assert (await store.purge(ZERO, 10)).removed == 1
+    store._purger._next_sweep_at = 0
+    assert (await store.purge(ZERO, 10)).removed == 1
+
+
 @pytest.mark.parametrize("skew_s", [8 * 86_400, -8 * 86_400], ids=["ahead", "behind"])
 async def test_results_expire_by_the_clock_of_the_database(
     store: PgwireStore, test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch, skew_s: int

@@ -25,10 +25,8 @@ Execute = Callable[[str], Awaitable[None]]
 async def test_migrations_for_cockroachdb_can_run_twice(empty_db: CockroachSettings) -> None:
     """A run may have ended before it recorded its migration."""
     async with await connect(empty_db, empty_db.hosts[0]) as connection:
-        is_postgresql = connection.server.kind == "PostgreSQL"
-        await connection.execute(
-            "CREATE DOMAIN string AS text" if is_postgresql else "SET disallow_full_table_scans = off"
-        )
+        if connection.server.kind == "PostgreSQL":
+            await connection.execute("CREATE DOMAIN string AS text")
         for script in migrations(Server("CockroachDB", (21, 2))).values():
             for statement in schema._split_statements(script) * 2:
                 assert ";" not in re.sub("--.*", "", statement)

@@ -25,15 +25,7 @@ TYPES: dict[str, Any] = {
     "bytea[]": ByteaArray([b"a"]),
     "int8[]": Int8Array([1]),
 }
-OWN_TABLES = (
-    "kvcore_entries",
-    "kvcore_results",
-    "kvcore_changes",
-    "kvcore_fences",
-    "kvcore_store",
-    "kvcore_reports",
-    "kvcore_migrations",
-)
+GROWING_TABLES = ("kvcore_entries", "kvcore_results", "kvcore_changes", "kvcore_fences")
 STATEMENTS = sorted(
     file.name.removesuffix(".sql") for file in resources.files(sql).iterdir() if file.name.endswith(".sql")
 )
@@ -50,7 +42,7 @@ def plan_nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
 async def test_no_statement_reads_a_whole_table(database: Database, shared_db: CockroachSettings, name: str) -> None:
     """Each looks up keys in an index, however large the table is, and a listing needs no sorting.
 
-    CockroachDB refuses any other. Listings use the index of live keys, and nothing else does.
+    Listings use the index of live keys, and nothing else does.
     """
     text = sql.statement(name, "CockroachDB" if database.kind == "cockroachdb" else "PostgreSQL")
     parameters = {match[1]: TYPES[match[2]] for match in re.finditer(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", text)}
@@ -62,7 +54,7 @@ async def test_no_statement_reads_a_whole_table(database: Database, shared_db: C
         cursor = await connection.execute(f"EXPLAIN (FORMAT JSON) {text}".encode(), parameters)
         ((plans,),) = await cursor.fetchall()
     for node in plan_nodes(plans[0]["Plan"]):
-        if node.get("Relation Name") in OWN_TABLES and node["Node Type"] != "ModifyTable":
+        if node.get("Relation Name") in GROWING_TABLES and node["Node Type"] != "ModifyTable":
             assert "Index Cond" in node
         assert node["Node Type"] != "Sort" or not name.startswith("scan")
     indexes = {node.get("Index Name") for node in plan_nodes(plans[0]["Plan"])}

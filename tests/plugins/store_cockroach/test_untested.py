@@ -60,7 +60,8 @@ async def use_everything(settings: CockroachSettings) -> None:
     """Migrate, use the store, and run the doctor."""
     runs = await asyncio.gather(*(migrate(settings) for _ in range(3)))
     assert sorted(name for run in runs for name in run) == ["0001_initial", "0001_partitions"]
-    assert [finding.level for finding in (await diagnose(settings)).findings] == ["ok"]
+    server, zone = (await diagnose(settings)).findings
+    assert (server.level, zone.level, zone.evidence) == ("ok", "warning", "gc.ttlseconds = 14400")
     async with open_store(settings) as store:
         for call in calls(store):
             await call()
@@ -100,6 +101,9 @@ async def test_the_readme_lists_what_no_test_runs(
         return text.replace(INDEX_HINT, "")
 
     async def skip_unknown_variables(connection: Connection, query: Any, *arguments: Any, **keywords: Any) -> Any:
+        if isinstance(query, str) and query.startswith("SHOW ZONE"):
+            commands["SHOW ZONE"] = False
+            return await run(connection, "SELECT 'RANGE default', 'ALTER RANGE default ... gc.ttlseconds = 14400'")
         if not (command := re.match(r"SET \w+", query if isinstance(query, str) else query.as_string())):
             return await run(connection, query, *arguments, **keywords)
         try:

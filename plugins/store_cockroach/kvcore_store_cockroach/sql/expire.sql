@@ -3,7 +3,7 @@
 WITH due AS (
     SELECT key, expires_at_ms, octet_length(key) + coalesce(octet_length(value), 0) AS size_bytes
     FROM kvcore_entries
-    WHERE expires_at_ms IS NOT NULL
+    WHERE expires_at_ms >= %(expired_since_ms)b::int8
         AND deleted_at_ms IS NULL
         AND expires_at_ms <= least(%(now_ms)b::int8, (extract(epoch FROM now()) * 1000)::int8)
     ORDER BY expires_at_ms

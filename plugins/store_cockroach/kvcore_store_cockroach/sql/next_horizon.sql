@@ -7,10 +7,10 @@ SELECT
         FROM (
             SELECT version
             FROM kvcore_entries
-            WHERE deleted_at_ms < %(before_ms)b::int8
+            WHERE deleted_at_ms >= %(deleted_since_ms)b::int8 AND deleted_at_ms < %(before_ms)b::int8
             ORDER BY deleted_at_ms
             LIMIT %(limit)b::int8
         ) AS due
         WHERE right(version, 24) < %(before)b::text
     ),
-    (SELECT max(version) FROM kvcore_fences WHERE version < %(before)b::text);
+    (SELECT max(version) FROM kvcore_fences WHERE version >= %(deleted_since)b::text AND version < %(before)b::text);

@@ -3,7 +3,7 @@ DELETE FROM kvcore_fences
 WHERE version {in} ({array}(
     SELECT version
     FROM kvcore_fences
-    WHERE version < %(before)b::text
+    WHERE version >= %(deleted_since)b::text AND version < %(before)b::text
     ORDER BY version
     LIMIT %(limit)b::int8
     {skip_locked}

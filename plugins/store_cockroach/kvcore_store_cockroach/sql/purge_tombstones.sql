@@ -3,7 +3,7 @@ DELETE FROM kvcore_entries
 WHERE key {in} ({array}(
     SELECT key
     FROM kvcore_entries
-    WHERE deleted_at_ms < %(before_ms)b::int8
+    WHERE deleted_at_ms >= %(deleted_since_ms)b::int8 AND deleted_at_ms < %(before_ms)b::int8
     ORDER BY deleted_at_ms
     LIMIT %(limit)b::int8
     {skip_locked}
