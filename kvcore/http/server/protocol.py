@@ -75,7 +75,9 @@ class HttpProtocol(LimitedConnection):
     def serve_next(self) -> None:
         """Serve the first request, unless it is being served, or the client has not read the earlier responses."""
         pipeline = self._pipeline
-        if not pipeline or pipeline.is_serving or self.flow.write_paused or self.is_closing():
+        if not pipeline or pipeline.is_serving or self.flow.write_paused:
+            return
+        if self._is_half_closed or self.transport.is_closing():
             return
         request = pipeline[0]
         if type(request) is not FastRequest:

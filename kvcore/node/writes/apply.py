@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvcore.errors import UnavailableError
-from kvcore.model import ApplyResult, ApplyStatus, Mutation, Version
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.logs import log_fields
 from kvcore.node.metrics.families import WriteMetrics
@@ -94,7 +94,7 @@ class WriteObserver:
     def add(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
         """Count and log mutations, given their results."""
         for mutation, result in zip(mutations, results, strict=True):
-            if not mutation.is_probe:
+            if mutation.entry.version != ZERO:  # not a probe
                 self._counters[result.status].inc()
             if self._log_mutations:
                 status = result.status.value

@@ -74,7 +74,7 @@ class QueuedWriter:
         if len(queued) < len(mutations):
             other_results |= await self._store_unpublished(mutations, errors, deadline_at, requesters)
         return [
-            other_results.get(mutation.version) or error or WriteResult(mutation.version, stored=False)
+            other_results.get(mutation.entry.version) or error or WriteResult(mutation.entry.version, stored=False)
             for mutation, error in zip(mutations, errors, strict=True)
         ]
 

@@ -236,11 +236,13 @@ class WritePath:
 
     def _record_store_result(self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult) -> None:
         """Set the result of a write from the store's reply, unless the write must be sent again."""
-        if result.status is ApplyStatus.REJECTED:
+        if result.status is ApplyStatus.APPLIED:
+            pending.result = WriteResult(mutation.entry.version, stored=True)
+        elif result.status is ApplyStatus.REJECTED:
             pending.result = RejectedByStoreError(f"the store refuses this write: {result.reason}")
         elif result.status is ApplyStatus.UNKNOWN:
             pending.result = UnavailableError("the write may have been applied, and overwritten or deleted since")
-        elif result.status is ApplyStatus.APPLIED or self._has_lost_to_concurrent_write(pending, result):
+        elif self._has_lost_to_concurrent_write(pending, result):
             pending.result = WriteResult(mutation.entry.version, stored=True)
         else:
             pending.superseded_by = result.version
