@@ -92,7 +92,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             ge=65_536,
             le=1 << 30,
             description="Maximum size of a value, in bytes. The store may have a lower limit. Above 4 MiB, the defaults of"
-            " `limits.batch_bytes`, `limits.buffered_bytes` and the deadlines [follow it](../understand/limits.md#large-values).",
+            " `limits.batch_bytes`, `limits.buffered_bytes` and the deadlines grow with it.",
         ),
     ] = 1 << 20
     batch_operations: Annotated[Count, SHOULD_AGREE, Meta(description="Maximum number of operations in a batch.")] = (
@@ -148,7 +148,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     buffered_bytes: Annotated[
         Count,
         Meta(
-            description="The [memory](../understand/limits.md#memory) for all requests, the values that they read, and their responses,"
+            description="The memory for all requests, the values that they read, and their responses,"
             " in bytes. When it is short, large requests wait or get 503."
         ),
     ] = 192 << 20
@@ -180,7 +180,7 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         str | None,
         Meta(
             description="PEM file with the certificate and its intermediate certificates. With it, the port of a node or"
-            " worker takes only [TLS](../deploy/tls.md#tls-on-the-node). Not set: plain HTTP."
+            " worker takes only TLS. Not set: plain HTTP."
         ),
     ] = None
     tls_key_file: Annotated[
@@ -330,10 +330,7 @@ class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 
     deadline_s: Annotated[
         Seconds,
-        Meta(
-            description="Deadline of a call to the backend. When the cache stalls, requests"
-            " [wait longer](../understand/guarantees.md#when-a-server-is-down)."
-        ),
+        Meta(description="Deadline of a call to the backend. When the cache stalls, requests wait longer."),
     ] = 0.1
     ttl_s: Annotated[Seconds, SHOULD_AGREE, Meta(description="TTL of an entry in the cache.")] = 3600.0
     max_staleness_s: Annotated[

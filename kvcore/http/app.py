@@ -30,6 +30,7 @@ from kvcore.http.routes.admin import (
     QueueController,
 )
 from kvcore.http.routes.batch import BatchController
+from kvcore.http.routes.caller import CallerController
 from kvcore.http.routes.changes import ChangesController
 from kvcore.http.routes.health import CacheStatsController, ClusterMetricsController, HealthController, MetricsPage
 from kvcore.http.routes.history import HistoryController
@@ -52,6 +53,7 @@ _CONTROLLERS: Final[Sequence[type[Controller]]] = (
     KeysController,
     BatchController,
     HistoryController,
+    CallerController,
     HealthController,
     CacheStatsController,
     ClusterMetricsController,

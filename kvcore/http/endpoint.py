@@ -74,6 +74,7 @@ def endpoint(
         types = get_type_hints(function)
         result = get_args(types["return"])[0] if isinstance(types["return"], UnionType) else types["return"]
         operation = describe_operation(
+            operation_id,
             responses or {200: result},
             path=types.get("path", NoQuery),
             query=types.get("query", NoQuery),

@@ -21,6 +21,7 @@ from litestar.openapi.spec import Components, License, Operation, SecurityScheme
 from litestar.router import Router
 
 from kvcore import __version__
+from kvcore.http.examples import EXAMPLE_BODIES, EXAMPLE_PARAMETERS
 from kvcore.model import JSON
 from kvcore.wire.kv import MERGE_PATCH, Data
 from kvcore.wire.problems import Problem
@@ -37,6 +38,8 @@ _NO_FRAMES: Final = {"Content-Security-Policy": "frame-ancestors 'none'"}
 _DESCRIPTION: Final = """\
 A key-value service with a cache, a queue and a store.
 
+The examples change only keys under `example/`. Start with `PUT /kv`, and then read the key with `GET /kv`.
+
 Errors are problem documents (RFC 9457). Branch by `type`. Unknown and repeated parameters are errors.
 
 Every request can have the headers `X-Request-Id` (up to 128 visible ASCII characters) and `traceparent` (W3C Trace Context).
@@ -46,7 +49,7 @@ _TAGS: Final = {
     "raw values": "Values of any media type. The key is in the path or in the query, percent-encoded.",
     "many keys": "Batches, transactions, and all keys that begin with a prefix.",
     "history": "The versions of a key, and undoing a deletion by prefix.",
-    "operations": "The state of the node.",
+    "operations": "The state of the node, and what your token allows.",
     "administration": "For operators. These need a token with the scope `admin` for all keys.",
 }
 _SCHEMAS: Final = "#/components/schemas/"
@@ -64,6 +67,7 @@ It is not written as a `oneOf`, because client generators would make a class for
 
 
 def describe_operation(
+    operation_id: str,
     responses: Mapping[int, Any],
     *,
     path: type[msgspec.Struct],
@@ -82,10 +86,13 @@ def describe_operation(
         "responses": {str(status): _describe_response(status, type_) for status, type_ in responses.items()}
         | {"default": {"description": "Any error", "content": _PROBLEM}},
     }
+    for parameter in parts["parameters"]:
+        if example := EXAMPLE_PARAMETERS.get(operation_id, {}).get(parameter["name"]):
+            parameter["example"] = example
     if body is not None:
-        media_type = MERGE_PATCH if body is msgspec.Raw else JSON
-        content = {"application/octet-stream": _BYTES} if body is bytes else {media_type: {"schema": _schema(body)}}
-        parts["requestBody"] = {"required": True, "content": content}
+        media_type = {bytes: "application/octet-stream", msgspec.Raw: MERGE_PATCH}.get(body, JSON)
+        content = (_BYTES if body is bytes else {"schema": _schema(body)}) | {"example": EXAMPLE_BODIES[operation_id]}
+        parts["requestBody"] = {"required": True, "content": {media_type: content}}
 
     @dataclass
     class DescribedOperation(Operation):

@@ -159,8 +159,7 @@ class DeadLetterPath(msgspec.Struct, frozen=True):
     id: Annotated[
         str,
         Meta(
-            description="The id of the dead letter.",
-            examples=["3f0c2f6d/0"],
+            description="An `id` from `GET /admin/dead-letters`.",
             extra_json_schema={"minLength": 1, "pattern": r"^[^\x00]+$"},
         ),
     ]
@@ -192,7 +191,7 @@ class DeadLetter(EmbeddedValue, frozen=True):
 class DeadLetterSelection(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The ids of dead letters. Ids that do not exist are ignored."""
 
-    ids: Annotated[list[str], Meta(min_length=1, max_length=MAX_DEAD_LETTERS, examples=[["3f0c2f6d/0"]])]
+    ids: Annotated[list[str], Meta(min_length=1, max_length=MAX_DEAD_LETTERS)]
 
 
 class Replayed(msgspec.Struct, frozen=True):
@@ -232,9 +231,7 @@ class RestoreEntry(EmbeddedValue, frozen=True, forbid_unknown_fields=True):
 class RestoreRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The body of `POST /admin/restore`."""
 
-    entries: Annotated[
-        list[RestoreEntry], Meta(min_length=1, examples=[[{"key": "foo", "value": "bar", "version": EXAMPLE_VERSION}]])
-    ]
+    entries: Annotated[list[RestoreEntry], Meta(min_length=1)]
 
 
 class RestoreResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, field
@@ -119,13 +119,6 @@ Operation = Annotated[
 ]
 
 
-_EXAMPLE: Final = [
-    {"op": "put", "key": "foo", "value": "bar", "ttl": 60},
-    {"op": "get", "key": "other"},
-    {"op": "delete", "key": "old", "if_match": "*"},
-]
-
-
 class BatchHeaders(BulkReadHeaders, frozen=True):
     """The headers of `POST /batch`."""
 
@@ -135,10 +128,10 @@ class BatchHeaders(BulkReadHeaders, frozen=True):
 class Batch(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
     """The body of `POST /batch`."""
 
-    operations: Annotated[list[Operation], Meta(min_length=1, examples=[_EXAMPLE])]
-    atomic: Annotated[
-        bool, Meta(description="Run the operations in order, as one transaction. Default: false.", examples=[False])
-    ] = False
+    operations: Annotated[list[Operation], Meta(min_length=1)]
+    atomic: Annotated[bool, Meta(description="Run the operations in order, as one transaction. Default: false.")] = (
+        False
+    )
 
 
 class BatchResult(EmbeddedValue, frozen=True):

@@ -10,7 +10,7 @@ from msgspec import Meta, field
 
 from kvcore.model import VERSION_PATTERN
 from kvcore.wire.keys import Cursor, Prefix
-from kvcore.wire.kv import EXAMPLE_VERSION, Key, KeyVersion, Timestamp
+from kvcore.wire.kv import Key, KeyVersion, Timestamp
 
 __all__ = (
     "Deletion",
@@ -31,7 +31,7 @@ __all__ = (
 )
 
 _DeletionId = Annotated[
-    str, Meta(pattern="^[0-9a-f]{24}$", description="The id of a deletion by prefix.", examples=[EXAMPLE_VERSION])
+    str, Meta(pattern="^[0-9a-f]{24}$", description="The id of a deletion by prefix, as `GET /deletions` lists it.")
 ]
 
 # --- versions ---------------------------------------------------------------------------------------------------------
@@ -47,10 +47,7 @@ class VersionQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     """A version of a key."""
 
     key: Key
-    version: Annotated[
-        str,
-        Meta(pattern=f"^{VERSION_PATTERN}$", description="A version in the key's history.", examples=[EXAMPLE_VERSION]),
-    ]
+    version: Annotated[str, Meta(pattern=f"^{VERSION_PATTERN}$", description="A `version` from `GET /history`.")]
 
 
 class KeptVersion(msgspec.Struct, frozen=True, kw_only=True):

@@ -67,7 +67,6 @@ Key = Annotated[
     str,
     Meta(
         description="The key: 1 to 65,536 bytes of UTF-8 without NUL.",
-        examples=["foo"],
         extra_json_schema={"minLength": 1, "pattern": r"^[^\x00]+$"},
     ),
 ]
@@ -293,9 +292,7 @@ class PutData(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     """A key, its value and when it expires."""
 
     key: Key
-    value: Annotated[
-        Raw, Meta(description="Any JSON value, including `null`. It is stored byte for byte.", examples=["bar"])
-    ]
+    value: Annotated[Raw, Meta(description="Any JSON value, including `null`. It is stored byte for byte.")]
     ttl: Ttl = None
 
 
@@ -340,7 +337,7 @@ class PatchData(PatchFields, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 class PatchBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The body of `PATCH /kv`."""
 
-    data: Annotated[PatchData, Meta(examples=[{"key": "visits", "increment": 1}])]
+    data: PatchData
 
 
 # --- responses --------------------------------------------------------------------------------------------------------

@@ -110,7 +110,7 @@ def show_cluster(console: Console) -> None:
 
 
 def embedded(folder: Path) -> None:
-    """Show the keys, the history, the undo, the cluster and the settings of a node on SQLite."""
+    """Show the keys, the history, the deletions, the cluster and the settings of a node on SQLite."""
     tokens = {name: new_token() for name, _ in VERSIONS}
     scopes = ["read", "write", "admin"]
     entries = [{"name": name, "sha256": hash_token(token).hex(), "scopes": scopes} for name, token in tokens.items()]
@@ -134,6 +134,8 @@ def embedded(folder: Path) -> None:
                 expect(console.value).to_contain_text("GBP")
                 if window is DESKTOP:
                     expect(console.item("payments")).to_be_visible()
+                    console.row("orders/").get_by_text("Count").click()
+                    expect(console.row("orders/")).to_contain_text("keys,")
                     save(console, "keys")
                 console.press("History")
                 console.page.get_by_role("radio").nth(1).check()
@@ -149,7 +151,14 @@ def embedded(folder: Path) -> None:
                 save(console, f"undo{suffix}")
                 console.press("Undo")
                 expect(console.result).to_contain_text("Restored")
+        for name, prefix, count in (("deploy", "previews/pr-481/", 36), ("checkout-team", "carts/", 412)):
+            with Client(node.url, token=tokens[name]) as client:
+                client.put_many({f"{prefix}{number}": 1 for number in range(count)})
+                client.delete_prefix(prefix)
         with open_console(browser, node.url, DESKTOP, token) as console, send_traffic(node.url, token):
+            console.open("deletions")
+            expect(console.button("Undo")).to_have_count(2)
+            save(console, "deletions")
             console.open("settings")
             console.page.get_by_role("searchbox", name="Filter").fill("history")
             save(console, "settings")
@@ -187,6 +196,7 @@ def cluster(folder: Path) -> None:
             console.page.wait_for_timeout(62_000)  # the charts cover a minute
             save(console, "live", full_page=True)
             console.open("health")
+            expect(console.page.get_by_role("article")).to_have_count(3)
             save(console, "health")
             show_cluster(console)
             save(console, "cluster", full_page=True)

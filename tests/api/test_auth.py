@@ -102,6 +102,7 @@ READ_A, WRITE_A = READ | {"a-reader", "a-both"}, WRITE | {"a-both"}
         ("POST", "/nothing", "", 404, WRITE),
         ("GET", "//admin//nothing", "", 404, {"admin"}),
         ("GET", "/cache/stats", "", 200, set(TOKENS)),
+        ("GET", "/whoami", "", 200, set(TOKENS)),
         ("OPTIONS", "/kv", "", 204, set(TOKENS)),
         ("GET", "/health/live", "", 200, {*TOKENS, "expired"}),
     ],
@@ -115,6 +116,14 @@ def test_a_token_allows_what_its_scopes_and_prefixes_say(
     assert {name: response.status_code for name, response in responses.items()} == error_statuses | dict.fromkeys(
         allowed, status
     )
+
+
+def test_a_token_can_ask_what_it_allows(auth_node: AuthNode) -> None:
+    """That needs no particular scope or prefix, but it needs a token."""
+    for name, (scopes, prefixes) in TOKENS.items():
+        caller = auth_node.request(auth_node.tokens[name], "GET", "/whoami").json()["data"]
+        assert caller == {"name": name, "scopes": scopes, "prefixes": prefixes}
+    assert auth_node.request(None, "GET", "/whoami").status_code == 401
 
 
 def test_a_range_does_not_reach_beyond_the_prefix(auth_node: AuthNode) -> None:

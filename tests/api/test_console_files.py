@@ -12,6 +12,8 @@ import httpx
 import pytest
 
 import kvcore.http
+from kvcore.config import describe
+from kvcore.registry import load_plugins
 from tests.api.calls import send
 from tests.support.fixtures import require_tool, skip_or_fail
 
@@ -84,6 +86,12 @@ def test_the_console_never_makes_markup_from_values(file: Path) -> None:
     )
     assert re.findall(forbidden, text) == []
     assert {path.removeprefix("./") for path in re.findall(r'(?:from|import) "([^"]+)"', text)} <= set(ASSETS)
+
+
+def test_descriptions_of_settings_have_no_markup_but_code() -> None:
+    """The console shows them, and so does `kvctl`. Neither can follow a link to a file of the repository."""
+    descriptions = {setting.path: setting.description for setting in describe(load_plugins())}
+    assert {path: text for path, text in descriptions.items() if re.search(r"\]\(|\*\*", text)} == {}
 
 
 @pytest.mark.slow

@@ -178,6 +178,7 @@ FLOODS = {
     "getMetrics": small("GET /metrics"),
     "getProcessMetrics": small("GET /metrics/process"),
     "getClusterMetrics": small("GET /metrics/cluster"),
+    "getCaller": small("GET /whoami"),
     "getCacheStats": small("GET /cache/stats"),
     "console": small("GET /"),
     "docs: OpenAPI document": Flood("GET /docs/openapi.json", repeat=2),

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, Final
 
 import pytest
-from playwright.sync_api import Browser, expect
+from playwright.sync_api import Browser, Page, expect
 
 from kvcore.client import Client
 from tests.browser.console import Console, ConsoleFactory, collect_errors
@@ -15,6 +15,18 @@ from tests.support.chromium import TIMEOUT_MS, running_chromium
 from tests.support.poison_node import PoisonNode, poison_node
 
 expect.set_options(timeout=TIMEOUT_MS)
+
+POLL_FAST: Final = """{
+    const original = setTimeout;
+    window.setTimeout = (callback, ms) => original(callback, ms >= 1000 ? ms / 5 : ms);
+}"""
+"""Shortens the pauses between polls, for tests that wait for several of them."""
+
+
+def stop_routing(page: Page) -> None:
+    """Keep a poll that is intercepted while its page closes from failing the next test."""
+    if not page.is_closed():
+        page.unroute_all(behavior="ignoreErrors")
 
 
 @pytest.fixture(scope="package")
@@ -30,11 +42,14 @@ def open_console(browser: Browser) -> Iterator[ConsoleFactory]:
     errors: list[str] = []
     with ExitStack() as stack:
 
-        def open_console(url: str, view: str = "keys", **options: Any) -> Console:
+        def open_console(url: str, view: str = "keys", *, polls_fast: bool = False, **options: Any) -> Console:
             context = stack.enter_context(browser.new_context(**options))
             context.set_default_timeout(TIMEOUT_MS)
             collect_errors(context, url, errors)
+            if polls_fast:
+                context.add_init_script(POLL_FAST)
             console = Console(context.new_page(), url)
+            stack.callback(stop_routing, console.page)
             console.open(view)
             return console
 

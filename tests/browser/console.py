@@ -14,7 +14,7 @@ from kvcore.client import Client
 
 __all__ = ("VIEWS", "Console", "ConsoleFactory", "collect_errors", "get_text")
 
-VIEWS: Final = ("keys", "cluster", "live", "health", "dead-letters", "settings")
+VIEWS: Final = ("keys", "deletions", "cluster", "live", "health", "dead-letters", "settings")
 
 
 class Console:
@@ -71,6 +71,11 @@ class Console:
         """Press the button with a name."""
         self.button(name).click()
 
+    def choose(self, name: str) -> None:
+        """Choose an item in the menu of the key."""
+        self.press("More")
+        self.page.get_by_role("menuitem", name=name, exact=True).click()
+
     def dialog(self, name: str) -> Locator:
         """Return the dialog with a name."""
         return self.page.get_by_role("dialog", name=name, exact=True)
@@ -92,7 +97,7 @@ class Console:
 
     def delete(self) -> None:
         """Delete the key and confirm it."""
-        self.press("Delete")
+        self.choose("Delete")
         self.confirm("Delete")
 
     def find(self, prefix: str) -> None:
@@ -130,7 +135,7 @@ class Console:
 
 
 ConsoleFactory = Callable[..., Console]
-"""Opens a console: `open_console(url, view, **options)`, with Playwright's options for a browser context."""
+"""`open_console(url, view, polls_fast=False, **options)`. The options are those of a browser context."""
 
 
 def get_text(client: Client, key: str) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 
@@ -12,8 +13,6 @@ from deploy.servers.nodes import running_node
 from kvcore.client import Client
 from tests.browser.console import Console, ConsoleFactory, get_text
 from tests.support.poison_node import PoisonNode
-
-pytestmark = pytest.mark.slow
 
 REASON = "because <img src=/console/x onerror=alert(1)>"
 
@@ -54,6 +53,7 @@ def test_dead_letters_are_shown_replayed_and_discarded(
     expect(second).to_have_count(0)
 
 
+@pytest.mark.slow
 def test_a_node_without_a_queue_has_no_dead_letters(open_console: ConsoleFactory, tmp_path: Path) -> None:
     """A bookmark of the view says so instead of showing an error."""
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
@@ -62,27 +62,27 @@ def test_a_node_without_a_queue_has_no_dead_letters(open_console: ConsoleFactory
         expect(console.alert).to_have_count(0)
 
 
-def test_settings_are_shown_with_their_sources(open_console: ConsoleFactory, node: PoisonNode) -> None:
-    """Each setting has its value and where it comes from, and can be found by a part of its name."""
+def test_settings_are_grouped_and_readable(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """Each setting has its value with a unit, and its source. The filter searches names and descriptions."""
     console = open_console(node.url, "settings")
-    table = console.page.get_by_role("table", name="Settings", exact=True)
-    for setting, value, source in (
-        ("cache.backend", "memory", "profile memory"),
-        ("store.backend", "rejecting", "flag"),
-        ("http.keep_alive_s", "75", "default"),
+    page = console.page
+    for group, setting, value, source in (
+        ("Cache", "cache.backend", "memory", "profile memory"),
+        ("Cache", "cache.deadline_s", "100 ms", "default"),
+        ("Cache", "cache.ttl_s", "1 hour", "default"),
+        ("Store", "store.backend", "rejecting", "flag"),
+        ("HTTP", "http.keep_alive_s", "75 seconds", "default"),
+        ("HTTP", "http.min_bytes_per_s", "1 KiB per second", "default"),
+        ("Limits", "limits.buffered_bytes", "192 MiB", "default"),
     ):
-        row = table.get_by_role("row").filter(has=console.page.get_by_text(setting, exact=True))
-        expect(row).to_contain_text(value)
-        expect(row).to_contain_text(source)
-    console.page.get_by_role("searchbox", name="Filter").fill("keep_alive")
-    expect(table.get_by_text("http.keep_alive_s", exact=True)).to_be_visible()
-    expect(table.get_by_text("http.port", exact=True)).to_be_hidden()
-
-
-def test_settings_are_described(open_console: ConsoleFactory, node: PoisonNode) -> None:
-    """The filter finds a setting by its description too."""
-    console = open_console(node.url, "settings")
-    console.page.get_by_role("searchbox", name="Filter").fill("when to respond to a write")
-    setting = console.page.get_by_role("table", name="Settings", exact=True).get_by_role("rowheader")
-    expect(setting).to_contain_text("queue.default_ack")
-    expect(setting).to_contain_text("When to respond to a write without ack.")
+        name = page.locator("th > code").get_by_text(setting, exact=True)
+        row = page.locator(f"table[aria-label='{group}'] tr", has=name)
+        expect(row.locator("td")).to_contain_text([value, source])
+    assert re.findall(r"`|\]\(", page.get_by_role("main").inner_text()) == []
+    page.get_by_label("Hide defaults").check()
+    expect(page.get_by_role("table", name="Limits")).to_be_hidden()
+    expect(page.get_by_role("table", name="Store")).to_be_visible()
+    page.get_by_label("Hide defaults").uncheck()
+    for text, setting in (("keep_alive", "http.keep_alive_s"), ("when to respond to a write", "queue.default_ack")):
+        page.get_by_role("searchbox", name="Filter").fill(text)
+        expect(page.locator("#settings").get_by_role("rowheader")).to_contain_text(setting)

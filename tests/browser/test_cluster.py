@@ -11,8 +11,6 @@ from tests.browser.console import ConsoleFactory
 from tests.support.cluster_views import RATES
 from tests.support.poison_node import PoisonNode
 
-pytestmark = pytest.mark.slow
-
 
 def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """The table of changes keeps it, and the last state stays when the node does not respond."""
@@ -26,7 +24,7 @@ def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node
         ]
         route.fulfill(json=document)
 
-    console = open_console(node.url, "health")
+    console = open_console(node.url, "health", polls_fast=True)
     page = console.page
     page.route("**/admin/cluster", with_redis)
     console.open("cluster")
@@ -41,6 +39,7 @@ def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node
     expect(servers).to_have_count(2)
 
 
+@pytest.mark.slow
 def test_a_rate_has_few_digits(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """It looks the same as in kvctl."""
     rates: dict[str, float] = {}
@@ -50,13 +49,14 @@ def test_a_rate_has_few_digits(open_console: ConsoleFactory, node: PoisonNode) -
         document["data"]["metrics"]["requests_per_s"] = rates
         route.fulfill(json=document)
 
-    console = open_console(node.url, "health")
+    console = open_console(node.url, "health", polls_fast=True)
     console.page.route("**/admin/cluster", with_rates)
     console.open("cluster")
     for rates["reads"], text in RATES:
         expect(console.get_property("Requests", parent=console.page.get_by_role("main"))).to_have_text(text)
 
 
+@pytest.mark.slow
 def test_the_lag_is_not_blank_while_no_worker_runs(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """Only workers measure it, so the page says that they are missing."""
 
@@ -66,7 +66,7 @@ def test_the_lag_is_not_blank_while_no_worker_runs(open_console: ConsoleFactory,
         document["data"]["metrics"] |= {"workers": 0, "queue_lag_s": None}
         route.fulfill(json=document)
 
-    console = open_console(node.url, "health")
+    console = open_console(node.url, "health", polls_fast=True)
     console.page.route("**/admin/cluster", with_backlog)
     console.open("cluster")
     expect(console.get_property("Queue lag", parent=console.page.get_by_role("main"))).to_have_text("no worker")

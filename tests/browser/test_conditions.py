@@ -60,7 +60,7 @@ def test_a_changed_key_is_not_deleted(console: Console, client: Client, key: str
     """The condition applies to deletes as well, until the user has seen the new value."""
     client.put(key, "first")
     console.read(key, '"first"')
-    console.press("Delete")
+    console.choose("Delete")
     client.put(key, "theirs")
     console.confirm("Delete")
     expect(console.alert).to_contain_text('"theirs"')

@@ -15,8 +15,6 @@ from deploy.servers.nodes import running_node
 from tests.browser.console import Console, ConsoleFactory
 from tests.support.poison_node import PoisonNode
 
-pytestmark = pytest.mark.slow
-
 
 @contextmanager
 def outage(database: Path) -> Iterator[None]:
@@ -28,6 +26,7 @@ def outage(database: Path) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(("profile", "status"), [("memory", "Degraded"), ("embedded", "Unhealthy")])
+@pytest.mark.slow
 def test_an_outage_is_shown_without_a_reload(
     open_console: ConsoleFactory, tmp_path: Path, profile: str, status: str
 ) -> None:
@@ -35,7 +34,7 @@ def test_an_outage_is_shown_without_a_reload(
     database = tmp_path / "kvcore.db"
     settings = {"profile": profile, "store.backend": "sqlite", "store.sqlite.path": str(database)}
     with running_node(settings) as node:
-        console = open_console(node.url, "health")
+        console = open_console(node.url, "health", polls_fast=True)
         store, cache = (
             console.page.get_by_role("article").filter(has=console.page.get_by_role("heading", name=tier))
             for tier in ("store", "cache")
@@ -53,6 +52,29 @@ def test_an_outage_is_shown_without_a_reload(
     expect(console.status).to_have_text("Unreachable")
 
 
+def test_each_tier_is_shown(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """Each has its status and its backend."""
+    console = open_console(node.url, "health", polls_fast=True)
+    expect(console.status).to_have_text("Healthy")
+    expect(console.page.get_by_role("article").get_by_role("heading")).to_have_text(["Cache", "Queue", "Store"])
+    store = console.page.get_by_role("article", name="Store")
+    expect(console.get_property("Backend", parent=store)).to_have_text("rejecting")
+
+
+@pytest.mark.slow
+def test_slow_health_checks_do_not_make_the_node_unreachable(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """One timeout changes nothing. If checks keep failing but other requests succeed, the page says so."""
+    console = open_console(node.url, "health", polls_fast=True)
+    expect(console.status).to_have_text("Healthy")
+    with console.page.expect_event("requestfailed", lambda request: request.url.endswith("/health")):
+        console.page.route("**/health", lambda route: None, times=1)
+    with console.page.expect_response("**/health"):
+        pass
+    console.page.route("**/health", lambda route: route.abort())
+    changes = console.page.get_by_role("table", name="Changes")
+    expect(changes.get_by_role("cell", name="→")).to_have_text(["Healthy → Health unknown"])
+
+
 def report_store(console: Console, store: dict[str, Any], **fields: object) -> None:
     """Change what the node says about its store and itself."""
 
@@ -68,18 +90,20 @@ def report_store(console: Console, store: dict[str, Any], **fields: object) -> N
     ("fields", "text"),
     [({}, "Writes fail, unless they have ack=accepted"), ({"default_ack": "accepted"}, "Writes wait in the queue")],
 )
+@pytest.mark.slow
 def test_writes_wait_in_the_queue_only_if_that_is_the_default(
     open_console: ConsoleFactory, node: PoisonNode, fields: dict[str, str], text: str
 ) -> None:
     """The default of this node is `stored`."""
-    console = open_console(node.url, "health")
+    console = open_console(node.url, "health", polls_fast=True)
     report_store(console, {"status": "down"}, **fields)
     expect(console.page.get_by_role("article", name="Store")).to_contain_text(text)
 
 
+@pytest.mark.slow
 def test_an_address_does_not_break_in_its_port(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """That holds at any width, also for a host that is longer than a line."""
-    console = open_console(node.url, "health")
+    console = open_console(node.url, "health", polls_fast=True)
     text = f"Server 15.8 at 127.0.0.1:54321, [::1]:54321 or {'database.' * 8}example:54321"
     report_store(console, {"server": text, "detail": text, "warnings": [text]}, detail=text)
     expect(console.page.get_by_role("article", name="Store")).to_contain_text(text)

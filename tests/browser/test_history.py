@@ -11,15 +11,21 @@ from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
 from tests.browser.console import Console, get_text
 
-pytestmark = pytest.mark.slow
-
 HOSTILE = "<img src=x onerror=alert(1)>\u202e"
+HOSTILE_VERSIONS = (
+    (HOSTILE.encode(), "text/html", "<img src=x onerror=alert(1)>‹U+202E›"),
+    (b"\xff\x00", "image/png", "not text"),
+    (b"\x01" * 60_000, "text/plain", "U+0001"),
+    (b"a\n" * 30_000, "text/plain", "not shown"),
+    (b"[" * 30_000 + b"]" * 30_000, "application/deep+json", "[[[["),
+)
+"""A value, its media type, and a text that the dialog shows for it."""
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     """Provide a node on SQLite whose keys in config/ have a history."""
-    settings = {"history.prefixes": '["config/"]', "history.max_bytes": "2000000"}
+    settings = {"history.prefixes": '["config/"]', "history.max_bytes": "2000000", "history.versions": "20"}
     with running_node(settings | {"store.sqlite.path": str(tmp_path_factory.mktemp("history") / "kv.db")}) as node:
         yield node
 
@@ -53,6 +59,7 @@ def test_a_version_is_compared_and_restored_with_the_keyboard(console: Console, 
     expect(console.button("History")).to_be_focused()
 
 
+@pytest.mark.slow
 def test_a_restore_overwrites_no_unseen_change(console: Console, client: Client, key: str) -> None:
     """A deleted key has its history too."""
     key = f"config/{key}"
@@ -70,31 +77,22 @@ def test_a_restore_overwrites_no_unseen_change(console: Console, client: Client,
     console.expect_value("1")
 
 
-@pytest.mark.parametrize(
-    ("value", "media_type", "text"),
-    [
-        (HOSTILE.encode(), "text/html", "<img src=x onerror=alert(1)>‹U+202E›"),
-        (b"\xff\x00", "image/png", "not text"),
-        (b"\x01" * 60_000, "text/plain", "U+0001"),
-        (b"a\n" * 30_000, "text/plain", "not shown"),
-        (b"[" * 30_000 + b"]" * 30_000, "application/deep+json", "[[[["),
-    ],
-    ids=["markup", "bytes", "controls", "lines", "deep"],
-)
-def test_a_hostile_version_is_only_text(
-    console: Console, client: Client, key: str, value: bytes, media_type: str, text: str
-) -> None:
+@pytest.mark.slow
+def test_a_hostile_version_is_only_text(console: Console, client: Client, key: str) -> None:
     """The dialog shows it, or says why not."""
     key = f"config/{key}{HOSTILE}&version=#"
-    client.put(key, b"b\n" * 3, media_type="text/plain")
-    client.put(key, value, media_type=media_type)
+    for value, media_type, _ in reversed(HOSTILE_VERSIONS):
+        client.put(key, b"b\n" * 3, media_type="text/plain")
+        client.put(key, value, media_type=media_type)
     client.delete(key)
     dialog = open_history(console, key)
-    dialog.get_by_role("radio").nth(1).check()
-    expect(dialog.get_by_role("group", name="Lines")).to_contain_text(text)
-    expect(dialog.locator("img")).to_have_count(0)
+    for index, (_, _, text) in enumerate(HOSTILE_VERSIONS):
+        dialog.get_by_role("radio").nth(1 + 2 * index).check()
+        expect(dialog.get_by_role("group", name="Lines")).to_contain_text(text)
+        expect(dialog.locator("img")).to_have_count(0)
 
 
+@pytest.mark.slow
 def test_a_key_without_a_history_names_the_setting(console: Console, client: Client, key: str) -> None:
     """Escape closes the dialog."""
     client.put(key, 1)
@@ -104,6 +102,7 @@ def test_a_key_without_a_history_names_the_setting(console: Console, client: Cli
     expect(console.button("History")).to_be_focused()
 
 
+@pytest.mark.slow
 def test_folders_and_keys_come_back(console: Console, client: Client, key: str) -> None:
     """Later writes stay and are reported. The button outlasts a look at another view, and a failed attempt."""
     client.put_many({f"{key}/{name}": 1 for name in ("a/1", "a/2", "b", "c")}, ttl_s=600)
@@ -126,6 +125,7 @@ def test_folders_and_keys_come_back(console: Console, client: Client, key: str) 
     assert [(value.json(), bool(value.expires_at)) for value in values] == [(1, True), (2, False)] * 2
 
 
+@pytest.mark.slow
 def test_the_open_key_comes_back(console: Console, client: Client, key: str) -> None:
     """It has its media type."""
     client.put(key, b"text", media_type="text/x-note")
@@ -138,6 +138,7 @@ def test_the_open_key_comes_back(console: Console, client: Client, key: str) -> 
     assert (value.data, value.media_type) == (b"text", "text/x-note")
 
 
+@pytest.mark.slow
 def test_a_folder_that_does_not_fit_is_deleted_only_without_undo(console: Console, client: Client, key: str) -> None:
     """That needs a second confirmation."""
     client.put_many({f"{key}/a/{number}": bytes(60_000) for number in range(40)})
@@ -152,6 +153,7 @@ def test_a_folder_that_does_not_fit_is_deleted_only_without_undo(console: Consol
     expect(console.button("Undo")).to_have_count(0)
 
 
+@pytest.mark.slow
 def test_the_question_warns_if_the_node_keeps_no_deletions(console: Console, client: Client, key: str) -> None:
     """That is the response of a node with `history.undo_s = 0`."""
     client.put(f"{key}/a/1", 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -11,8 +12,6 @@ from playwright.sync_api import Request, expect
 from kvcore.client import Client, Put
 from tests.browser.console import Console, ConsoleFactory, get_text
 from tests.support.poison_node import PoisonNode
-
-pytestmark = pytest.mark.slow
 
 ODD_KEYS = {
     "slashes": "odd/a/b/",
@@ -32,24 +31,26 @@ ODD_KEYS = {
 }
 
 
-@pytest.mark.parametrize("odd_key", ODD_KEYS.values(), ids=ODD_KEYS)
-def test_any_key_can_be_created_found_read_and_deleted(console: Console, client: Client, odd_key: str) -> None:
+@pytest.mark.slow
+def test_any_key_can_be_created_found_read_and_deleted(console: Console, client: Client) -> None:
     """The console uses a key exactly as it was typed, whatever it would mean in a URL or in HTML."""
-    console.create(odd_key, "1")
-    console.save()
-    assert get_text(client, odd_key) == "1"
+    for odd_key in ODD_KEYS.values():
+        console.create(odd_key, "1")
+        console.save()
+        assert get_text(client, odd_key) == "1"
 
-    console.open("keys")
-    console.find(odd_key)
-    item = console.tree.get_by_role("treeitem")
-    expect(item).to_have_count(1)
-    item.click()
-    console.expect_value("1")
-    console.delete()
-    expect(console.result).to_contain_text("Deleted")
-    assert client.get(odd_key) is None
+        console.open("keys")
+        console.find(odd_key)
+        item = console.tree.get_by_role("treeitem")
+        expect(item).to_have_count(1)
+        item.click()
+        console.expect_value("1")
+        console.delete()
+        expect(console.result).to_contain_text("Deleted")
+        assert client.get(odd_key) is None
 
 
+@pytest.mark.slow
 def test_a_key_with_a_line_feed_is_not_confused_with_another(console: Console, client: Client, key: str) -> None:
     """Invisible characters are shown by name."""
     client.put(f"{key}\nx", "this", ack="stored")
@@ -62,12 +63,13 @@ def test_a_key_with_a_line_feed_is_not_confused_with_another(console: Console, c
     assert (get_text(client, f"{key}\nx"), get_text(client, f"{key}x")) == (None, '"that"')
 
 
+@pytest.mark.slow
 def test_a_key_is_deleted_only_after_confirmation(console: Console, client: Client, key: str) -> None:
     """Enter and Escape close the dialog without deleting."""
     client.put(key, 1)
     console.read(key, "1")
     for press in ("Enter", "Escape"):
-        console.press("Delete")
+        console.choose("Delete")
         expect(console.button("Cancel")).to_be_focused()
         console.page.keyboard.press(press)
         expect(console.dialog("Delete")).to_be_hidden()
@@ -75,6 +77,7 @@ def test_a_key_is_deleted_only_after_confirmation(console: Console, client: Clie
     assert get_text(client, key) == "1"
 
 
+@pytest.mark.slow
 def test_a_folder_is_listed_without_reading_the_folders_in_it(console: Console, client: Client, key: str) -> None:
     """One request lists the folders, although each has several pages of keys."""
     names = [f"{key}/{folder}/{number:03}" for folder in "abc" for number in range(250)]
@@ -102,6 +105,7 @@ def test_a_folder_is_listed_without_reading_the_folders_in_it(console: Console, 
     assert children.all_text_contents() == [f"{number:03}" for number in range(250)]
 
 
+@pytest.mark.slow
 def test_addresses_and_the_back_button_work(console: Console, client: Client, key: str) -> None:
     """The address of a key opens its folders. Going back shows the key before."""
     for name in ("a", "b"):
@@ -116,6 +120,7 @@ def test_addresses_and_the_back_button_work(console: Console, client: Client, ke
     console.expect_value('"a"')
 
 
+@pytest.mark.slow
 def test_a_key_is_shown_with_its_properties(console: Console, client: Client, key: str) -> None:
     """The editor shows version, size, media type, and when the key was modified and will expire."""
     console.create(key, "hello, world")
@@ -136,6 +141,7 @@ def test_a_key_is_shown_with_its_properties(console: Console, client: Client, ke
     expect(console.media_type).to_have_value("text/plain")
 
 
+@pytest.mark.slow
 def test_the_keyboard_is_enough(console: Console, client: Client, key: str) -> None:
     """A slash goes to the search, arrows move in the tree, Enter opens, Ctrl+S saves, and Tab leaves the editor."""
     client.put(f"{key}/folder/a", "a", ack="stored")
@@ -165,6 +171,7 @@ def test_the_keyboard_is_enough(console: Console, client: Client, key: str) -> N
     expect(console.media_type).to_be_focused()
 
 
+@pytest.mark.slow
 def test_copying(open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str) -> None:
     """The console copies the key, the version, the value as it is stored, and a curl command that works."""
     name = f"{key}/it's [a] {{key}}"
@@ -173,7 +180,7 @@ def test_copying(open_console: ConsoleFactory, node: PoisonNode, client: Client,
     console.read(name, '{\n"n": 1\n}')
 
     def copy(button: str) -> str:
-        console.press(button)
+        console.choose(button)
         expect(console.result).to_contain_text("Copied")
         return str(console.page.evaluate("navigator.clipboard.readText()"))
 
@@ -182,13 +189,39 @@ def test_copying(open_console: ConsoleFactory, node: PoisonNode, client: Client,
     assert subprocess.run(command, shell=True, capture_output=True, text=True, check=True).stdout == '{"n":1}'  # noqa: S602 - it is for a shell
 
 
-@pytest.mark.parametrize("width", [360, 1280])
-def test_delete_is_far_from_save(console: Console, client: Client, key: str, width: int) -> None:
-    """A click that misses one of them does not hit the other."""
+def test_rare_actions_are_in_a_menu(console: Console, client: Client, key: str) -> None:
+    """The pane has three buttons. The menu works with the keyboard, and gives the focus back."""
     client.put(key, 1)
-    console.page.set_viewport_size({"width": width, "height": 800})
     console.read(key, "1")
-    save, delete = (console.button(name).bounding_box() for name in ("Save", "Delete"))
-    assert save
-    assert delete
-    assert save["y"] - delete["y"] > 200
+    expect(console.editor.get_by_role("button")).to_have_text(["History", "More", "Save"])
+    items, keyboard = console.page.get_by_role("menuitem"), console.page.keyboard
+    console.button("More").press("ArrowDown")
+    expect(items.first).to_be_focused()
+    keyboard.press("Escape")
+    expect(items).to_have_count(0)
+    for name in ("Enter", "ArrowUp", "Enter"):
+        keyboard.press(name)
+    expect(console.dialog("Delete")).to_be_visible()
+    keyboard.press("Escape")
+    expect(console.button("More")).to_be_focused()
+    console.press("More")
+    console.heading.click()
+    expect(items).to_have_count(0)
+    with console.page.expect_file_chooser():
+        console.choose("Upload a file")
+
+
+def test_the_empty_pane_shows_how_to_write_a_first_key(
+    open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
+) -> None:
+    """Both examples work as they are, whatever the prefix would mean in a shell."""
+    prefix = f"{key}/it's $a/"
+    console = open_console(node.url, f"keys?prefix={prefix}")
+    expect(console.heading).to_have_text("Write your first key", use_inner_text=True)
+    for name, interpreter in (("curl", "sh"), ("Python", sys.executable)):
+        client.delete(f"{prefix}greeting")
+        code = console.editor.get_by_role("group", name=name).inner_text()
+        subprocess.run([interpreter, "-c", code], capture_output=True, check=True)
+        assert get_text(client, f"{prefix}greeting") == '"Hello"'
+    expect(console.item("greeting")).to_be_visible()
+    expect(console.editor.get_by_text("Select a key")).to_be_visible()

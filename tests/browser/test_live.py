@@ -13,8 +13,6 @@ from deploy.servers.nodes import running_node
 from tests.browser.console import Console, ConsoleFactory
 from tests.support.poison_node import PoisonNode
 
-pytestmark = pytest.mark.slow
-
 VALUES = [
     ("Requests", "Writes"),
     ("Requests", "Reads"),
@@ -32,9 +30,10 @@ def chart(console: Console, name: str) -> Locator:
     return console.page.get_by_role("figure", name=name, exact=True)
 
 
+@pytest.mark.slow
 def test_the_charts_show_the_requests(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """A typo, a missing key and a failed condition do not count as errors."""
-    console = open_console(node.url, "live")
+    console = open_console(node.url, "live", polls_fast=True)
     expect(chart(console, "Requests")).to_contain_text("Reads")  # there is a first reading
     with httpx.Client(base_url=node.url) as client:
         assert client.get("/keys?limit=none").status_code == 400
@@ -50,25 +49,26 @@ def test_the_charts_show_the_requests(open_console: ConsoleFactory, node: Poison
         expect(chart(console, name)).to_contain_text(re.compile(rf"{line} \d"))
 
 
+@pytest.mark.slow
 def test_tiers_that_a_node_lacks_are_not_shown(open_console: ConsoleFactory, tmp_path: Path) -> None:
     """Without a cache and a queue, there are no hits, lag, workers or dead letters."""
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db"), "cache.backend": "none"}) as node:
-        console = open_console(node.url, "live")
+        console = open_console(node.url, "live", polls_fast=True)
         page = console.page
         expect(page.get_by_role("figure").get_by_role("heading")).to_have_text(["Requests", "Latency", "Errors"])
         expect(page.locator("#live-properties dt")).to_have_text(["Nodes", "Memory", "Connections"])
         links = page.get_by_role("navigation").get_by_role("link")
-        expect(links).to_have_text(["Keys", "Cluster", "Live", "Health", "Settings"])
+        expect(links).to_have_text(["Keys", "Deletions", "Cluster", "Live", "Health", "Settings"])
 
 
 def test_a_queue_without_workers_raises_an_alarm(open_console: ConsoleFactory, node: PoisonNode) -> None:
-    """Its writes do not reach the store."""
+    """Without a worker, accepted writes do not reach the store."""
 
     def without_workers(route: Route) -> None:
         response = route.fetch()
         route.fulfill(response=response, body=response.text().replace('"consumers":1', '"consumers":0'))
 
-    console = open_console(node.url, "live")
+    console = open_console(node.url, "live", polls_fast=True)
     queue = chart(console, "Queue")
     expect(queue).to_contain_text("Writes 0")
     expect(queue).not_to_contain_text("No worker")

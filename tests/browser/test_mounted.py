@@ -60,7 +60,7 @@ def test_the_pages_work_behind_a_proxy_that_removes_a_prefix(open_console: Conso
     with console.page as page:
         console.create(key, "4711")
         console.save()
-        console.press("Copy as curl")
+        console.choose("Copy as curl")
         expect(console.result).to_contain_text("Copied")
         assert run(page.evaluate("navigator.clipboard.readText()")) == "4711"
         for address in ("docs", "docs/"):

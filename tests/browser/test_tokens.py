@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -11,8 +12,6 @@ from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
 from tests.browser.console import Console, ConsoleFactory
 from tests.support.tokens import hash_token, new_token
-
-pytestmark = pytest.mark.slow
 
 READER, ADMIN, TEAM = new_token(), new_token(), new_token()
 SCOPES = {READER: ["read"], ADMIN: ["read", "write", "admin"], TEAM: ["read", "write"]}
@@ -28,7 +27,7 @@ def auth_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]
     file = tmp_path_factory.mktemp("tokens") / "tokens.toml"
     entries = (
         f'[[tokens]]\nname = "{scopes[-1]}"\nsha256 = "{hash_token(token).hex()}"\nscopes = {scopes}\n'
-        + ('prefixes = ["team/"]\n' if token == TEAM else "")
+        + ('prefixes = ["team/", "user-"]\n' if token == TEAM else "")
         for token, scopes in SCOPES.items()
     )
     file.write_text("\n".join(entries), encoding="utf-8")
@@ -50,6 +49,7 @@ def enter_token(console: Console, token: str) -> None:
     console.press("Use token")
 
 
+@pytest.mark.slow
 def test_a_valid_token_is_needed(auth_console: Console) -> None:
     """The console asks until it has a valid token, and then works."""
     enter_token(auth_console, "wrong")
@@ -63,29 +63,58 @@ def test_a_valid_token_is_needed(auth_console: Console) -> None:
     expect(auth_console.item("a")).to_be_visible()
 
 
-def test_a_token_with_a_prefix_sees_its_changes(auth_console: Console) -> None:
-    """The console is live once the user has entered that prefix."""
-    enter_token(auth_console, TEAM)
-    expect(auth_console.alert).to_contain_text("prefixes")
-    expect(auth_console.watch_status).to_have_text("No live updates")
-    auth_console.find("team/")
-    expect(auth_console.page.get_by_text("No key starts with")).to_be_visible()
-    with Client(auth_console.url, token=ADMIN) as client:
-        client.put("team/a", 1)
-    expect(auth_console.item("a")).to_be_visible()
+def test_a_token_for_some_prefixes_opens_on_them(auth_console: Console) -> None:
+    """Each prefix has a link and live updates. Nothing is forbidden until the user asks for another prefix."""
+    console, page = auth_console, auth_console.page
+    refused: list[str] = []
+    page.on("response", lambda response: refused.append(response.url) if response.status == 403 else None)
+    enter_token(console, TEAM)
+    expect(page.get_by_text("No key starts with “team/”")).to_be_visible()
+    with Client(console.url, token=ADMIN) as client:
+        client.put_many({"team/a": 1, "user-1": 2})
+    expect(console.item("a")).to_be_visible()
+    page.get_by_role("group", name="Prefixes of your token").get_by_role("link", name="user-").click()
+    expect(console.item("user-1")).to_be_visible()
+    page.get_by_role("link", name="New key").click()
+    expect(console.key).to_have_value("user-")
+    console.read("user-1", "2")
+    expect(console.tree.locator("[aria-selected=true]")).to_have_text("user-1")
+    assert refused == []
+    console.find("other/")
+    expect(console.alert).to_contain_text("keys that begin with “team/” or “user-”")
 
 
-def test_a_missing_scope_is_named(auth_console: Console) -> None:
-    """A write with a token for reading is refused, and what was typed stays."""
-    enter_token(auth_console, READER)
-    expect(auth_console.dialog("Token")).to_be_hidden()
-    auth_console.create("tokens/b", "1")
-    auth_console.press("Save")
-    expect(auth_console.alert).to_contain_text("“write”")
-    auth_console.expect_value("1")
-    expect(auth_console.dialog("Token")).to_be_hidden()
+def test_a_read_only_token_is_offered_nothing_that_would_fail(auth_console: Console) -> None:
+    """It cannot edit, delete, restore or undo. A link to a view for administrators says which scope is missing."""
+    console, page = auth_console, auth_console.page
+    with Client(console.url, token=ADMIN) as client:
+        client.put_many({"read/a": 1, "gone/a": 1})
+        client.delete_prefix("gone/")
+    enter_token(console, READER)
+    expect(page.get_by_role("banner")).to_contain_text("read (read-only)")
+    console.read("read/a", "1")
+    expect(page.get_by_role("navigation").get_by_role("link")).to_have_text(["Keys", "Deletions", "Live", "Health"])
+    expect(page.get_by_role("main").get_by_role("button")).to_have_text(["Find", "Count all keys", "History", "More"])
+    expect(page.get_by_role("link", name="New key")).to_have_count(0)
+    console.enter_value("2")
+    console.expect_value("1")
+    console.item("a").press("Delete")
+    console.press("More")
+    expect(page.get_by_role("menuitem")).to_have_text([re.compile("^(Copy|Download)")] * 5)
+    console.press("History")
+    expect(page.get_by_role("radio")).to_be_visible()
+    expect(console.button("Restore")).to_have_count(0)
+    console.open("deletions")
+    expect(page.get_by_role("rowheader")).to_have_text(["gone/"])
+    expect(console.button("Undo")).to_have_count(0)
+    console.open("settings")
+    expect(page.get_by_text("This view needs a token with the scope “admin”")).to_be_visible()
+    console.press("Enter a token")
+    enter_token(console, ADMIN)
+    expect(page.get_by_role("table", name="Limits")).to_be_visible()
 
 
+@pytest.mark.slow
 def test_a_token_stays_in_its_tab_until_it_is_removed(auth_console: Console) -> None:
     """It survives a reload, is in no other storage and no address, and other tabs do not have it."""
     urls: list[str] = []

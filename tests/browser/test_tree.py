@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from urllib.parse import quote
+
 import pytest
 from playwright.sync_api import Route, expect
 
 from kvcore.client import Client, Put
 from tests.browser.console import Console, ConsoleFactory
 from tests.support.poison_node import PoisonNode
-
-pytestmark = pytest.mark.slow
 
 
 def fill(console: Console, client: Client, key: str, *names: str) -> None:
@@ -24,6 +24,7 @@ def list_names(client: Client, key: str) -> list[str]:
     return [item.key.removeprefix(f"{key}/") for item in client.page(f"{key}/").items]
 
 
+@pytest.mark.slow
 def test_colons_and_slashes_form_folders(
     open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
 ) -> None:
@@ -49,6 +50,7 @@ def test_colons_and_slashes_form_folders(
 
 
 @pytest.mark.parametrize("width", [360, 1280])
+@pytest.mark.slow
 def test_a_link_reveals_a_key_beyond_the_first_pages(
     open_console: ConsoleFactory, node: PoisonNode, client: Client, width: int
 ) -> None:
@@ -69,6 +71,7 @@ def test_a_link_reveals_a_key_beyond_the_first_pages(
         expect(selected).to_be_in_viewport()
 
 
+@pytest.mark.slow
 def test_a_link_to_a_missing_key_adds_no_folder(console: Console, client: Client, key: str) -> None:
     """The editor says that the key does not exist."""
     client.put(f"{key}/a", 1, ack="stored")
@@ -78,6 +81,33 @@ def test_a_link_to_a_missing_key_adds_no_folder(console: Console, client: Client
     expect(console.tree.get_by_role("treeitem")).to_have_text(["a"])
 
 
+def test_a_folder_is_counted_on_request(console: Console, client: Client, key: str) -> None:
+    """The count covers all pages and subfolders. A click, the key C and the button below the tree start it."""
+    for folder in "xy":
+        client.batch([Put(f"{key}/b/{folder}/{number}", 10) for number in range(768)], ack="stored")
+    fill(console, client, key, "a", "c/1")
+    console.row("b/").get_by_text("Count").click()
+    expect(console.row("b/")).to_contain_text("1,536 keys, 3 KiB")
+    expect(console.item("b/")).to_have_attribute("aria-expanded", "false")
+    console.item("c/").press("c")
+    expect(console.page.get_by_role("status").filter(has_text="/c/ has 1 key, 1 B.")).to_be_attached()
+    console.press("Count all keys")
+    expect(console.button("1,538 keys, 3 KiB")).to_be_visible()
+
+
+@pytest.mark.slow
+def test_a_count_can_be_stopped(console: Console, client: Client, key: str) -> None:
+    """It then shows a lower bound."""
+    for folder in "xy":
+        client.batch([Put(f"{key}/b/{folder}/{number}", 10) for number in range(768)], ack="stored")
+    fill(console, client, key, "a")
+    with console.delay_responses(f"/keys?prefix={quote(f'{key}/b/', safe='')}&limit=1000"):
+        console.row("b/").get_by_text("Count").click()
+        console.row("b/").get_by_text("Counting").click()
+    expect(console.row("b/")).to_contain_text("at least 1,000 keys")
+
+
+@pytest.mark.slow
 def test_the_tree_shows_when_keys_expire(console: Console, client: Client, key: str) -> None:
     """The column follows changes and the time."""
     fill(console, client, key, "a")
@@ -88,6 +118,7 @@ def test_the_tree_shows_when_keys_expire(console: Console, client: Client, key: 
     expect(console.row("a")).to_contain_text("expired")
 
 
+@pytest.mark.slow
 def test_keys_and_folders_are_deleted_after_a_confirmation(console: Console, client: Client, key: str) -> None:
     """A folder goes with all its pages. The editor closes if its key is among them."""
     client.batch([Put(f"{key}/e/{number}", 1) for number in range(600)], ack="stored")
@@ -110,11 +141,12 @@ def test_keys_and_folders_are_deleted_after_a_confirmation(console: Console, cli
     console.confirm("Delete")
     expect(console.result).to_have_text("Deleted 1,203 keys.")
     expect(console.tree.get_by_role("treeitem")).to_have_text(["d", "e0"])
-    expect(console.editor).to_contain_text("Select a key")
+    expect(console.editor.get_by_text("Select a key")).to_be_visible()
     expect(console.alert).to_have_count(0)
     assert list_names(client, key) == ["d", "e0"]
 
 
+@pytest.mark.slow
 def test_several_keys_are_deleted_with_the_keyboard(console: Console, client: Client, key: str) -> None:
     """Ctrl+A takes no folder. A key that is unchecked in a checked folder stays."""
     fill(console, client, key, "a", "b/1", "b/2", "c")
@@ -134,6 +166,7 @@ def test_several_keys_are_deleted_with_the_keyboard(console: Console, client: Cl
     assert list_names(client, key) == ["b/1", "c"]
 
 
+@pytest.mark.slow
 def test_keys_that_were_not_deleted_are_reported(console: Console, client: Client, key: str) -> None:
     """A changed key stays, and an outage ends the attempt. A second attempt deletes the rest."""
 

@@ -34,22 +34,22 @@ def keep_editing(console: Console) -> None:
     expect(console.dialog("Discard changes")).to_be_hidden()
 
 
-@pytest.mark.parametrize("edit", EDITS.values(), ids=EDITS)
-def test_every_kind_of_edit_is_protected_until_it_is_saved(
-    console: Console, client: Client, key: str, edit: Callable[[Console], object]
-) -> None:
+def test_every_kind_of_edit_is_protected_until_it_is_saved(console: Console, client: Client, key: str) -> None:
     """The console and the browser ask from the first change until it is saved, and not before or after."""
-    client.put(key, "a")
-    console.read(key, '"a"')
-    assert not console.page.evaluate(BLOCKS_UNLOAD)
-    edit(console)
-    console.page.get_by_role("link", name="New key").click()
-    keep_editing(console)
-    expect(console.heading).to_have_text(key)
-    assert console.page.evaluate(BLOCKS_UNLOAD)
-    console.media_type.fill("text/plain")
-    console.save()
-    assert not console.page.evaluate(BLOCKS_UNLOAD)
+    for number, edit in enumerate(EDITS.values()):
+        name = f"{key}/{number}"
+        client.put(name, "a")
+        console.read(name, '"a"')
+        expect(console.heading).to_have_text(name)
+        assert not console.page.evaluate(BLOCKS_UNLOAD)
+        edit(console)
+        console.page.get_by_role("link", name="New key").click()
+        keep_editing(console)
+        expect(console.heading).to_have_text(name)
+        assert console.page.evaluate(BLOCKS_UNLOAD)
+        console.media_type.fill("text/plain")
+        console.save()
+        assert not console.page.evaluate(BLOCKS_UNLOAD)
 
 
 def test_going_back_keeps_an_edit_or_discards_it(console: Console, client: Client, key: str) -> None:

@@ -44,35 +44,35 @@ def replace_all(console: Console, old: str, new: str) -> None:
     panel.get_by_role("button", name="replace all").click()
 
 
-@pytest.mark.parametrize(("original", "media_type", "old", "new"), EDITS.values(), ids=EDITS)
-def test_an_edit_changes_nothing_else(
-    console: Console, client: Client, key: str, original: str, media_type: str, old: str, new: str
-) -> None:
+def test_an_edit_changes_nothing_else(console: Console, client: Client, key: str) -> None:
     """Spaces, numbers, escapes, line breaks and the media type stay as they were."""
-    client.put(key, original.encode(), media_type=media_type)
-    console.open_key(key)
-    expect(console.media_type).to_have_value(media_type)
-    replace_all(console, old, new)
-    console.save()
-    value = client.get(key)
-    assert value is not None
-    assert (value.data, value.media_type) == (original.replace(old, new).encode(), media_type)
+    for number, (original, media_type, old, new) in enumerate(EDITS.values()):
+        name = f"{key}/{number}"
+        client.put(name, original.encode(), media_type=media_type)
+        console.open_key(name)
+        expect(console.heading).to_have_text(name)
+        expect(console.media_type).to_have_value(media_type)
+        replace_all(console, old, new)
+        console.save()
+        value = client.get(name)
+        assert value is not None
+        assert (value.data, value.media_type) == (original.replace(old, new).encode(), media_type)
 
 
-@pytest.mark.parametrize(("original", "media_type"), UNTOUCHED.values(), ids=UNTOUCHED)
-def test_a_value_that_was_not_edited_keeps_its_bytes(
-    console: Console, client: Client, key: str, original: bytes, media_type: str
-) -> None:
+def test_a_value_that_was_not_edited_keeps_its_bytes(console: Console, client: Client, key: str) -> None:
     """A new time to live changes nothing else, however the editor shows the value."""
-    client.put(key, original, media_type=media_type)
-    console.open_key(key)
-    expect(console.media_type).to_have_value(media_type)
-    console.ttl.fill("1h")
-    console.save()
-    value = client.get(key)
-    assert value is not None
-    assert value.expires_at is not None
-    assert (value.data, value.media_type) == (original, media_type)
+    for number, (original, media_type) in enumerate(UNTOUCHED.values()):
+        name = f"{key}/{number}"
+        client.put(name, original, media_type=media_type)
+        console.open_key(name)
+        expect(console.heading).to_have_text(name)
+        expect(console.media_type).to_have_value(media_type)
+        console.ttl.fill("1h")
+        console.save()
+        value = client.get(name)
+        assert value is not None
+        assert value.expires_at is not None
+        assert (value.data, value.media_type) == (original, media_type)
 
 
 def test_a_value_of_1_mib_can_be_edited(console: Console, client: Client, key: str) -> None:

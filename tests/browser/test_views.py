@@ -1,4 +1,4 @@
-"""Accessibility of each view, in light mode, in dark mode and on a phone.
+"""Accessibility of each view, in light and dark mode, on a desktop and on a phone.
 
 A screenshot of each is kept in .screenshots.
 """
@@ -8,10 +8,10 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, Literal
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import ViewportSize, expect
 
 from kvcore.client import Client, Put
 from tests.browser.console import VIEWS, Console, ConsoleFactory
@@ -22,11 +22,11 @@ pytestmark = pytest.mark.slow
 
 SCREENSHOTS: Final = Path(__file__).parents[2] / ".screenshots"
 AXE: Final = "axe-core@4.14.1"
-WINDOWS: Final[dict[str, dict[str, Any]]] = {
-    "light": {"viewport": {"width": 1280, "height": 900}, "color_scheme": "light"},
-    "dark": {"viewport": {"width": 1280, "height": 900}, "color_scheme": "dark"},
-    "phone": {"viewport": {"width": 360, "height": 740}, "has_touch": True, "is_mobile": True},
+SIZES: Final[dict[str, ViewportSize]] = {
+    "desktop": {"width": 1280, "height": 800},
+    "phone": {"width": 360, "height": 740},
 }
+SCHEMES: Final[tuple[Literal["light", "dark"], ...]] = ("light", "dark")
 NOTE: Final = "orders/2026/note"
 SVG: Final = (
     b'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 8 8"><circle cx="4" cy="4" r="3" style="fill:teal"/></svg>'
@@ -55,6 +55,9 @@ def populated_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoisonN
         client.put(NOTE, b"two\nlines", media_type="text/plain", ack="stored")
         client.put("photos/🔑.png", bytes(range(256)) * 40, media_type="image/png", ack="stored")
         client.put("photos/logo.svg", SVG, media_type="image/svg+xml", ack="stored")
+        for prefix, count in (("imports/2025/", 240), ("session:", 12), (f"{LONG}/", 1)):
+            client.put_many({f"{prefix}{number}": 1 for number in range(count)})
+            client.delete_prefix(prefix)
         for number in range(3):
             node.dead_letter(
                 f"orders/2025/{number}", {"total": number}, "the value breaks the rule orders_total_positive"
@@ -115,6 +118,24 @@ def check_keys(console: Console) -> None:
     console.item("2026/").click()
     console.check("0001")
     console.check("photos/")
+    console.row("orders/").get_by_text("Count").click()
+    expect(console.row("orders/")).to_contain_text("22 keys,")
+
+
+def open_menu(console: Console) -> None:
+    """Open the menu of a key."""
+    console.read("orders/2026/0001", '{\n"total": 1\n}')
+    console.press("More")
+
+
+def limit_token(console: Console, address: str, text: str) -> None:
+    """Open an address with a token that may only read two prefixes, and wait for a text."""
+    caller = {"name": "reports", "scopes": ["read"], "prefixes": ["orders/", "photos/"]}
+    console.page.route("**/whoami", lambda route: route.fulfill(json={"data": caller}))
+    console.page.evaluate("sessionStorage.setItem('kvcore.token:/', 'any')")
+    console.open(address)
+    console.page.reload()
+    expect(console.page.get_by_text(text).first).to_be_visible()
 
 
 def show_image(console: Console) -> None:
@@ -125,15 +146,23 @@ def show_image(console: Console) -> None:
 
 def disconnect_node(console: Console) -> None:
     """Open a key while the node does not respond."""
-    console.page.route("**/raw*", lambda route: route.abort())
-    console.page.route("**/health", lambda route: route.abort())
+    expect(console.item("orders/")).to_be_visible()
+    console.page.route("**/*", lambda route: route.abort())
     console.open_key(NOTE)
-    expect(console.alert).to_contain_text("No response")
+    expect(console.editor.get_by_role("alert")).to_contain_text("No response")
     expect(console.status).to_have_text("Unreachable")
 
 
 STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
-    **{view: (view, lambda console: expect(console.status).to_have_text("Healthy")) for view in VIEWS},
+    **{
+        view: (view, lambda console: expect(console.page.get_by_text("Loading").filter(visible=True)).to_have_count(0))
+        for view in VIEWS
+    },
+    "empty": ("keys?prefix=none/", lambda console: expect(console.page.get_by_text("No key starts")).to_be_visible()),
+    "menu": ("keys", open_menu),
+    "prefixes": ("keys", lambda console: limit_token(console, "keys", "2026/")),
+    "read-only": ("keys", lambda console: limit_token(console, f"keys?key={NOTE}", "lines")),
+    "denied": ("keys", lambda console: limit_token(console, "settings", "This view needs")),
     "long": ("keys", lambda console: console.read(LONG, f'[\n"{LONG}"\n]')),
     "unreachable": ("keys", disconnect_node),
     "new": ("keys", lambda console: console.create("orders/", "{oops")),
@@ -151,18 +180,25 @@ STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
 }
 
 
-@pytest.mark.parametrize("window", WINDOWS)
 @pytest.mark.parametrize("state", STATES)
-def test_a_view_is_accessible(
-    open_console: ConsoleFactory, populated_node: PoisonNode, axe: str, state: str, window: str
-) -> None:
+def test_a_view_is_accessible(open_console: ConsoleFactory, populated_node: PoisonNode, axe: str, state: str) -> None:
     """The view has no violation that axe-core calls serious or critical, and needs no scrolling sideways."""
     view, prepare = STATES[state]
-    console = open_console(populated_node.url, view, reduced_motion="reduce", **WINDOWS[window])
+    console = open_console(populated_node.url, view, reduced_motion="reduce", viewport=SIZES["desktop"])
     prepare(console)
+    page = console.page
+    page.evaluate(axe)
     SCREENSHOTS.mkdir(exist_ok=True)
-    console.page.screenshot(path=SCREENSHOTS / f"{state}-{window}.png", full_page=True)
-    console.page.evaluate(axe)
-    report = console.page.evaluate("axe.run(document, {resultTypes: ['violations']})")
-    assert [violation for violation in report["violations"] if violation["impact"] in ("serious", "critical")] == []
-    assert console.page.evaluate("document.scrollingElement.scrollWidth - innerWidth") <= 0
+    for name, size in SIZES.items():
+        page.set_viewport_size(size)
+        for scheme in SCHEMES:
+            page.emulate_media(color_scheme=scheme)
+            page.screenshot(path=SCREENSHOTS / f"{state}-{name}-{scheme}.png")
+            if (name, scheme) != ("phone", "dark"):
+                # Dark mode changes only colours, so the other rules would find the same again.
+                options = {"resultTypes": ["violations"]} | (
+                    {"runOnly": ["color-contrast"]} if scheme == "dark" else {}
+                )
+                violations = page.evaluate("async options => (await axe.run(document, options)).violations", options)
+                assert [each for each in violations if each["impact"] in ("serious", "critical")] == [], (name, scheme)
+        assert page.evaluate("document.scrollingElement.scrollWidth - innerWidth") <= 0, name

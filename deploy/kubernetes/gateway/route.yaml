@@ -11,9 +11,12 @@ spec:
     # Older versions of the Gateway API allow only 8 matches in a rule.
     - matches:
         - path: {type: Exact, value: /batch}
+        - path: {type: PathPrefix, value: /deletions}
+        - path: {type: PathPrefix, value: /history}
         - path: {type: Exact, value: /keys}
         - path: {type: PathPrefix, value: /kv}
         - path: {type: Exact, value: /raw}
+        - path: {type: Exact, value: /undo}
       timeouts: {request: 30s}
       backendRefs:
         - {name: kvcore, port: 80}
@@ -24,6 +27,7 @@ spec:
         - path: {type: PathPrefix, value: /docs}
         - path: {type: PathPrefix, value: /health}
         - path: {type: PathPrefix, value: /problems}
+        - path: {type: Exact, value: /whoami}
       timeouts: {request: 30s}
       backendRefs:
         - {name: kvcore, port: 80}

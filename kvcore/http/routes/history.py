@@ -54,6 +54,7 @@ class HistoryController(Controller):
         """Read a version of a key.
 
         The response has the media type of that version. If the version is a delete, the problem is `key-not-found`.
+        The example reads the version that the example of `POST /admin/restore` writes.
         """
         _check_read(request, grant, query.key)
         entry = await service.versions.read(query.key, query.version)
@@ -73,7 +74,8 @@ class HistoryController(Controller):
         """Write a version of a key again.
 
         This is a new write, with a new version. A value that had a TTL gets the same TTL, from now. The token needs the
-        scopes `read` and `write`. An `Idempotency-Key` needs no condition here.
+        scopes `read` and `write`. An `Idempotency-Key` needs no condition here. The example uses the version that
+        the example of `POST /admin/restore` writes.
         """
         headers = parse_write_headers(request.scope["headers"])
         check_json_type(headers.content_type)
@@ -128,7 +130,8 @@ class HistoryController(Controller):
         """Bring back the keys of a deletion by prefix.
 
         Each request brings back one page, with the media types and expiry times that the keys had. Continue until
-        `cursor` is null. Keys that were written since are skipped. Repeating a request is safe.
+        `cursor` is null. Keys that were written since are skipped. Repeating a request is safe. Take `id` from
+        `GET /deletions`.
         """
         check_json_headers(request.scope["headers"], "an undo")
         grant.check_scope("write")

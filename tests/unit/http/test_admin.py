@@ -53,9 +53,7 @@ async def list_documented_requests(client: httpx.AsyncClient, method: str) -> li
     operations = {path: methods[method] for path, methods in schema["paths"].items() if method in methods}
 
     def example(operation: dict[str, Any]) -> Any:
-        body = operation["requestBody"]["content"]["application/json"]["schema"]["$ref"].rpartition("/")[2]
-        members = schema["components"]["schemas"][body]["properties"]
-        return {name: member["examples"][0] for name, member in members.items() if "examples" in member}
+        return operation["requestBody"]["content"]["application/json"]["example"]
 
     requests = [
         (path, example(operations[path]) if method == "post" else None) for path in operations if "{" not in path

@@ -124,6 +124,7 @@ async def test_a_failure_of_the_authenticator_shows_no_token(caplog: pytest.LogC
         ("GET", "//kv/a", {"read"}),
         ("DELETE", "/keys", ANY_TOKEN),
         ("GET", "/cache/stats", ANY_TOKEN),
+        ("GET", "/whoami", ANY_TOKEN),
         ("POST", "/admin/cache/clear", {"admin"}),
         ("GET", "//admin//cache/", {"admin"}),
         ("GET", "/plugin", {"read"}),

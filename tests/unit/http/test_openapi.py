@@ -3,23 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from typing import Any
 
 import jsonschema_rs
 
 from tests.unit.http.nodes import serve_node
-
-
-def find_schemas_with_examples(part: Any) -> Iterator[dict[str, Any]]:
-    """Yield every object in a document that has examples."""
-    if isinstance(part, dict):
-        if "examples" in part:
-            yield part
-        part = list(part.values())
-    if isinstance(part, list):
-        for subschema in part:
-            yield from find_schemas_with_examples(subschema)
 
 
 async def test_every_operation_has_an_id_a_summary_and_tags() -> None:
@@ -36,12 +23,12 @@ async def test_every_operation_has_an_id_a_summary_and_tags() -> None:
         assert set(operation["tags"]) <= tags
 
 
-async def test_examples_match_their_schemas() -> None:
-    """The documentation page fills in the examples of a request."""
+async def test_everything_that_is_required_has_a_valid_example() -> None:
+    """Swagger UI would otherwise invent values, such as a TTL of one second. tests/browser sends the examples."""
     async with serve_node() as (_, client):
         schema = (await client.get("/docs/openapi.json")).json()
-    subschemas = list(find_schemas_with_examples(schema))
-    assert subschemas
-    for subschema in subschemas:
-        for example in subschema["examples"]:
-            jsonschema_rs.validate(subschema | {"components": schema["components"]}, example)
+    for operation in (operation for methods in schema["paths"].values() for operation in methods.values()):
+        parameters = [parameter for parameter in operation["parameters"] if parameter["required"]]
+        for part in (*parameters, *operation.get("requestBody", {}).get("content", {}).values()):
+            assert part.get("example", "") != "", operation["operationId"]
+            jsonschema_rs.validate(part["schema"] | {"components": schema["components"]}, part["example"])

@@ -6,6 +6,8 @@ import { askForToken, currentToken } from "./token.js";
 
 const TIMEOUT_MS = 15_000;
 
+let lastSuccessAt = -Infinity;
+
 /** @typedef {"read" | "write" | "admin"} Scope */
 
 /**
@@ -49,7 +51,10 @@ export async function request(target, options = {}) {
   let response = await send(target, options);
   if (response.status === 401 && !options.isBackground && (await askForToken(isValidToken)))
     response = await send(target, options);
-  if (response.ok) return response;
+  if (response.ok) {
+    lastSuccessAt = performance.now();
+    return response;
+  }
   const context = {
     status: response.status,
     requestId: response.headers.get("x-request-id") ?? "",
@@ -84,13 +89,22 @@ export async function requestJson(target, options = {}) {
 }
 
 /**
- * Return true if the node accepts a token. Any valid token may read `/cache/stats`.
+ * Return true if any request has succeeded since a moment.
+ *
+ * @param {number} time in the milliseconds of `performance.now`
+ */
+export function hasSucceededSince(time) {
+  return lastSuccessAt >= time;
+}
+
+/**
+ * Return true if the node accepts a token.
  *
  * @param {string} token
  * @throws {Problem} the node does not respond
  */
 export async function isValidToken(token) {
-  return (await send("/cache/stats", {}, token)).status !== 401;
+  return (await send("/whoami", {}, token)).status !== 401;
 }
 
 /**
@@ -108,8 +122,8 @@ export function resolveUrl(target) {
  * @param {string} token
  */
 async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT_MS, signal }, token = currentToken()) {
-  // `no-store` keeps values out of the browser's cache. By itself it also sends `Cache-Control: no-cache`, which makes
-  // the node bypass its cache: `max-age=0` replaces that.
+  // `no-store` keeps values out of the browser's cache. The browser would then add `Cache-Control: no-cache`, and the
+  // node would bypass its own cache. A header of our own, `max-age=0`, prevents that.
   const requestHeaders = new Headers({ "Cache-Control": "max-age=0", ...headers });
   if (token) requestHeaders.set("Authorization", `Bearer ${token}`);
   try {

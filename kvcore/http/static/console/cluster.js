@@ -118,7 +118,7 @@ function showSummary(status, text) {
 }
 
 /**
- * Give an element these children. Parts that are the same stay, so that an address can be selected and copied.
+ * Replace the children of an element, but keep the nodes that are unchanged, so that a text selection survives.
  *
  * @param {Node} parent
  * @param {Node[]} children

@@ -1,5 +1,5 @@
 /**
- * The dialog that asks before something is lost.
+ * The dialog that asks the user to confirm an action.
  */
 
 import { byId, element, setChildren } from "./elements.js";
@@ -8,21 +8,22 @@ import { byId, element, setChildren } from "./elements.js";
 const dialog = byId("confirm");
 
 /**
- * Ask the user to confirm an action, and return true if they do. The other button has the focus.
+ * Ask the user to confirm an action, and return true if they do. The button that cancels has the focus.
  *
  * @param {string} action title of the dialog and label of the button that confirms
  * @param {string} text
- * @param {{cancelLabel?: string, names?: string[]}} options label of the other button, and what the action affects
+ * @param {{cancelLabel?: string, names?: string[], isDangerous?: boolean}} options `names`: what the action affects
  * @returns {Promise<boolean>}
  */
-export function confirmAction(action, text, { cancelLabel = "Cancel", names = [] } = {}) {
+export function confirmAction(action, text, { cancelLabel = "Cancel", names = [], isDangerous = true } = {}) {
   if (dialog.open) return Promise.resolve(false);
   byId("confirm-heading").textContent = byId("confirm-yes").textContent = action;
+  byId("confirm-yes").className = isDangerous ? "danger" : "main";
   byId("confirm-no").textContent = cancelLabel;
   byId("confirm-text").textContent = text;
   setChildren(byId("confirm-names"), ...names.map((name) => element("li", { class: "key" }, name)));
   byId("confirm-names").hidden = names.length === 0;
-  dialog.returnValue = ""; // Escape does not change it
+  dialog.returnValue = ""; // Escape would leave the previous answer in place
   dialog.showModal();
   return new Promise((resolve) => {
     dialog.addEventListener("close", () => resolve(dialog.returnValue === "yes"), { once: true });

@@ -7,7 +7,7 @@ import { formatCount, formatLine } from "./format.js";
 
 const CONTEXT_LINES = 3;
 const MAX_ROWS = 1000;
-/** Comparing each line with each takes this many steps at most. Beyond that, the lines count as replaced. */
+/** The most pairs of lines to compare. If two texts have more, their differing parts are shown as replaced. */
 const MAX_PAIRS = 4_000_000;
 /** The element, the sign, and the word for screen readers. */
 const MARKS = { same: ["span", " ", ""], removed: ["del", "−", "removed: "], added: ["ins", "+", "added: "] };
@@ -30,7 +30,7 @@ export function renderDiff(before, after) {
   );
   let hidden = 0;
   for (const [index, line] of lines.entries()) {
-    // A single line takes no more room than a note about it.
+    // Show a single unchanged line, because a note that it was left out would take as much space.
     if (rows.length >= MAX_ROWS || (isFar[index] && (isFar[index - 1] || isFar[index + 1]))) {
       hidden += 1;
       continue;
@@ -54,7 +54,7 @@ export function renderLines(lines) {
 }
 
 /**
- * Return the lines of both texts. Those of their longest common subsequence are the same.
+ * Return the lines of both texts. Lines in their longest common subsequence are marked as unchanged.
  *
  * @param {string[]} before
  * @param {string[]} after

@@ -1,9 +1,10 @@
 /**
- * The editor of one key. It writes and deletes only the version that it shows.
+ * The editor of one key. A save or delete is conditional on the version that the editor shows.
  */
 
 import { buildKeysUrl } from "./address.js";
 import { Problem, resolveUrl } from "./api.js";
+import { hasScope, mayWrite } from "./caller.js";
 import { copy } from "./copy.js";
 import { button, byId, element, setChildren, setProperties, setText } from "./elements.js";
 import { deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
@@ -11,6 +12,7 @@ import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseV
 import { currentHealth } from "./health.js";
 import { openHistory } from "./history.js";
 import { loadImage } from "./image.js";
+import { startMenu } from "./menu.js";
 import { clearNotices, showError, showResult } from "./notices.js";
 import { confirmAction } from "./confirm.js";
 import { currentToken } from "./token.js";
@@ -20,6 +22,7 @@ import {
   getEditedValue,
   isValueChanged,
   replaceValue,
+  setReadOnly,
   showValue,
   startValueField,
   markValueSaved,
@@ -54,9 +57,10 @@ let openedKey = null;
 /** The entry that somebody else wrote during the edit; null: deleted. @type {Entry | null} */
 let remoteEntry = null;
 /**
- * Called after a key was written, or deleted (null). `isShown`: it is still in the editor.
+ * Called after a key was written or deleted. `metadata` is null for a deleted key. `isShown` is true if the user has
+ * not opened another key in the meantime.
  *
- * @type {(key: string, line: KeyMetadata | null, isShown: boolean) => void}
+ * @type {(key: string, metadata: KeyMetadata | null, isShown: boolean) => void}
  */
 let onChange = () => {};
 
@@ -68,9 +72,10 @@ let onChange = () => {};
 export function startEditor(callback) {
   onChange = callback;
   startValueField();
+  startMenu(byId("more"), byId("menu"));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    void save();
+    if (isWritable()) void save();
   });
   byId("delete").addEventListener("click", () => void remove());
   byId("history-open").addEventListener("click", () => void openHistory(currentKey()));
@@ -83,11 +88,16 @@ export function startEditor(callback) {
     "click",
     () => void copy(new TextDecoder().decode(getEditedValue().value), "the value"),
   );
+  byId("copy-version").addEventListener(
+    "click",
+    () => void copy(/** @type {KeyMetadata} */ (current).version, "the version"),
+  );
   byId("copy-curl").addEventListener(
     "click",
     () => void copy(curlCommand(currentKey()), "a curl command that reads the key"),
   );
   byId("download").addEventListener("click", download);
+  byId("choose-file").addEventListener("click", () => byId("upload").click());
   byId("upload").addEventListener("change", () => void upload());
   addEventListener("beforeunload", (event) => {
     if (isUnsaved()) event.preventDefault();
@@ -101,7 +111,7 @@ export function startEditor(callback) {
 }
 
 /**
- * Read a key and show it. Return false if the user keeps editing another one.
+ * Read a key and show it. Return false if the user chooses to keep editing the current key.
  *
  * @param {string} key
  */
@@ -127,18 +137,19 @@ export async function openKey(key) {
 
 /** @param {string} key */
 function showMissing(key, message = "does not exist") {
-  const create = element("a", { href: buildKeysUrl("", { new: key }) }, "Create it");
+  const create = mayWrite(key) ? element("a", { href: buildKeysUrl("", { new: key }) }, "Create it") : null;
   const versions = button("History", () => void openHistory(key), { class: "small" });
   showError("key-alert", `The key ${formatKey(key)} ${message}.`, element("div", { class: "row" }, create, versions));
 }
 
 /**
- * Start a new key. Return false if the user keeps editing another one.
+ * Start a new key. Return false if the user chooses to keep editing the current key.
  *
  * @param {string} name the beginning of its name
  */
 export async function startNewKey(name) {
   if (current === "new" && isUnsaved()) return true;
+  if (!hasScope("write")) return closeEditor();
   loadSequence += 1;
   if (!(await confirmDiscard())) return false;
   show("new");
@@ -147,7 +158,7 @@ export async function startNewKey(name) {
   return true;
 }
 
-/** Show no key. Return false if the user keeps editing one. */
+/** Show no key. Return false if the user chooses to keep editing the current key. */
 export async function closeEditor() {
   loadSequence += 1;
   if (!(await confirmDiscard())) return false;
@@ -173,6 +184,8 @@ function show(entry, isUpdate = false) {
   openedKey = null;
   current = entry;
   ttlField.value = "";
+  form.classList.toggle("cannot-write", !isWritable());
+  setReadOnly(!isWritable());
   if (entry === "new") showValue(new Uint8Array(), "application/json");
   else showValue(entry?.value ?? new Uint8Array(), entry?.media_type ?? "", isUpdate);
   showProperties();
@@ -184,23 +197,16 @@ function showProperties() {
   byId("no-key").hidden = current !== null;
   const metadata = current === "new" ? null : current;
   byId("new-key").hidden = keyField.disabled = metadata !== null;
-  byId("old-key").hidden = byId("copy-curl").hidden = metadata === null;
+  for (const id of ["properties", "history-open", "copy-items", "delete-items"]) byId(id).hidden = metadata === null;
   ttlField.placeholder = metadata?.expires_at ? "unchanged" : "never";
+  setChildren(byId("key-name"), metadata ? element("span", { class: "key" }, ...renderKey(metadata.key)) : "New key");
   if (metadata === null) return;
-  setChildren(byId("key-name"), ...renderKey(metadata.key));
-  const hadFocus = byId("properties").contains(document.activeElement);
   setProperties(byId("properties"), [
     ["Modified", ...renderTime(parseVersionTime(metadata.version))],
     ["Expires", ...(metadata.expires_at === null ? ["never"] : renderTime(new Date(metadata.expires_at)))],
     ["Size", formatBytes(metadata.size)],
-    [
-      "Version",
-      element("code", {}, metadata.version),
-      " ",
-      button("Copy version", () => void copy(metadata.version, "the version"), { class: "small" }),
-    ],
+    ["Version", element("code", {}, metadata.version)],
   ]);
-  if (hadFocus) byId("properties").querySelector("button").focus({ preventScroll: true });
 }
 
 /** @param {Date} date */
@@ -214,14 +220,15 @@ function renderTime(date) {
  * Show the latest version of the open key. If it has unsaved edits, only say that it has changed.
  *
  * @param {string} key
- * @param {import("./watcher.js").Change[] | null} changes null: not known
+ * @param {import("./watcher.js").Change[] | null} changes null: anything may have changed
  * @returns {Promise<void>}
  * @throws {Problem}
  */
 export async function refreshKey(key, changes) {
   const change = changes?.findLast((change) => change.key === key);
   if (changes !== null && !change) return;
-  // The feed can deliver our own write before its response does. And a confirmation is about the version that is shown.
+  // Wait for a save in progress, because the feed can report that write before its response arrives, and it would look
+  // like somebody else's. Also wait for an open confirmation, which must apply to the version that the user has seen.
   while (isBusy || byId("confirm").open) await new Promise((resolve) => setTimeout(resolve, BUSY_POLL_MS));
   const previous = current;
   if (previous === "new" || (previous?.key ?? openedKey) !== key) return;
@@ -237,7 +244,8 @@ export async function refreshKey(key, changes) {
 }
 
 /**
- * Read a key, although the cache can be behind the store, and the store behind the queue.
+ * Read the newest version of a key. Without a version from the feed, ask the store, because the cache may be stale. If
+ * the store has an older version than the editor, that version is still queued, so ask the cache after all.
  *
  * @param {string} key
  * @param {string} shownVersion
@@ -392,6 +400,10 @@ function getExpiry() {
   return ttl === "never"
     ? null
     : new Date(Date.now() + parseInt(ttl) * (UNIT_MS[ttl.slice(-1)] ?? UNIT_MS.s)).toISOString();
+}
+
+function isWritable() {
+  return current === null || current === "new" || mayWrite(current.key);
 }
 
 function isUnsaved() {

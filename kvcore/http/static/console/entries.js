@@ -37,7 +37,7 @@ const JSON_HEADERS = { "Content-Type": "application/json" };
  */
 
 /**
- * Return the path and query of a request for a key. A shell can take them in single quotes.
+ * Return the path and query of a request for a key. The result has no single quotes, so it is safe in a shell command.
  *
  * @param {string} key
  */
@@ -92,7 +92,7 @@ export async function writeEntry({ key, value, media_type: mediaType, expires_at
 }
 
 /**
- * Delete a key. Return the entry that it had, or null if that is not certain.
+ * Delete a key. Return the entry that was deleted, or null if it is not known.
  *
  * @param {string} key
  * @param {Condition} condition
@@ -101,7 +101,7 @@ export async function writeEntry({ key, value, media_type: mediaType, expires_at
  */
 export async function deleteEntry(key, condition) {
   const { version } = condition;
-  // If the read fails, the deletion only cannot be undone.
+  // Read the entry for "Undo". If that fails, delete the key anyway, without offering an undo.
   const entry = version ? await readEntry(key, { isBackground: true }).catch(() => null) : null;
   await write(buildKeyTarget(key, "/kv"), condition, { method: "DELETE" });
   return entry && entry.version === version ? entry : null;
@@ -167,7 +167,7 @@ export async function* undoDeletion(id) {
 }
 
 /**
- * Return the versions of a key, newest first, and whether it keeps new ones.
+ * Return the versions of a key, newest first, and whether the node keeps versions of this key.
  *
  * @param {string} key
  * @returns {Promise<{data: Version[], enabled: boolean}>}

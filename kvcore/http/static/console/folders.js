@@ -17,7 +17,7 @@ const FIRST_KEYS = 3;
  * @param {string} prefix
  * @param {string | null} cursor null: from the beginning
  * @param {boolean} isBackground do not ask the user for a token
- * @returns {Promise<{items: Map<string, KeyMetadata | null>, cursor: string | null}>} keys, and folders with null
+ * @returns {Promise<{items: Map<string, KeyMetadata | null>, cursor: string | null}>} a folder has null as metadata
  * @throws {import("./api.js").Problem}
  */
 export async function listFolder(prefix, cursor, isBackground = false) {
@@ -36,30 +36,52 @@ export async function listFolder(prefix, cursor, isBackground = false) {
   return { items: new Map(items.sort(([a], [b]) => (a < b ? -1 : 1))), cursor };
 }
 
+/** @typedef {{count: number, bytes: number, isComplete: boolean, firstKeys: string[]}} Total `bytes`: of the values */
+
 /**
- * Count the keys with a prefix until a deadline, and return the first ones too.
+ * List all keys with a prefix, and yield the total so far after each request.
  *
  * @param {string} prefix
- * @param {number} deadline in the milliseconds of `performance.now`
- * @returns {Promise<{count: number, isComplete: boolean, firstKeys: string[]}>}
+ * @returns {AsyncGenerator<Total>}
+ * @throws {import("./api.js").Problem}
  */
-export async function countKeys(prefix, deadline) {
-  const result = { count: 0, isComplete: false, firstKeys: /** @type {string[]} */ ([]) };
+export async function* measureKeys(prefix) {
+  /** @type {Total} */
+  const total = { count: 0, bytes: 0, isComplete: false, firstKeys: [] };
   const query = new URLSearchParams({ prefix, limit: "1000" });
-  while (!result.isComplete && performance.now() < deadline) {
-    // A failure only leaves the count incomplete. The deletion reports its own errors.
-    const page = await requestJson(`/keys?${query}`, { isBackground: true }).catch(() => null);
-    if (page === null) break;
-    for (const { key } of page.data.slice(0, FIRST_KEYS - result.firstKeys.length)) result.firstKeys.push(key);
-    result.count += page.data.length;
-    result.isComplete = page.cursor === null;
+  while (!total.isComplete) {
+    const page = await requestJson(`/keys?${query}`, { scope: "read" });
+    for (const { key, size } of page.data) {
+      if (total.count < FIRST_KEYS) total.firstKeys.push(key);
+      total.count += 1;
+      total.bytes += size;
+    }
+    total.isComplete = page.cursor === null;
     query.set("cursor", page.cursor);
+    yield total;
   }
-  return result;
 }
 
 /**
- * Return a key as a listing has it, or null if it does not exist.
+ * Count the keys with a prefix until a deadline.
+ *
+ * @param {string} prefix
+ * @param {number} deadline in the milliseconds of `performance.now`
+ */
+export async function countKeys(prefix, deadline) {
+  /** @type {Total} */
+  let total = { count: 0, bytes: 0, isComplete: false, firstKeys: [] };
+  if (performance.now() >= deadline) return total;
+  try {
+    for await (total of measureKeys(prefix)) if (performance.now() >= deadline) break;
+  } catch {
+    // The count stays incomplete. If the node is down, the deletion that follows reports that.
+  }
+  return total;
+}
+
+/**
+ * Return the metadata of a key, or null if the key does not exist.
  *
  * @param {string} key
  * @returns {Promise<KeyMetadata | null>}

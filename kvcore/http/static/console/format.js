@@ -5,6 +5,7 @@
 import { element, setText } from "./elements.js";
 
 const SUFFIX_LENGTH = 24;
+const SIZE_UNITS = ["KiB", "MiB", "GiB", "TiB"];
 /** @type {Record<string, string>} */
 const CHARACTER_NAMES = { "\t": "TAB", "\n": "LF", "\r": "CR", " ": "SPACE" };
 // Characters that are invisible, or that change how their neighbours look.
@@ -56,7 +57,7 @@ export function formatKey(key) {
  */
 export function formatLine(line) {
   const start = Math.max(line.search(/[^ \t]/), 0);
-  // Text, because an element for each of many thousand characters would freeze the page.
+  // The names are plain text here, because thousands of elements, one for each character, would freeze the page.
   const parts = line.slice(start).split(INVISIBLE);
   return line.slice(0, start) + parts.map((part, index) => (index % 2 === 0 ? part : getCharacterName(part))).join("");
 }
@@ -83,7 +84,7 @@ function getCode(character) {
 }
 
 /**
- * Return a text in which each `host:port` stays on one line. One that is longer than a line breaks in the host.
+ * Return a text in which each `host:port` stays on one line. An address that is longer than a line breaks in its host.
  *
  * @param {string} text
  * @returns {(Node | string)[]}
@@ -103,7 +104,8 @@ export function renderAddresses(text) {
  */
 export function formatBytes(size) {
   if (size < 1024) return `${size} B`;
-  return size < 1024 ** 2 ? `${formatNumber(size / 1024)} KiB` : `${formatNumber(size / 1024 ** 2)} MiB`;
+  const exponent = Math.min(Math.floor(Math.log2(size) / 10), SIZE_UNITS.length);
+  return `${formatNumber(size / 1024 ** exponent)} ${SIZE_UNITS[exponent - 1]}`;
 }
 
 /**
@@ -155,7 +157,7 @@ export function formatDateTime(date) {
  */
 export function formatNumber(value) {
   if (typeof value !== "number") return "–";
-  if (value > 0 && value < 0.05) return "<0.1"; // a rare error is not 0
+  if (value > 0 && value < 0.05) return "<0.1"; // a low rate of errors must not look like none
   return value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
 }
 
@@ -163,6 +165,17 @@ export function formatNumber(value) {
 export function formatDuration(seconds) {
   if (typeof seconds !== "number") return "–";
   return seconds < 1 ? `${formatNumber(seconds * 1000)} ms` : `${formatNumber(seconds)} s`;
+}
+
+/**
+ * Return a time span in the largest unit that needs no fraction: "5 minutes", but "90 seconds".
+ *
+ * @param {number} seconds
+ */
+export function formatTimeSpan(seconds) {
+  if (seconds > 0 && seconds < 1) return `${(seconds * 1000).toLocaleString("en")} ms`;
+  const [unit, size] = UNITS.find(([, size]) => seconds >= size && seconds % size === 0) ?? ["second", 1];
+  return formatCount(seconds / size, unit);
 }
 
 /**

@@ -2,7 +2,7 @@
  * The health of the node: its status at the top of the page, and the Health view.
  */
 
-import { Problem, requestJson } from "./api.js";
+import { Problem, hasSucceededSince, requestJson } from "./api.js";
 import { byId, element, setChildren, setProperties, setText } from "./elements.js";
 import { formatBytes, formatDuration, renderAddresses } from "./format.js";
 import { startPolling } from "./polling.js";
@@ -43,6 +43,9 @@ let health = null;
 /** The last known state of the node and of each tier. @type {Map<string, string>} */
 const states = new Map();
 
+/** When the previous check began, if it failed. @type {number | null} */
+let failedCheckAt = null;
+
 let pollNow = () => {};
 /** @type {PromiseWithResolvers<void>} */
 const firstLoad = Promise.withResolvers();
@@ -66,17 +69,25 @@ export function currentHealth() {
 }
 
 async function poll() {
+  const [startedAt, previousFailureAt] = [performance.now(), failedCheckAt];
+  failedCheckAt = null;
   try {
     show(await read());
     return true;
   } catch (error) {
-    const problem = /** @type {Problem} */ (error);
-    const needsToken = problem.status === 401 || problem.status === 403;
-    showStatus(
-      needsToken ? "Token needed" : "Unreachable",
-      `${problem.detail || problem.title}${health === null ? "" : " This is the last known state:"}`,
-    );
-    return needsToken;
+    const { status, message } = /** @type {Problem} */ (error);
+    const lastKnown = health === null ? "" : " This is the last known state:";
+    if (status === 401 || status === 403) {
+      showStatus("Token needed", `${message}${lastKnown}`);
+      return true;
+    }
+    failedCheckAt = startedAt;
+    // A single check can time out on a busy node or a slow network, so only the second failure in a row is shown.
+    if (previousFailureAt === null) return false;
+    if (hasSucceededSince(previousFailureAt))
+      showStatus("Health unknown", `The health check fails or is slow, but other requests succeed.${lastKnown}`);
+    else showStatus("Unreachable", `${message}${lastKnown}`);
+    return false;
   }
 }
 
@@ -123,7 +134,7 @@ function showStatus(status, summary) {
   byId("node-status").className = name;
   if (byId("health-summary").textContent !== summary) setChildren(byId("health-summary"), ...renderAddresses(summary));
   byId("health-summary").className = `summary ${name}`;
-  byId("tiers").classList.toggle("outdated", name === "unreachable");
+  byId("tiers").classList.toggle("outdated", name === "unreachable" || name === "health-unknown");
 }
 
 /**
@@ -181,7 +192,7 @@ function recordState(name, state) {
   byId("no-changes").hidden = true;
 }
 
-// --- what it means for reads and writes, as docs/understand/guarantees.md says -------------------------------------------------
+// --- what the state of a tier means for reads and writes; the source is docs/understand/guarantees.md -----------------
 
 /** @param {[Kind, Tier][]} tiers */
 function formatSummary(tiers) {

@@ -3,6 +3,7 @@
  */
 
 import { Problem } from "./api.js";
+import { mayWrite } from "./caller.js";
 import { confirmAction } from "./confirm.js";
 import { renderDiff, renderLines } from "./diff.js";
 import { byId, element, setChildren, setProperties, setText } from "./elements.js";
@@ -51,6 +52,7 @@ export function startHistory(callback) {
  */
 export async function openHistory(name) {
   key = name;
+  byId("restore").hidden = !mayWrite(key);
   setChildren(byId("history-key"), ...renderKey(key));
   byId("history-alert").hidden = byId("history-panes").hidden = true;
   setText(byId("history-note"), "Loading…");
@@ -108,7 +110,7 @@ async function showVersion(index) {
   selected = index;
   const version = versions[index];
   const view = byId("history-view").value;
-  // The oldest version has nothing to be compared with. null: show the whole value.
+  // If `other` is null, the whole value is shown. That includes the oldest version, which has no predecessor.
   const other = view === "current" ? getCurrent() : view === "previous" ? (versions[index + 1] ?? null) : null;
   const types = new Set([other?.media_type, version.media_type].filter(Boolean));
   setProperties(byId("version-properties"), [
@@ -167,7 +169,7 @@ function tryIndent(text) {
     const indented = indentJson(text);
     return indented.length <= 16 * MAX_SHOWN_BYTES ? indented : text;
   } catch {
-    // It is longer than a string can be.
+    // The indented text would exceed the maximum length of a string.
     return text;
   }
 }

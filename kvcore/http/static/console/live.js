@@ -3,6 +3,7 @@
  */
 
 import { Problem, requestJson } from "./api.js";
+import { hasScope, loadCaller } from "./caller.js";
 import { Chart } from "./chart.js";
 import { byId, setChildren, setProperties, setText } from "./elements.js";
 import { formatBytes, formatCount, formatDuration, formatNumber, formatPercent } from "./format.js";
@@ -87,7 +88,8 @@ function showRates(metrics) {
 
 async function pollQueue() {
   await healthLoaded;
-  const hasQueue = hasTier("queue");
+  await loadCaller();
+  const hasQueue = hasTier("queue") && hasScope("admin");
   charts.hits.figure.hidden = !hasTier("cache");
   charts.queue.figure.hidden = charts.lag.figure.hidden = !hasQueue;
   const queue = hasQueue && !byId("view-live").hidden ? await fetchAdminData("/admin/queue", charts.queue) : null;
@@ -96,7 +98,7 @@ async function pollQueue() {
   charts.queue.add(new Map(channels.map(([channel, { waiting }]) => [CHANNELS[channel], waiting])));
   if (queue.channels.writes.consumers === 0) {
     charts.queue.showMessage("No worker takes the writes. Start one with “kvctl worker”.", true);
-    return true; // the measurement below would stay in the queue
+    return true; // without a worker, the probe that measures the lag would stay in the queue
   }
   if (queue.dead_letters) charts.queue.showMessage(formatCount(queue.dead_letters, "dead letter"));
   const lag = await fetchAdminData("/admin/queue/lag", charts.lag);

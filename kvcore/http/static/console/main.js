@@ -3,52 +3,79 @@
  */
 
 import { isValidToken } from "./api.js";
+import { describeCaller, hasScope, loadCaller, needsToken } from "./caller.js";
 import { showCluster, startCluster } from "./cluster.js";
 import { listDeadLetters, startDeadLetters } from "./deadletters.js";
-import { byId } from "./elements.js";
+import { listDeletions, startDeletions } from "./deletions.js";
+import { byId, setText } from "./elements.js";
 import { updateTimes } from "./format.js";
 import { pollHealth, startHealth } from "./health.js";
 import { leaveKeys, showKeys, startKeys } from "./keys.js";
 import { pollLive, startLive } from "./live.js";
 import { clearNotices, showResult } from "./notices.js";
 import { showSettings, startSettings } from "./settings.js";
-import { startToken } from "./token.js";
-import { reloadTree } from "./tree.js";
+import { askForToken, startToken } from "./token.js";
+import { resetTree } from "./tree.js";
 
-/** What to do when a view is shown. @type {Record<string, (parameters: URLSearchParams) => unknown>} */
+/**
+ * What to do when a view is shown, and the scope that the view needs.
+ *
+ * @type {Record<string, {open: (parameters: URLSearchParams) => unknown, scope?: import("./api.js").Scope}>}
+ */
 const VIEWS = {
-  keys: showKeys,
-  cluster: showCluster,
-  live: pollLive,
-  health: pollHealth,
-  "dead-letters": listDeadLetters,
-  settings: showSettings,
+  keys: { open: showKeys, scope: "read" },
+  deletions: { open: listDeletions, scope: "read" },
+  cluster: { open: showCluster, scope: "admin" },
+  live: { open: pollLive },
+  health: { open: pollHealth },
+  "dead-letters": { open: listDeadLetters, scope: "admin" },
+  settings: { open: showSettings, scope: "admin" },
 };
 
+/** The section of the page that is shown: a view, or "denied". */
 let current = "";
 
-function route() {
+/** Show the view that the address names, or say which token it needs. */
+async function route() {
+  await loadCaller();
   const [, name, parameters] = /^#?([^?]*)\??(.*)/s.exec(location.hash) ?? [];
   const view = Object.hasOwn(VIEWS, name) ? name : "keys";
+  const { open, scope } = VIEWS[view];
+  const isDenied = scope !== undefined && !hasScope(scope);
   clearNotices();
-  if (view !== current) show(view);
-  if (view !== "keys") leaveKeys();
-  void VIEWS[view](new URLSearchParams(parameters));
+  if (isDenied) {
+    const need = `This view needs a token with the scope “${scope}”${scope === "admin" ? " for all keys" : ""}.`;
+    setText(byId("denied-heading"), byId(`${view}-link`).textContent);
+    setText(byId("denied-reason"), needsToken() ? need : `${need} ${describeCaller()}`);
+  }
+  show(view, isDenied ? "denied" : view);
+  if (current !== "keys") leaveKeys();
+  if (!isDenied) void open(new URLSearchParams(parameters));
+  else if (needsToken() && (await askForToken(isValidToken))) onTokenChange();
 }
 
-/** @param {string} view */
-function show(view) {
-  for (const name of Object.keys(VIEWS)) byId(`view-${name}`).hidden = name !== view;
+/**
+ * @param {string} view the link to mark
+ * @param {string} section
+ */
+function show(view, section) {
+  byId("not-started").hidden = true;
+  for (const name of [...Object.keys(VIEWS), "denied"]) byId(`view-${name}`).hidden = name !== section;
   document.querySelectorAll("nav a").forEach((link) => (link.ariaCurrent = link.id === `${view}-link` ? "page" : null));
-  const heading = /** @type {HTMLElement} */ (document.querySelector(`#view-${view} h1`));
+  const heading = /** @type {HTMLElement} */ (document.querySelector(`#view-${section} h1`));
   document.title = `${heading.textContent} · kvcore`;
-  if (current !== "") heading.focus();
-  current = view;
+  if (current !== "" && current !== section) heading.focus();
+  current = section;
 }
 
-byId("not-started").remove();
+function onTokenChange() {
+  pollHealth();
+  resetTree();
+  void route();
+}
+
 byId("skip").addEventListener("click", (/** @type {Event} */ event) => {
-  event.preventDefault(); // the fragment is the address of a view
+  event.preventDefault(); // the fragment names the view, so it must not change
   byId("main").focus();
 });
 byId("dismiss").addEventListener("click", () => {
@@ -59,13 +86,10 @@ startHealth();
 startCluster();
 startLive();
 startKeys();
+startDeletions();
 startDeadLetters();
 startSettings();
-startToken(isValidToken, () => {
-  pollHealth();
-  route();
-  void reloadTree();
-});
+startToken(isValidToken, describeCaller, onTokenChange);
 setInterval(updateTimes, 1000);
-addEventListener("hashchange", route);
-route();
+addEventListener("hashchange", () => void route());
+void route();

@@ -4,21 +4,36 @@
 
 import { requestJson } from "./api.js";
 import { byId, element, setChildren } from "./elements.js";
-import { formatCount, renderAddresses } from "./format.js";
+import { formatBytes, formatCount, formatTimeSpan, renderAddresses } from "./format.js";
 import { showError } from "./notices.js";
 
 /** @typedef {{setting: string, value: unknown, source: string, description: string}} Setting */
 /** @typedef {{kind: string, name: string, capabilities: string[]}} Backend */
 /** @typedef {{name: string, distribution: string, backends: Backend[], hooks: string[]}} Plugin */
 
+/** The titles of the groups, in their order, by the first part of a setting's name. Groups of plugins follow. */
+const TITLES = new Map([
+  ["", "General"],
+  ["http", "HTTP"],
+  ["auth", "Authentication"],
+  ["limits", "Limits"],
+  ["cache", "Cache"],
+  ["queue", "Queue"],
+  ["worker", "Workers"],
+  ["store", "Store"],
+  ["history", "History and undo"],
+  ["log", "Log"],
+  ["tracing", "Tracing"],
+  ["clock", "Clock"],
+]);
+
 /** @type {HTMLInputElement} */
 const filter = byId("filter");
-/** @type {HTMLTableSectionElement} */
-const rows = byId("settings").tBodies[0];
 
-/** Connect the filter. */
+/** Connect the filters. */
 export function startSettings() {
   filter.addEventListener("input", showMatching);
+  byId("only-set").addEventListener("change", showMatching);
 }
 
 /** Load and show the settings and plugins. */
@@ -28,7 +43,7 @@ export async function showSettings() {
       requestJson("/admin/config", { scope: "admin" }),
       requestJson("/admin/plugins", { scope: "admin" }),
     ]);
-    setChildren(rows, ...settings.data.map(settingRow));
+    setChildren(byId("settings"), ...createGroups(settings.data));
     setChildren(byId("plugins").tBodies[0], ...plugins.data.map(pluginRow), ...plugins.broken.map(brokenRow));
     byId("all-settings").hidden = false;
     showMatching();
@@ -36,17 +51,42 @@ export async function showSettings() {
     byId("all-settings").hidden = true;
     showError("settings-alert", error);
   }
+  byId("settings-note").hidden = true;
 }
 
 function showMatching() {
   const words = filter.value.toLowerCase().split(/\s+/);
-  for (const row of rows.rows) row.hidden = !words.every((word) => row.textContent?.toLowerCase().includes(word));
-  byId("settings-count").textContent = formatCount([...rows.rows].filter((row) => !row.hidden).length, "setting");
+  let count = 0;
+  for (const group of byId("settings").children) {
+    const rows = [...group.querySelectorAll("tbody tr")];
+    for (const row of rows) {
+      const isUnwanted = byId("only-set").checked && row.classList.contains("default");
+      row.hidden = isUnwanted || !words.every((word) => row.textContent.toLowerCase().includes(word));
+      if (!row.hidden) count += 1;
+    }
+    group.hidden = rows.every((row) => row.hidden);
+  }
+  byId("settings-count").textContent = count === 0 ? "No setting matches." : formatCount(count, "setting");
+}
+
+/** @param {Setting[]} settings */
+function createGroups(settings) {
+  const getGroup = (/** @type {Setting} */ { setting }) => (setting.includes(".") ? setting.split(".")[0] : "");
+  return [...new Set([...TITLES.keys(), ...settings.map(getGroup)])].map((group) => {
+    const title = TITLES.get(group) ?? group;
+    const columns = ["Setting", "Value", "Source"].map((name) => element("th", { scope: "col" }, name));
+    const table = element(
+      "table",
+      { class: "stacked", "aria-label": title },
+      element("thead", {}, element("tr", {}, ...columns)),
+      element("tbody", {}, ...settings.filter((setting) => getGroup(setting) === group).map(settingRow)),
+    );
+    return element("div", {}, element("h2", {}, title), table);
+  });
 }
 
 /** @param {Setting} setting */
 function settingRow({ setting, value, source, description }) {
-  const text = typeof value === "string" ? value : JSON.stringify(value);
   return element(
     "tr",
     { class: source === "default" ? "default" : null },
@@ -56,9 +96,28 @@ function settingRow({ setting, value, source, description }) {
       element("code", {}, ...addWordBreaks(setting)),
       element("p", { class: "note" }, ...renderCode(description)),
     ),
-    element("td", {}, value === null ? "not set" : element("code", {}, ...renderAddresses(text))),
+    element("td", {}, renderValue(setting, value)),
     element("td", {}, source),
   );
+}
+
+/**
+ * Return a value with its unit, which the end of the setting's name gives. The tooltip has the number as it is set.
+ *
+ * @param {string} setting
+ * @param {unknown} value
+ */
+function renderValue(setting, value) {
+  if (value === null || value === "") return "not set";
+  if (typeof value !== "number")
+    return element("code", {}, ...renderAddresses(typeof value === "string" ? value : JSON.stringify(value)));
+  let text = String(value);
+  if (setting.endsWith("bytes_per_s")) text = `${formatBytes(value)} per second`;
+  else if (setting.endsWith("_per_s")) text = `${value.toLocaleString("en")} per second`;
+  else if (setting.endsWith("_bytes")) text = formatBytes(value);
+  else if (setting.endsWith("_s")) text = formatTimeSpan(value);
+  else if (!setting.endsWith("port") && Number.isInteger(value)) text = value.toLocaleString("en");
+  return element("span", { title: `${setting} = ${value}` }, text);
 }
 
 /**

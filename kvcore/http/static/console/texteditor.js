@@ -1,8 +1,8 @@
 /**
  * The text editor: CodeMirror, with JSON as its only language.
  *
- * It lives in a shadow root. There CodeMirror adds its styles through the DOM, which the Content-Security-Policy
- * allows, instead of in a <style> element, which it does not.
+ * The editor is in a shadow root because of the Content-Security-Policy, which forbids <style> elements. In a shadow
+ * root, CodeMirror adds its styles as a constructed style sheet instead.
  */
 
 import {
@@ -67,6 +67,8 @@ export class TextEditor {
    * @param {string} label name of the field
    */
   constructor(parent, label) {
+    /** Takes effect with the next `open`. */
+    this.isReadOnly = false;
     this.language = new Compartment();
     this.history = new Compartment();
     this.extensions = [
@@ -104,9 +106,8 @@ export class TextEditor {
    * @param {boolean} isJson
    */
   open(text, isJson) {
-    this.view.setState(
-      EditorState.create({ doc: text, extensions: [this.extensions, this.language.of(isJson ? jsonSupport : [])] }),
-    );
+    const options = [this.language.of(isJson ? jsonSupport : []), EditorState.readOnly.of(this.isReadOnly)];
+    this.view.setState(EditorState.create({ doc: text, extensions: [this.extensions, options] }));
   }
 
   /**
@@ -157,7 +158,7 @@ export class TextEditor {
  * @param {any} view
  */
 function replaceSelection({ inputType, data }, view) {
-  if (inputType !== "insertText" || !data) return false;
+  if (inputType !== "insertText" || !data || view.state.readOnly) return false;
   if (view.state.selection.main.empty) {
     // The editor learns of a new selection a moment later than the browser. Only Chrome has this method.
     const domSelection = view.root.getSelection?.();

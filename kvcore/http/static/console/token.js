@@ -4,7 +4,7 @@
 
 import { byId } from "./elements.js";
 
-// One host can serve several nodes, each below a path.
+// The path is part of the name, because one host can serve several nodes below different paths.
 const STORAGE_KEY = `kvcore.token:${location.pathname}`;
 
 /** @typedef {(token: string) => Promise<boolean>} IsValid */
@@ -40,18 +40,20 @@ export function askForToken(
  * Connect the buttons.
  *
  * @param {IsValid} isValid
+ * @param {() => string} describe says what the current token allows
  * @param {() => void} onChange called after the user has entered another token, or removed it
  */
-export function startToken(isValid, onChange) {
-  byId("token-open").addEventListener("click", async () => {
-    if (await askForToken(isValid, currentToken() ? "You are using a token." : "You are not using a token."))
-      onChange();
-  });
+export function startToken(isValid, describe, onChange) {
+  for (const id of ["token-open", "denied-token"])
+    byId(id).addEventListener("click", async () => {
+      if (await askForToken(isValid, describe())) onChange();
+    });
   byId("token-remove").addEventListener("click", () => {
     sessionStorage.removeItem(STORAGE_KEY);
     document.dispatchEvent(new Event("tokenchange"));
+    // The next view may ask for a token at once, which it can do only after this prompt has ended.
+    void pendingPrompt?.then(onChange);
     dialog.close();
-    onChange();
   });
   byId("token-cancel").addEventListener("click", () => dialog.close());
 }
@@ -63,7 +65,7 @@ export function startToken(isValid, onChange) {
  */
 function open(isValid, reason) {
   byId("token-reason").textContent = reason;
-  byId("token-remove").disabled = !currentToken();
+  byId("token-remove").hidden = !currentToken();
   showTokenError("");
   field.value = "";
   dialog.returnValue = "";

@@ -3,9 +3,10 @@
  */
 
 import { buildKeysUrl } from "./address.js";
-import { Problem } from "./api.js";
+import { mayWrite, mayWritePrefix } from "./caller.js";
 import { byId, button, element, setText } from "./elements.js";
 import { findKey, getChildFolder, getFolder, listFolder } from "./folders.js";
+import { resetCount, toggleCount } from "./foldersize.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { showError } from "./notices.js";
 
@@ -25,11 +26,11 @@ class Folder {
     this.items = new Map();
     /** @type {string | null} where the listing continues; null: it is complete */
     this.cursor = null;
-    /** The last name of its pages. Items after it are there because the user has opened or written them. */
+    /** The last name on the listed pages. Items after that name were added because the user opened or wrote them. */
     this.lastName = "";
     /** How many pages the user has asked for. */
     this.pages = 0;
-    /** It has changed since it was listed. */
+    /** The folder has changed since it was listed. */
     this.isStale = false;
     /** @type {Promise<void> | null} the last listing that was started */
     this.listing = null;
@@ -45,7 +46,7 @@ class Folder {
   }
 
   /**
-   * Run a listing after the others, so that an older one never replaces a newer one.
+   * Run a listing after those that have begun, so that an older response never replaces a newer one.
    *
    * @param {() => Promise<void>} list
    */
@@ -58,7 +59,7 @@ class Folder {
 
 /** @type {HTMLElement} */
 const tree = byId("tree");
-/** Rows are reused, because a new one loses the focus and a click that has begun. @type {WeakMap<object, Element>} */
+/** Rows are reused, because replacing a row would lose its focus and any click in progress. @type {WeakMap<object, Element>} */
 const rowCache = new WeakMap();
 
 let root = new Folder("");
@@ -70,7 +71,7 @@ let activeName = "";
 let checked = new WeakSet();
 /** Where a range of checked keys begins. @type {Item | null} */
 let anchor = null;
-/** @type {WeakMap<Element, Item>} */
+/** The item of each link that can be checked. @type {WeakMap<Element, Item>} */
 const rowItems = new WeakMap();
 
 /**
@@ -82,6 +83,7 @@ export function startTree(onDelete) {
   tree.addEventListener("keydown", (event) => onCheckKeyDown(event, onDelete) || onKeyDown(event));
   byId("check-all").addEventListener("change", () => checkAll(getChecked().length === 0));
   byId("delete-checked").addEventListener("click", onDelete);
+  byId("count-all").addEventListener("click", () => void toggleCount(root.prefix, byId("count-all")));
   tree.addEventListener("focusin", ({ target }) => {
     activeName = /** @type {HTMLElement} */ (target).dataset.name ?? "";
     rows().forEach((row) => (row.tabIndex = row === target ? 0 : -1));
@@ -100,7 +102,7 @@ export async function showTree(prefix, key) {
   render();
   if (prefix !== root.prefix || !root.isListed) await reloadTree(prefix);
   else if (key !== null) await revealKey(key);
-  else previousRow?.scrollIntoView({ block: "nearest" }); // a phone shows the tree only now
+  else previousRow?.scrollIntoView({ block: "nearest" }); // on a phone, the editor hid the tree until now
 }
 
 /**
@@ -110,10 +112,20 @@ export async function showTree(prefix, key) {
  */
 export async function reloadTree(prefix = root.prefix) {
   const open = openPrefixes(root);
-  root = new Folder(prefix);
+  resetTree(prefix);
   await listMore(root);
   for (const folder of open) await openFolders(folder);
   if (selectedKey !== null) await revealKey(selectedKey);
+}
+
+/**
+ * Forget what was listed, so that the next `showTree` lists it again.
+ *
+ * @param {string} prefix
+ */
+export function resetTree(prefix = root.prefix) {
+  root = new Folder(prefix);
+  resetCount(byId("count-all"));
 }
 
 /** Put the focus into the tree, or into the search if the tree is empty. */
@@ -177,7 +189,7 @@ function updateFolder(folder, key, metadata) {
 }
 
 /**
- * Add a key or a folder (null). One that is there already stays the same object, and so keeps its row.
+ * Add a key, or a folder if `metadata` is null. An item that exists already is updated in place, so it keeps its row.
  *
  * @param {Folder} folder
  * @param {string} name
@@ -206,7 +218,7 @@ async function revealKey(key) {
   if (!key.startsWith(root.prefix)) return;
   await openFolders(key);
   const isMissing = () => key === selectedKey && !tree.querySelector("[aria-selected=true]");
-  // The editor says why a key cannot be read.
+  // An error is ignored here, because the editor reads the same key and reports it.
   const metadata = isMissing() && root.isListed ? await findKey(key).catch(() => null) : null;
   for (let level = 0; metadata !== null && isMissing() && level < MAX_LEVELS; level += 1) {
     const folder = /** @type {Folder} */ (getPath(key).at(-1));
@@ -220,7 +232,7 @@ async function revealKey(key) {
 }
 
 /**
- * Open the folders that a key is in: those that are listed, and at most 32.
+ * Open the folders that contain a key, as far as they are listed, and at most 32 levels deep.
  *
  * @param {string} key
  */
@@ -260,7 +272,7 @@ async function listMore(folder) {
   const { pages } = folder;
   try {
     await folder.enqueue(async () => {
-      if (folder.pages !== pages) return; // it was asked for twice
+      if (folder.pages !== pages) return; // an earlier call has listed this page
       const { items, cursor } = await listFolder(folder.prefix, folder.cursor);
       if (folder.isListed) activeName = [...items.keys()][0] ?? activeName;
       for (const [name, metadata] of items) setItem(folder, name, metadata);
@@ -268,12 +280,7 @@ async function listMore(folder) {
     });
   } catch (error) {
     folder.isOpen = false;
-    const isForbidden = error instanceof Problem && error.status === 403;
-    showError(
-      "list-alert",
-      error,
-      isForbidden ? "If your token is for some prefixes only, enter one of them above." : null,
-    );
+    showError("list-alert", error);
   }
   tree.removeAttribute("aria-busy");
   render();
@@ -285,7 +292,7 @@ async function listMore(folder) {
  * Show changes. Folders that gain or lose entries are listed again, so they never grow beyond their pages.
  *
  * @param {string} prefix
- * @param {import("./watcher.js").Change[] | null} changes null: not known
+ * @param {import("./watcher.js").Change[] | null} changes null: anything may have changed
  * @throws {Problem}
  */
 export async function refreshTree(prefix, changes) {
@@ -366,14 +373,14 @@ export function getChecked(folder = root) {
   });
 }
 
-/** Return the keys that have a row. */
+/** Return the keys that have a row with a checkbox. */
 function shownKeys() {
   const items = rows().flatMap((row) => rowItems.get(row) ?? []);
   return items.filter((item) => !(item instanceof Folder));
 }
 
 /**
- * Check the keys that are shown, or uncheck everything. A folder can have millions of keys, so each needs its own click.
+ * Check the keys that are shown, or uncheck everything. Folders are left out, because one can have millions of keys.
  *
  * @param {boolean} isChecked
  */
@@ -385,7 +392,7 @@ function checkAll(isChecked) {
 
 /**
  * @param {HTMLElement} link of the row
- * @param {boolean} isRange also change the keys between this one and the one that was changed last
+ * @param {boolean} isRange also change the keys between this row and the row that was changed last
  */
 function toggleChecked(link, isRange) {
   const item = rowItems.get(link);
@@ -403,7 +410,7 @@ function toggleChecked(link, isRange) {
 
 /** @param {Item} item */
 function uncheck(item) {
-  // Replace a checked folder around it with the items in that folder.
+  // If a folder that contains the item is checked, check the folder's items instead, so that this item can be left out.
   for (const folder of getPath(item instanceof Folder ? item.prefix : item.key))
     if (folder !== item && checked.delete(folder)) folder.items.forEach((child) => checked.add(child));
   const clear = (/** @type {Item} */ each) => {
@@ -425,7 +432,7 @@ function markChecked(folder, isFolderChecked) {
     const isChecked = isFolderChecked || checked.has(item);
     const isMixed = item instanceof Folder && markChecked(item, isChecked);
     const link = rowCache.get(item)?.children[0];
-    if (link) link.ariaChecked = isChecked ? "true" : isMixed ? "mixed" : "false";
+    if (link && rowItems.has(link)) link.ariaChecked = isChecked ? "true" : isMixed ? "mixed" : "false";
     hasChecked ||= isChecked || isMixed;
   }
   return hasChecked;
@@ -440,11 +447,11 @@ function renderHead() {
   setText(byId("checked-count"), count === 0 ? "" : `${count} selected`);
   byId("delete-checked").hidden = count === 0;
   byId("tree-columns").hidden = count > 0;
-  byId("tree-head").hidden = root.items.size === 0;
+  byId("tree-head").hidden = byId("count-all").hidden = root.items.size === 0;
 }
 
 /**
- * Return true if the key was one for checking or deleting.
+ * Handle the keyboard shortcuts that check and delete. Return true if the event was such a shortcut.
  *
  * @param {KeyboardEvent} event
  * @param {() => void} onDelete
@@ -481,15 +488,14 @@ function render() {
   allRows.forEach((row) => (row.tabIndex = row === current ? 0 : -1));
   // A listing that began before a deletion can bring a row back for a moment, and the focus must not vanish with it.
   if (hadFocus) (root.isEmpty ? byId("prefix") : current)?.focus({ preventScroll: true });
-  const emptyMessage =
-    root.prefix === ""
-      ? "There are no keys yet. Press “New key” to create one."
-      : `No key starts with “${formatKey(root.prefix)}”.`;
-  byId("list-note").textContent = root.isEmpty ? emptyMessage : "";
+  const emptyMessage = root.prefix === "" ? "There are no keys yet." : `No key starts with “${formatKey(root.prefix)}”.`;
+  const isLoading = !root.isListed && byId("list-alert").hidden;
+  byId("list-note").textContent = root.isEmpty ? emptyMessage : isLoading ? "Loading…" : "";
+  byId("view-keys").classList.toggle("no-keys", root.isEmpty);
 }
 
 /**
- * Add and remove rows without touching the others. The browser then keeps those in their place on the screen.
+ * Add and remove rows without moving the other rows, so that the browser keeps the scroll position.
  *
  * @param {Element[]} newRows
  */
@@ -538,9 +544,15 @@ function folderRow(folder, label, level) {
     event.preventDefault();
     void toggle(folder);
   };
-  const create = () => element("a", { href: buildKeysUrl(folder.prefix), click }, ...label);
+  const create = () => element("a", { href: buildKeysUrl(folder.prefix), click, "aria-keyshortcuts": "C" }, ...label);
   const rowElement = itemRow(folder, create, folder.prefix, level);
   rowElement.children[0].ariaExpanded = String(folder.isOpen);
+  if (!rowElement.querySelector(".count")) {
+    const onClick = () => void toggleCount(folder.prefix, output);
+    const output = element("span", { class: "count", "aria-hidden": "true", click: onClick });
+    resetCount(output);
+    rowElement.append(output);
+  }
   return rowElement;
 }
 
@@ -557,7 +569,7 @@ function keyRow(metadata, label, level) {
     key,
     level,
   );
-  const [link, , oldDetails] = rowElement.children;
+  const [link, oldDetails] = [rowElement.children[0], rowElement.querySelector(".details")];
   link.ariaSelected = String(key === selectedKey);
   if (oldDetails?.getAttribute("data-version") === version) return rowElement;
   const expiry = expiresAt === null ? "" : `, expires ${formatDateTime(new Date(expiresAt))}`;
@@ -589,7 +601,8 @@ function moreRow(folder, count, level) {
 }
 
 /**
- * Return a row with a checkbox. The link has its state, because a tree can have no other controls than its items.
+ * Return the row of a key or folder, with a checkbox if the token may delete it. ARIA allows no controls in a tree
+ * besides its items, so the checkbox is only drawn, and the link has the checked state.
  *
  * @param {Item} item
  * @param {() => HTMLElement} create
@@ -599,7 +612,7 @@ function moreRow(folder, count, level) {
 function itemRow(item, create, name, level) {
   const rowElement = row(item, create, name, level);
   const link = /** @type {HTMLElement} */ (rowElement.children[0]);
-  if (rowItems.has(link)) return rowElement;
+  if (rowItems.has(link) || !(item instanceof Folder ? mayWritePrefix(name) : mayWrite(name))) return rowElement;
   rowItems.set(link, item);
   const click = (/** @type {MouseEvent} */ event) => {
     link.focus({ preventScroll: true });
@@ -635,6 +648,8 @@ function onKeyDown(event) {
   const allRows = rows();
   const index = allRows.indexOf(/** @type {HTMLElement} */ (event.target));
   const { ariaExpanded: expanded, ariaLevel: level } = allRows[index];
+  if (event.key === "c" && !event.ctrlKey && !event.metaKey)
+    /** @type {HTMLElement | null} */ (allRows[index].parentElement.querySelector(".count"))?.click();
   const parent = allRows.slice(0, index).findLast((row) => Number(row.ariaLevel) < Number(level));
   /** @type {Record<string, HTMLElement | undefined>} */
   const targets = {

@@ -1,7 +1,8 @@
 /**
- * The button that undoes the last deletion.
+ * Undoing a deletion, from the bar at the bottom of the page or from the Deletions view.
  *
- * The node keeps the keys of a deleted folder. It does not keep a single key, so the page holds that one's entry.
+ * The node keeps the keys of a deleted folder. It does not keep a key that was deleted alone, so the page remembers
+ * the entry of such a key and writes it again.
  */
 
 import { Problem } from "./api.js";
@@ -9,7 +10,7 @@ import { byId, element } from "./elements.js";
 import { undoDeletion, writeEntry } from "./entries.js";
 import { formatCount, formatKey } from "./format.js";
 import { clearNotices, showError, showResult } from "./notices.js";
-import { focusTree, reloadTree } from "./tree.js";
+import { focusTree, reloadTree, resetTree } from "./tree.js";
 
 /** @typedef {import("./entries.js").Entry} Entry */
 /** @typedef {import("./entries.js").UndoPage} UndoPage */
@@ -29,8 +30,12 @@ export function offerUndo(text, deleted) {
   showResult(text, deleted.length > 0 ? () => void undo(deleted) : null);
 }
 
-/** @param {Deleted[]} deleted */
-async function undo(deleted) {
+/**
+ * Restore deleted keys, and report those that were skipped.
+ *
+ * @param {Deleted[]} deleted
+ */
+export async function undo(deleted) {
   const rest = [...deleted];
   const lines = [];
   let [restored, skipped] = [0, 0];
@@ -57,23 +62,28 @@ async function undo(deleted) {
     skipped > 0 ? `Skipped ${formatCount(skipped, "key")}.` : null,
     lines.length > 0 ? element("ul", {}, ...lines.map((line) => element("li", {}, line))) : null,
   ];
-  // The alert is above the tree, which another view or an open key can hide.
-  if ((failure || skipped > 0) && !byId("browser").checkVisibility()) await showTreeView();
+  const isInList = !byId("view-deletions").hidden;
+  const alertId = isInList ? "deletions-alert" : "delete-alert";
+  // The other alert is above the tree, which another view or an open key can hide.
+  if ((failure || skipped > 0) && !isInList && !byId("browser").checkVisibility()) await showTreeView();
   const advice = rest.length > 0 ? " Press “Undo” to restore the rest." : "";
   offerUndo(`Restored ${formatCount(restored, "key")}.${advice}`, rest);
-  if (failure) showError("delete-alert", failure, ...report);
-  else if (skipped > 0) showError("delete-alert", report[0], report[1]);
-  await reloadTree();
+  if (failure) showError(alertId, failure, ...report);
+  else if (skipped > 0) showError(alertId, report[0], report[1]);
+  document.dispatchEvent(new Event("keysrestored"));
+  if (byId("view-keys").hidden) resetTree();
+  else await reloadTree();
   if (rest.length > 0) byId("undo").focus();
+  else if (isInList) byId("reload-deletions").focus();
   else if (document.activeElement === document.body || !document.activeElement?.checkVisibility()) focusTree();
 }
 
-/** Go to the tree, and wait for that, because a new address removes all messages. */
+/** Go to the tree. Resolves after the view has changed, because that change removes all messages. */
 function showTreeView() {
   const { hash } = byId("back");
   if (location.hash === hash) return Promise.resolve();
   location.hash = hash;
-  return new Promise((resolve) => addEventListener("hashchange", resolve, { once: true }));
+  return new Promise((resolve) => addEventListener("hashchange", () => setTimeout(resolve), { once: true }));
 }
 
 /**

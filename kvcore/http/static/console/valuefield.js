@@ -17,11 +17,11 @@ const editor = new TextEditor(byId("text"), "Value");
 
 /** The value as it was read, uploaded or saved. @type {Uint8Array} */
 let original = new Uint8Array();
-/** The document that the editor showed for it; null: a hex dump is shown. @type {any} */
+/** The editor's document for `original`, or null if the value is not text. @type {any} */
 let originalDocument = editor.document;
 let isReplaced = false;
 let lineBreak = "\n";
-/** How to write the value on one line; undefined: as it is shown. @type {import("./json.js").Style | undefined} */
+/** The spacing of JSON that is stored on one line; undefined: save the text as it is shown. @type {import("./json.js").Style | undefined} */
 let style;
 /** @type {HTMLImageElement | null} */
 let image = null;
@@ -44,11 +44,20 @@ export function startValueField() {
 }
 
 /**
+ * Allow or forbid edits of the values that are shown from now on.
+ *
+ * @param {boolean} isReadOnly
+ */
+export function setReadOnly(isReadOnly) {
+  editor.isReadOnly = mediaTypeField.readOnly = isReadOnly;
+}
+
+/**
  * Show a value.
  *
  * @param {Uint8Array} value
  * @param {string} mediaType
- * @param {boolean} isUpdate it is another version of the value that is shown
+ * @param {boolean} isUpdate true for a newer version of the same key
  */
 export function showValue(value, mediaType, isUpdate = false) {
   const decoded = decode(value, mediaType);

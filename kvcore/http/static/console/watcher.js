@@ -1,8 +1,8 @@
 /**
  * Watching a prefix with long polls of `/changes`. `EventSource` would need the token in a cookie, which all tabs share.
  *
- * The console shows the present only. So after a failure, or when it is behind, a watcher does not catch up: it takes a
- * new cursor, and has everything on the screen read again.
+ * The console shows only the current state of keys. So after a failure, or when a watcher falls behind, it does not read
+ * the changes that it missed. It takes a new cursor, and tells its owner to read everything on the screen again.
  */
 
 import { Problem, requestJson } from "./api.js";
@@ -79,7 +79,7 @@ export class Watcher {
         after = page.more ? "now" : page.cursor;
         if (!isFirst) failures = 0;
         const minDelayMs = isFirst || page.data.length > 0 ? DELAY_MS : POLL_MS - (receivedAt - requestedAt);
-        // The longer an update takes, the longer the page and the node get to rest.
+        // Pause for twice as long as the update took, so that a flood of changes overloads neither the page nor the node.
         await sleep(Math.max(minDelayMs, 2 * (performance.now() - receivedAt)));
       } catch (error) {
         onStarted();
@@ -116,7 +116,8 @@ function readPage(prefix, after, waitS, signal) {
 }
 
 /**
- * Let a request wait only if it gets one of the locks that all tabs share. Locks need HTTPS or a loopback address.
+ * Send a long poll if one of the locks that all tabs share is free, and otherwise a request that returns at once. This
+ * keeps connections free for other requests. Browsers offer locks only with HTTPS or on a loopback address.
  *
  * @template T
  * @param {(waitS: number) => Promise<T>} poll

@@ -18,7 +18,7 @@ import { offerUndo } from "./undo.js";
 
 const MAX_LISTED_FAILURES = 10;
 const COUNT_MS = 3000;
-/** These concern one key or folder. After any other error, the next requests would fail too. */
+/** These statuses concern only one key or folder. Any other error ends the deletion, because the rest would fail too. */
 const LOCAL_STATUSES = [400, 403, 409, 412, 422];
 /** @type {Record<string, string>} */
 const REASONS = {
@@ -128,7 +128,7 @@ async function deleteAll(targets, canUndo) {
   const hasResult = deleted > 0 || kept.size > 0 || failures.length === 0;
   offerUndo(hasResult ? `Deleted ${formatCount(deleted, "key")}.` : "", [...kept]);
   if (failures.length > 0) showFailures(failures, targets.length - tried, targets.length, isFull);
-  // The row is gone, or the button is hidden and has the focus until the next frame.
+  // Move the focus if its element was removed or hidden. A hidden button keeps the focus until the next frame.
   if (document.activeElement === document.body || !document.activeElement?.checkVisibility()) focusTree();
 }
 

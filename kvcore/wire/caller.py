@@ -1,0 +1,20 @@
+"""The caller of a request: `/whoami`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+__all__ = ("Caller",)
+
+
+class Caller(msgspec.Struct, frozen=True):
+    """The name of a token, and what the token allows."""
+
+    name: Annotated[str, Meta(description="The name of the token. `anybody` if the node asks for no tokens.")]
+    scopes: Annotated[list[str], Meta(description="Any of `read`, `write` and `admin`.")]
+    prefixes: Annotated[
+        list[str], Meta(description="A key is allowed if it begins with one of these. An empty prefix allows all keys.")
+    ]

@@ -1,0 +1,61 @@
+"""The Deletions view: recent deletions by prefix, and undoing them."""
+
+from __future__ import annotations
+
+import re
+
+import httpx
+import pytest
+from playwright.sync_api import Locator, expect
+
+from kvcore.client import Client
+from tests.browser.console import Console, ConsoleFactory, get_text
+from tests.support.poison_node import PoisonNode
+
+
+def get_row(console: Console, prefix: str) -> Locator:
+    """Return the row of a deletion."""
+    return console.page.get_by_role("row").filter(has=console.page.get_by_role("rowheader", name=prefix, exact=True))
+
+
+def test_a_deletion_by_another_client_is_listed_and_undone(
+    open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
+) -> None:
+    """The row has the prefix, the number of keys, the author and the time. A key that was written since stays."""
+    for folder in "ab":
+        client.put_many({f"{key}/{folder}/{number}": 1 for number in range(3)})
+        client.delete_prefix(f"{key}/{folder}/")
+    client.put(f"{key}/b/0", 2)
+    console = open_console(node.url, "deletions")
+    first, second = get_row(console, f"{key}/a/"), get_row(console, f"{key}/b/")
+    expect(first.get_by_role("cell")).to_contain_text(
+        ["3 keys", "anybody", re.compile("now|ago"), "in 23 hours", "Undo"]
+    )
+    first.get_by_role("button", name="Undo").click()
+    console.confirm("Restore")
+    expect(first).to_contain_text("Restored")
+    expect(first.get_by_role("button")).to_have_count(0)
+    assert get_text(client, f"{key}/a/2") == "1"
+
+    second.get_by_role("button", name="Undo").click()
+    console.confirm("Restore")
+    expect(console.result).to_have_text("Restored 2 keys.")
+    expect(console.alert).to_contain_text("/b/0: It was written after the deletion.")
+    expect(second).to_contain_text("3 keys, 2 restored")
+    assert get_text(client, f"{key}/b/0") == "2"
+
+
+@pytest.mark.slow
+def test_older_deletions_are_shown_on_request(open_console: ConsoleFactory, node: PoisonNode, key: str) -> None:
+    """If the list cannot be read, the view says so."""
+    with httpx.Client(base_url=node.url) as http:
+        for number in range(51):
+            http.put(f"/kv/{key}/{number}/a", json=1).raise_for_status()
+            http.delete("/keys", params={"prefix": f"{key}/{number}/"}).raise_for_status()
+    console = open_console(node.url, "deletions")
+    expect(console.page.get_by_role("rowheader")).to_have_count(50)
+    console.press("Show more")
+    expect(get_row(console, f"{key}/0/")).to_be_visible()
+    console.page.route("**/deletions?*", lambda route: route.abort())
+    console.press("Reload")
+    expect(console.alert).to_contain_text("No response")
