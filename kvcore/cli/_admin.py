@@ -29,7 +29,7 @@ from kvcore.errors import UnavailableError
 if TYPE_CHECKING:
     from kvcore.client import Client, DeadLetter
 
-__all__ = ("cache", "dead_letters", "health", "purge", "queue")
+__all__ = ("cache", "dead_letters", "health", "purge", "queue", "whoami")
 
 _MAX_DEAD_LETTERS: Final = 1000
 
@@ -58,6 +58,16 @@ def health(connection: Connection, as_json: AsJson = False) -> None:
     show(state, "\n".join([heading, format_table(rows), *map(escape_line, remarks)]), as_json=as_json)
     if state.status == "unhealthy":
         raise typer.Exit(ExitCode.FAILED)
+
+
+@connected
+def whoami(connection: Connection, as_json: AsJson = False) -> None:
+    """Show the name, scopes and key prefixes of your token."""
+    with connection.open() as client:
+        caller = client.whoami()
+    prefixes = "(all keys)" if "" in caller.prefixes else " ".join(map(format_key, caller.prefixes))
+    rows = [("name", caller.name), ("scopes", " ".join(caller.scopes) or "(none)"), ("prefixes", prefixes or "(none)")]
+    show(caller, format_table(rows), as_json=as_json)
 
 
 @connected

@@ -34,6 +34,7 @@ from kvcore.client._retry import Retries
 from kvcore.client._tls import TlsContext
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import Backend, BrokenPlugin, Channel, DeadLetter, Plugin, Plugins, QueueStats, Setting
+from kvcore.wire.caller import Caller
 from kvcore.wire.changes import Change, ChangePage
 from kvcore.wire.cluster import Cluster, ClusterMetrics, ClusterProcess, ClusterServer, ClusterTier, ProcessMetrics
 from kvcore.wire.health import CacheStats, Health, NodeCacheStats
@@ -52,6 +53,7 @@ __all__ = (
     "Backend",
     "BrokenPlugin",
     "CacheStats",
+    "Caller",
     "Change",
     "ChangePage",
     "Channel",

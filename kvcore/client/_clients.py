@@ -268,6 +268,7 @@ class Client(_BaseClient[Connections]):
     is_ready = sync_method(Operations.is_ready)
     metrics = sync_method(Operations.metrics)
     process_metrics = sync_method(Operations.process_metrics)
+    whoami = sync_method(Operations.whoami)
     cache_stats = sync_method(Operations.cache_stats)
 
     def keys(
@@ -432,6 +433,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     is_ready = async_method(Operations.is_ready)
     metrics = async_method(Operations.metrics)
     process_metrics = async_method(Operations.process_metrics)
+    whoami = async_method(Operations.whoami)
     cache_stats = async_method(Operations.cache_stats)
 
     async def keys(

@@ -66,6 +66,7 @@ from kvcore.errors import (
     unwrap,
 )
 from kvcore.model import JSON, Ack, is_version
+from kvcore.wire.caller import Caller
 from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
 from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import CacheStats, Health, Ready
@@ -630,6 +631,11 @@ class Operations:
     def process_metrics(self) -> Steps[ProcessMetrics]:
         """Return what the node or worker has counted since its start, such as requests and their latency."""
         return self._retrier.run(Call(method="GET", target="/metrics/process", parse=json_parser(ProcessMetrics)))
+
+    def whoami(self) -> Steps[Caller]:
+        """Return the name, scopes and key prefixes of this client's token. Any valid token may ask."""
+        call = Call(method="GET", target="/whoami", parse=json_parser(Data[Caller]))
+        return (yield from self._retrier.run(call)).data
 
     def cache_stats(self) -> Steps[CacheStats]:
         """Return the size and the hit rate of the cache."""

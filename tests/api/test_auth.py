@@ -14,6 +14,7 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from tests.api.calls import JSON, make_client, metric, parse_problem, send
+from tests.support.fake_node import kvctl
 from tests.support.tokens import hash_token, new_token
 
 TOKENS = {
@@ -124,6 +125,14 @@ def test_a_token_can_ask_what_it_allows(auth_node: AuthNode) -> None:
         caller = auth_node.request(auth_node.tokens[name], "GET", "/whoami").json()["data"]
         assert caller == {"name": name, "scopes": scopes, "prefixes": prefixes}
     assert auth_node.request(None, "GET", "/whoami").status_code == 401
+
+
+def test_kvctl_shows_what_a_token_allows(auth_node: AuthNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It asks through the Python client."""
+    monkeypatch.setenv("KVCORE_URL", auth_node.node.url)
+    monkeypatch.setenv("KVCORE_TOKEN", auth_node.tokens["a-both"])
+    assert kvctl("whoami").stdout.splitlines() == ["name      a-both", "scopes    read write", "prefixes  a/ c/"]
+    assert json.loads(kvctl("whoami", "--json").stdout)["prefixes"] == ["a/", "c/"]
 
 
 def test_a_range_does_not_reach_beyond_the_prefix(auth_node: AuthNode) -> None:

@@ -18,6 +18,7 @@ import {
 import {
   describe,
   type Paged,
+  parseCaller,
   parseDeletedPage,
   parseDeletionPage,
   parseErasedPage,
@@ -35,6 +36,7 @@ import { type Call, Transport } from "./transport.js";
 import type {
   Abortable,
   Acknowledged,
+  Caller,
   Change,
   ChangePage,
   ChangesOptions,
@@ -284,6 +286,12 @@ export class Client {
       result.skippedKeys.push(...page.skippedKeys);
     }
     return result;
+  }
+
+  /** Return the name, scopes and key prefixes of this client's token. Any valid token may ask. */
+  async whoami(options: Abortable = {}): Promise<Caller> {
+    checkOptions(options, "signal");
+    return this.#transport.run({ method: "GET", target: "/whoami", parse: parseCaller }, "read", options.signal);
   }
 
   /** Return the versions of a key with their times and authors, newest first. Deletes are versions too. */

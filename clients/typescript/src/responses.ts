@@ -3,6 +3,7 @@
 import { buildError, KvcoreError, ValueGoneError } from "./errors.js";
 import { parseResponse } from "./json.js";
 import type {
+  Caller,
   Change,
   ChangePage,
   Check,
@@ -146,6 +147,11 @@ export function parseHistory(reply: Reply): KeyHistory {
     }),
   );
   return { versions, enabled };
+}
+
+export function parseCaller(reply: Reply): Caller {
+  const { name, scopes, prefixes } = parseJson(reply).data;
+  return { name, scopes, prefixes };
 }
 
 export function parseChangePage(reply: Reply): ChangePage {

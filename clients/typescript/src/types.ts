@@ -249,6 +249,15 @@ export interface KeptVersion {
   expiresAt: Date | undefined;
 }
 
+/** The name of a token, and what the token allows. */
+export interface Caller {
+  /** "anybody" if the node asks for no tokens. */
+  name: string;
+  scopes: ("read" | "write" | "admin")[];
+  /** A key is allowed if it begins with one of these. An empty prefix allows all keys. */
+  prefixes: string[];
+}
+
 export interface KeyHistory {
   /** Newest first. If the key exists, the first one is its current value. */
   versions: KeptVersion[];

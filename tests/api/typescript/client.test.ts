@@ -18,6 +18,10 @@ test("a JSON value is written, read, described and deleted", async () => {
   expect([await client.get(key, { fromStore: true }), await client.head(key)]).toEqual([undefined, undefined]);
 });
 
+test("a client can ask what it may do", async () => {
+  expect(await client.whoami()).toStrictEqual({ name: "anybody", scopes: ["read", "write", "admin"], prefixes: [""] });
+});
+
 test("bytes are stored unchanged, from any kind of buffer", async () => {
   const key = newKey();
   const all = Uint8Array.from({ length: 300_000 }, (_, index) => index);
