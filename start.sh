@@ -1,6 +1,7 @@
 #!/bin/sh
 # Runs a node on the embedded profile at 127.0.0.1:8000, in the foreground: SQLite, nothing else to install.
 # `./start.sh production` starts the whole production stack in Docker instead: docs/deploy/compose.md
+# `./start.sh local` runs the same stack without Docker: docs/deploy/local.md
 #
 # Creates .venv beside this file if it is missing or out of date. Arguments are those of `kvctl serve`.
 # KVCORE_HTTP__PORT and KVCORE_STORE__SQLITE__PATH change the port and the database path, as does any other setting.
@@ -28,6 +29,8 @@ for argument in "$@"; do
     -h | --help)
         cat <<'END'
 Usage: ./start.sh [OPTIONS]     run a node on SQLite at 127.0.0.1:8000
+       ./start.sh local         run the production stack without Docker
+                                [--port 8080] [--nodes 3] [--workers 2] [--set SETTING=VALUE]
        ./start.sh production    start the production stack in Docker
 
 The first start installs kvcore into .venv, which takes about a minute.
@@ -63,7 +66,7 @@ fi
 # The drivers of the servers are installed when they are first needed.
 settings="$* $(env | grep '^KVCORE_' || true) $(grep -v '^#' "${KVCORE_CONFIG:-kvcore.toml}" 2>/dev/null || true)"
 case $settings in
-*://* | *--config* | *production* | *postgres* | *cockroach* | *redis* | *rabbitmq*)
+"local "* | *://* | *--config* | *production* | *postgres* | *cockroach* | *redis* | *rabbitmq*)
     if [ "$(cat "$stamp-servers" 2>/dev/null)" != "$fingerprint" ]; then
         echo "start.sh: installing the drivers for PostgreSQL, Redis and RabbitMQ" >&2
         install_extras production
@@ -71,6 +74,12 @@ case $settings in
     fi
     ;;
 esac
+
+if [ "${1:-}" = local ]; then
+    shift
+    cd "$here"
+    exec "$venv/bin/python" -m deploy.local "$@"
+fi
 
 # Keep the data beside this file, unless the settings choose another path.
 if [ -z "${KVCORE_STORE__SQLITE__PATH:-}${KVCORE_CONFIG:-}" ] && [ ! -e kvcore.toml ]; then

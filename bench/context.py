@@ -14,7 +14,6 @@ import aio_pika
 import psycopg
 
 from deploy.servers import PostgresServer, RabbitCluster, RedisServers
-from deploy.servers.reaper import Reaper
 from deploy.servers.redis import redis_command
 
 
@@ -40,7 +39,7 @@ class Backends:
         self.processes = [process for group in self.groups for process in group.processes]
         self.amqp_url = f"amqp://{self.rabbit.username}:{self.rabbit.password}@{self.rabbit.hosts[0]}/"
         self._monitor = stack.enter_context(psycopg.connect(self.database_url("postgres"), autocommit=True))
-        # The defaults suit fault tests. Under full load, they would cause evictions and failovers.
+        # Raise the limits that suit fault tests, because full load would cause evictions and failovers.
         redis_command(self.redis.master.port, "CONFIG", "SET", "maxmemory", "1gb", password=self.redis.password)
         for sentinel in self.redis.sentinels:
             redis_command(sentinel.port, "SENTINEL", "SET", self.redis.master_name, "down-after-milliseconds", "60000")
@@ -61,7 +60,7 @@ class Backends:
 
 @dataclass
 class BenchContext:
-    """One invocation of the benchmark. Closing `stack` stops the backends and removes the temporary files."""
+    """One invocation of the benchmark. Closing `stack` stops the backends. `seconds` is the length of a measurement."""
 
     stack: ExitStack
     seconds: int
@@ -85,7 +84,5 @@ class BenchContext:
 
 
 def temporary_folder(stack: ExitStack) -> Path:
-    """Create a folder. It is removed, with the processes that run in it, even if the benchmark is killed."""
-    folder = Path(tempfile.mkdtemp(prefix="kvcore-bench-")).resolve()
-    stack.callback(Reaper(folder).close)
-    return folder
+    """Create a folder that is removed when `stack` is closed."""
+    return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvcore-bench-"))).resolve()

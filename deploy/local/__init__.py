@@ -1,1 +1,1 @@
-"""Runs the production topology as local processes in a temporary folder: `python -m deploy.local`."""
+"""Runs the production topology as processes on this machine, without containers. See docs/deploy/local.md."""

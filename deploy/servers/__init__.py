@@ -9,8 +9,7 @@ Each group runs real servers on free ports of 127.0.0.1, uses its own folder, an
         ...  # the sentinels make a replica the master
         servers.restore()
 
-Tests share the servers through `tests.support.fixtures`. Linux only, because leftover processes are found through
-/proc.
+Tests share the servers through `tests.support.fixtures`.
 """
 
 import shutil

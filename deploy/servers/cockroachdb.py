@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import http.client
 from http import HTTPStatus
 from pathlib import Path
 
 from deploy.servers.database import Database
 from deploy.servers.group import find_executable, start_together
 from deploy.servers.ports import HOST, free_port
-from deploy.servers.process import ServerError, ServerProcess, clean_environment, run_tool, wait_until
+from deploy.servers.process import ServerError, ServerProcess, clean_environment, http_get, run_tool, wait_until
 
 __all__ = ("CockroachCluster",)
 
@@ -69,7 +68,7 @@ class CockroachCluster(Database):
             command,
             folder=folder,
             port=port,
-            is_ready=lambda: bool(_get(http_port, "/health?ready=1")),
+            is_ready=lambda: http_get(http_port, "/health?ready=1")[0] == HTTPStatus.OK,
         )
 
     def _start_processes(self) -> None:
@@ -95,7 +94,7 @@ class CockroachCluster(Database):
         )
 
     def _is_replicated(self) -> bool:
-        """Whether each node has a replica of each range: right after `init` the first node has the only one."""
+        """Whether each node has a replica of each range. Right after `init`, only the first node has replicas."""
         replicas = {_metric(port, "replicas") for port in self._http_ports}
         missing = sum(_metric(port, "ranges_underreplicated") for port in self._http_ports)
         return len(replicas) == 1 and replicas != {0.0} and not missing
@@ -108,28 +107,7 @@ class CockroachCluster(Database):
         self._cockroach = find_executable("cockroach", package="no package; see cockroachlabs.com/docs")
 
 
-def _get(http_port: int, path: str) -> str:
-    """Send a GET request to a node.
-
-    Raises:
-        OSError: it does not respond.
-        ServerError: it does not respond with 200.
-    """
-    connection = http.client.HTTPConnection(HOST, http_port, timeout=2)
-    try:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        text = response.read().decode()
-    except http.client.HTTPException as error:
-        raise ServerError(f"{path}: {error!r}") from error
-    finally:
-        connection.close()
-    if response.status != HTTPStatus.OK:
-        raise ServerError(f"{path} returned {response.status}: {text.strip()}")
-    return text
-
-
 def _metric(http_port: int, name: str) -> float:
     """Return one of a node's metrics, summed over its stores."""
-    lines = _get(http_port, "/_status/vars").splitlines()
+    lines = http_get(http_port, "/_status/vars")[1].splitlines()
     return sum(float(line.split()[-1]) for line in lines if line.startswith((f"{name}{{", f"{name} ")))

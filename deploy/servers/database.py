@@ -18,7 +18,7 @@ class Database(ServerGroup):
 
     Attributes:
         kind: "cockroachdb" or "postgresql".
-        nodes: The servers, which are all peers.
+        nodes: The server processes.
         user: The superuser.
         password: The user's password, None if there is none.
         database: The default database, initially empty.

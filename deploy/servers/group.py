@@ -13,13 +13,16 @@ from types import TracebackType
 from typing import ClassVar, Self
 
 from deploy.servers.process import ServerProcess
-from deploy.servers.reaper import Reaper
 
 __all__ = ("MissingServerError", "ServerGroup", "find_executable", "start_together")
 
 
 class MissingServerError(Exception):
-    """An executable is missing. The message says what to install."""
+    """An executable is missing. The message says what to install, and `package` is the Debian package, if any."""
+
+    def __init__(self, message: str, package: str = "") -> None:
+        super().__init__(message)
+        self.package = package
 
 
 def find_executable(name: str, *, package: str, first: str = "", last: str = "") -> str:
@@ -32,7 +35,7 @@ def find_executable(name: str, *, package: str, first: str = "", last: str = "")
     search_path = os.pathsep.join(folder for folder in (first, os.environ.get("PATH", os.defpath), last) if folder)
     executable = shutil.which(name, path=search_path)
     if executable is None:
-        raise MissingServerError(f"{name} is not installed (Debian: apt install {package})")
+        raise MissingServerError(f"{name} is not installed (Debian: apt install {package})", package)
     return executable
 
 
@@ -70,11 +73,10 @@ class ServerGroup(ABC):
 
     def __init__(self, folder: Path | None = None) -> None:
         self._find_executables()
-        self._reaper: Reaper | None = None
+        self._is_temporary = folder is None
         if folder is None:
             folder = Path(tempfile.mkdtemp(prefix=f"kvcore-{self.kind}-")).resolve()
-            self._reaper = Reaper(folder)
-            # A server may run as another user. Secrets have their own permissions.
+            # A server may run as another user, who must reach its subfolder. Files with secrets have stricter modes.
             folder.chmod(0o711)
         self.folder = folder
         self.processes = ()
@@ -128,7 +130,7 @@ class ServerGroup(ABC):
 
     @abstractmethod
     def wait_until_healthy(self) -> None:
-        """Wait until the ready servers form a healthy group. Starts no processes.
+        """Wait until the running servers form a healthy group. Starts no processes.
 
         Raises:
             ServerError: the wait timed out.
@@ -150,24 +152,15 @@ class ServerGroup(ABC):
         Servers shut down gracefully if the caller supplied the folder. Servers in a temporary folder are killed.
         """
         with ExitStack() as cleanup:  # runs every callback in reverse order, even after an error
-            if self._reaper is not None:
-                cleanup.callback(self._reaper.close)
+            if self._is_temporary:
+                cleanup.callback(shutil.rmtree, self.folder, ignore_errors=True)
             for process in self.processes:
-                cleanup.callback(process.kill if self._reaper is not None else process.stop)
+                cleanup.callback(process.kill if self._is_temporary else process.stop)
 
     def _start_processes(self) -> None:
-        """Start all processes and wait until each is ready.
-
-        Raises:
-            ServerError: a server did not become ready in time.
-        """
         self.launch()
         start_together(self.processes)
 
     @abstractmethod
     def _find_executables(self) -> None:
-        """Locate the executables before anything is created.
-
-        Raises:
-            MissingServerError: an executable is not installed.
-        """
+        """Locate the executables before anything is created, or raise MissingServerError."""

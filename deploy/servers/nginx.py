@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pwd
 import signal
-import socket
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -13,7 +12,7 @@ from typing import Final
 import psutil
 
 from deploy.servers.group import ServerGroup, find_executable
-from deploy.servers.ports import HOST
+from deploy.servers.ports import HOST, is_listening
 from deploy.servers.process import ServerProcess, clean_environment, run_tool, wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 
@@ -21,7 +20,7 @@ __all__ = ("NginxProxy",)
 
 _WORKERS: Final = 2
 # NGINX runs in the foreground, keeps all files in its folder, and has a shutdown timeout. Compression is on, as in
-# Debian's nginx.conf, and covers all types. A configuration that cannot use it must turn it off.
+# Debian's nginx.conf, so that tests notice if kvcore's configuration fails to turn it off.
 _CONF: Final = """\
 daemon off;
 {user}worker_processes {workers};
@@ -58,8 +57,7 @@ class NginxProxy(ServerGroup):
 
     Attributes:
         url: The base URL.
-        access_log: `access.log` in its folder.
-        error_log: The NGINX error log.
+        access_log: The path of the access log.
     """
 
     kind = "nginx"
@@ -69,7 +67,6 @@ class NginxProxy(ServerGroup):
         self.port = port
         self.url = f"http://{HOST}:{port}"
         self.access_log = self.folder / "access.log"
-        self.error_log = self.folder / "error.log"
         self.folder.mkdir(parents=True, exist_ok=True)
         self._configuration = self.folder / "kvcore.conf"
         self._configuration.write_text(configuration, encoding="utf-8")
@@ -80,7 +77,7 @@ class NginxProxy(ServerGroup):
             self._command,
             folder=self.folder,
             port=port,
-            is_ready=self._is_listening,
+            is_ready=lambda: is_listening(port),
             stop_signal=signal.SIGQUIT,
         )
         self.processes = (self.process,)
@@ -126,10 +123,6 @@ class NginxProxy(ServerGroup):
         wait_until(
             lambda: len(self._workers()) == _WORKERS, timeout_s=_RELOAD_TIMEOUT_S, what="NGINX has all of its workers"
         )
-
-    def _is_listening(self) -> bool:
-        with socket.create_connection((HOST, self.port), timeout=1):
-            return True
 
     def _workers(self) -> list[psutil.Process]:
         return list_process_tree(self.process.pid)[1:]

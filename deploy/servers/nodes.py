@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import http.client
 import os
 import re
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from http import HTTPStatus
 from pathlib import Path
 from signal import Signals
 from typing import Final
 
 from deploy.servers.ports import HOST
-from deploy.servers.process import ServerError, ServerProcess
-from deploy.servers.reaper import Reaper
+from deploy.servers.process import ServerProcess, http_get
 
 __all__ = ("NodeProcess", "running_node", "running_worker")
 
-_SOCKET_TIMEOUT_S: Final = 2.0
 _HEALTH_URL: Final = re.compile(r"\bhealth +http\S+:(\d+)/health\b")
 """Matches the startup message in both text and JSON logs."""
 
@@ -87,19 +84,8 @@ class NodeProcess(ServerProcess):
         return self._process.wait(timeout_s)
 
     def get(self, path: str) -> tuple[int, str]:
-        """Send a GET request, and return the status and body of the response.
-
-        Raises:
-            OSError: the process does not respond.
-            ServerError: the response is not valid HTTP.
-        """
-        with closing(http.client.HTTPConnection(self.host, self.port, timeout=_SOCKET_TIMEOUT_S)) as connection:
-            try:
-                connection.request("GET", path)
-                response = connection.getresponse()
-                return response.status, response.read().decode()
-            except http.client.HTTPException as error:
-                raise ServerError(f"{path}: {error!r}") from error
+        """Send a GET request, and return the status and body of the response. See `http_get` for the errors."""
+        return http_get(self.port, path)
 
     def _check_readiness(self) -> bool:
         status, _ = self.get("/health/live")
@@ -115,7 +101,7 @@ class NodeProcess(ServerProcess):
 
 
 def running_node(settings: Mapping[str, str]) -> AbstractContextManager[NodeProcess]:
-    """Run a node in a temporary folder, on a free port. Kill it on exit, or when this process dies.
+    """Run a node in a temporary folder, on a free port. Leaving the context kills the node.
 
     `settings` has values by path, such as {"store.sqlite.path": …}.
 
@@ -134,9 +120,8 @@ def running_worker(settings: Mapping[str, str]) -> AbstractContextManager[NodePr
 def _running(name: str, command: str, settings: Mapping[str, str]) -> Iterator[NodeProcess]:
     arguments = [command, *(f"--set={path}={value}" for path, value in settings.items())]
     environment = {variable: value for variable, value in os.environ.items() if not variable.startswith("KVCORE_")}
-    folder = Path(tempfile.mkdtemp(prefix=f"kvcore-{name}-")).resolve()
-    process = NodeProcess(name, arguments, folder=folder, environment=environment)
-    with closing(Reaper(folder)):
+    with tempfile.TemporaryDirectory(prefix=f"kvcore-{name}-") as folder:
+        process = NodeProcess(name, arguments, folder=Path(folder).resolve(), environment=environment)
         try:
             process.start()
             yield process

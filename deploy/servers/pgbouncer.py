@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import shutil
-import socket
 from collections.abc import Mapping
 from pathlib import Path
 
 from deploy.servers.database import Database
 from deploy.servers.group import find_executable
-from deploy.servers.ports import HOST, free_port
+from deploy.servers.ports import HOST, free_port, is_listening
 from deploy.servers.postgresql import PostgresServer, server_user
 from deploy.servers.process import ServerProcess, clean_environment, run_tool
 
@@ -17,10 +16,10 @@ __all__ = ("PgBouncer",)
 
 
 class PgBouncer(Database):
-    """PgBouncer in transaction mode, for all databases of a running server. It can be used in place of that server.
+    """PgBouncer in transaction mode, for all databases of a running server. Tests can use it in place of the server.
 
     Args:
-        server: The PostgreSQL server. Of a pair, PgBouncer uses the first one until you call `follow`.
+        server: The PostgreSQL server. With a primary and a standby, PgBouncer uses the first until `follow` is called.
         folder: See `ServerGroup`.
         settings: More lines for pgbouncer.ini, such as {"default_pool_size": 1}.
     """
@@ -45,7 +44,7 @@ class PgBouncer(Database):
             "auth_file": users,
             "admin_users": self.user,
             "pool_mode": "transaction",
-            "server_round_robin": 1,  # reveals a client that depends on its session
+            "server_round_robin": 1,  # changes the connection often, so code that relies on session state fails
             "server_login_retry": 1,
             **(settings or {}),
         }
@@ -55,7 +54,9 @@ class PgBouncer(Database):
                 shutil.chown(path, owner)
         command = [self._pgbouncer, str(self._config)]
         self.processes = self.nodes = (
-            ServerProcess("pgbouncer", command, folder=self.folder, port=port, is_ready=self._is_listening, user=owner),
+            ServerProcess(
+                "pgbouncer", command, folder=self.folder, port=port, is_ready=lambda: is_listening(port), user=owner
+            ),
         )
 
     @property
@@ -92,10 +93,6 @@ class PgBouncer(Database):
         lines = ["[databases]", f"* = host={target.host} port={target.port}", "[pgbouncer]"]
         lines += [f"{name} = {value}" for name, value in self._options.items()]
         self._config.write_text("\n".join([*lines, ""]))
-
-    def _is_listening(self) -> bool:
-        with socket.create_connection((HOST, self.nodes[0].port), timeout=2):
-            return True
 
     def _find_executables(self) -> None:
         self._pgbouncer = find_executable("pgbouncer", package="pgbouncer", last="/usr/sbin")

@@ -6,7 +6,7 @@ import random
 import socket
 from pathlib import Path
 
-__all__ = ("HOST", "free_port", "is_free")
+__all__ = ("HOST", "free_port", "is_free", "is_listening")
 
 HOST = "127.0.0.1"
 
@@ -19,9 +19,8 @@ _allocated_ports: set[int] = set()
 def free_port() -> int:
     """Return a free TCP port of 127.0.0.1. Never returns the same port twice in one process.
 
-    The port is outside the ephemeral range, if that leaves enough ports.
-    Otherwise an outgoing connection could take the port of a killed server and prevent its restart.
-    A client could even connect to itself.
+    If possible, the port is outside the range that the kernel uses for outgoing connections. Such a connection could
+    take the port of a killed server, and the server could then not restart.
 
     Raises:
         OSError: no port is free.
@@ -46,6 +45,12 @@ def _ephemeral_range() -> tuple[int, int]:
     except FileNotFoundError:
         return 32_768, 65_535
     return int(first), int(last)
+
+
+def is_listening(port: int) -> bool:
+    """Return True if a server accepts connections on a TCP port of 127.0.0.1. Otherwise raise OSError."""
+    with socket.create_connection((HOST, port), timeout=2):
+        return True
 
 
 def is_free(port: int) -> bool:

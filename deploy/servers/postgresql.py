@@ -1,4 +1,4 @@
-"""A PostgreSQL server, used if CockroachDB is not installed, and a pair of them that can fail over."""
+"""A single PostgreSQL server, and a primary with a standby for failovers."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ _REPLICATION_TIMEOUT_S = 60.0
 class PostgresServer(Database):
     """A PostgreSQL server whose commits survive a crash.
 
-    If it was built with ICU, it sorts text by language, which reveals a statement without `COLLATE "C"`. PostgreSQL
-    refuses to run as root, so root starts it as the user "postgres" or "nobody".
+    If PostgreSQL was built with ICU, the databases sort text by language, so tests notice a statement that lacks
+    `COLLATE "C"`. PostgreSQL refuses to run as root, so root starts it as the user "postgres" or "nobody".
     """
 
     kind = "postgresql"
@@ -145,7 +145,7 @@ class ReplicatedPostgres(PostgresServer):
     Attributes:
         primary: The server with the newest timeline.
         standby: The other server. Between `promote` and `rejoin`, this is the former primary.
-        has_standby: Whether the other server was made a standby, and no promotion came after that.
+        has_standby: False between `promote` and `rejoin`, and before the first start.
     """
 
     _names = ("postgresql-1", "postgresql-2")
@@ -159,7 +159,7 @@ class ReplicatedPostgres(PostgresServer):
     def promote(self) -> None:
         """Make the standby the primary. It commits without a standby until `rejoin`.
 
-        This does not stop the former primary. If that still runs, it serves reads, and its commits wait.
+        This does not stop the former primary. If it still runs, it serves reads, but its commits wait for a standby.
 
         Raises:
             ServerError: there is no standby, or it does not respond.
@@ -187,7 +187,8 @@ class ReplicatedPostgres(PostgresServer):
             ServerError: the primary does not respond, or the standby did not catch up in time.
         """
         folder = self.standby.folder
-        self._set_standby_names(self.primary, "")  # the copy inherits this, so it can commit after its promotion
+        # The copy inherits this setting, so after a promotion it can commit without a standby.
+        self._set_standby_names(self.primary, "")
         self.standby.kill()
         folder.mkdir(exist_ok=True)
         if self._owner is not None:
@@ -202,7 +203,7 @@ class ReplicatedPostgres(PostgresServer):
         self._wait_for_standby()
 
     def wait_until_healthy(self) -> None:
-        """Wait until the standby has every commit. After `promote`, only the primary counts."""
+        """Wait until the standby has every commit. After `promote`, there is no standby to wait for."""
         if self.has_standby:
             self._wait_for_standby()
         super().wait_until_healthy()
@@ -223,7 +224,7 @@ class ReplicatedPostgres(PostgresServer):
             wait_until(lambda: bool(self.execute(query)), timeout_s=_REPLICATION_TIMEOUT_S, what=what)
 
         wait_for("sync_state = 'sync' AND state = 'streaming'", "the standby is synchronous")
-        # Earlier commits did not wait for it.
+        # Commits from before that moment did not wait for the standby, so it may still lack them.
         position = self.execute("SELECT pg_current_wal_flush_lsn()")
         wait_for(f"flush_lsn >= '{position}'", "the standby has every commit")
 
@@ -233,18 +234,18 @@ class ReplicatedPostgres(PostgresServer):
 
 
 def find_postgres_executable(name: str) -> str:
-    """Return the path of a program of the newest PostgreSQL.
+    """Return the path of a PostgreSQL program, from the newest installed version.
 
     Raises:
         MissingServerError: it is not installed.
     """
-    # Debian keeps the servers of all versions out of PATH.
+    # Debian has a folder for each version, which is not on PATH.
     versions = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), reverse=True)
     return find_executable(name, package="postgresql", first=os.pathsep.join(map(str, versions)))
 
 
 def server_user() -> str | None:
-    """Return the user for a server that refuses to run as root, or None if the current user will do."""
+    """Return the user for a server that refuses to run as root, or None if the current user is not root."""
     if os.geteuid() != 0:
         return None
     names = {user.pw_name for user in pwd.getpwall()}

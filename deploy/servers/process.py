@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import http.client
 import os
 import pwd
 import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 
 import psutil
 
 from deploy.servers.ports import HOST
 from deploy.servers.process_tree import freeze, is_alive, kill_frozen, list_process_tree, thaw
+from deploy.servers.watchdog import kill_at_exit
 from kvcore.system.backoff import exponential_delays
 
-__all__ = ("ServerError", "ServerProcess", "clean_environment", "get_group_id", "run_tool", "wait_until")
+__all__ = ("ServerError", "ServerProcess", "clean_environment", "get_group_id", "http_get", "run_tool", "wait_until")
 
 _LOG_TAIL_LINES = 30
 _MAX_POLL_DELAY_S = 0.3
@@ -47,7 +50,7 @@ def wait_until(
             reason = error
         if time.monotonic() > deadline_at:
             raise ServerError(f"{what}: not within {timeout_s:g} s" + (f" ({reason})" if reason else ""))
-        time.sleep(next(delays))  # some conditions are expensive: they start a program
+        time.sleep(next(delays))  # the delay grows, because some conditions start a program
 
 
 def clean_environment(folder: Path) -> dict[str, str]:
@@ -84,25 +87,41 @@ def run_tool(command: Sequence[str], *, environment: Mapping[str, str], folder: 
     return result.stdout.strip()
 
 
+def http_get(port: int, path: str) -> tuple[int, str]:
+    """Send a GET request to a port of 127.0.0.1, and return the status and body of the response.
+
+    Raises:
+        OSError: the server does not respond within two seconds.
+        ServerError: the response is not valid HTTP.
+    """
+    with closing(http.client.HTTPConnection(HOST, port, timeout=2)) as connection:
+        try:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+        except http.client.HTTPException as error:
+            raise ServerError(f"{path}: {error!r}") from error
+
+
 def get_group_id(user: str | None) -> int | None:
     """Return the user's primary group id, or None if no user is given."""
     return None if user is None else pwd.getpwnam(user).pw_gid
 
 
 class ServerProcess:
-    """One server: a command, its folder, and its port on 127.0.0.1, which it keeps when it is started again.
+    """One server process. It keeps its folder and its port on 127.0.0.1 across restarts.
 
-    It runs in a session of its own, so that a terminal's Ctrl-C reaches only its parent, which then stops it.
-    `log` is the file that receives its output.
+    The server runs in a session of its own, so Ctrl-C reaches only the parent, which then stops the servers in order.
+    `log` is the file that receives the server's output.
 
     Args:
         name: The name used in messages and for the log file.
-        command: The executable and its arguments. It must stay in the foreground, in the process that was started.
+        command: The executable and its arguments. The server must not detach itself as a daemon.
         folder: The working folder. Created if missing.
-        port: The port that it listens on.
+        port: The port that the server listens on.
         is_ready: The readiness check for `wait_until`. Must return within a second or two.
         environment: Variables to add to `clean_environment`.
-        user: The name of the user to run as, if not the current one (only root can).
+        user: The name of the user to run as, instead of the current user. Needs root.
         stop_signal: The signal for a graceful shutdown.
         start_timeout_s: The startup timeout.
         stop_timeout_s: The shutdown timeout, after which the server is killed.
@@ -152,7 +171,7 @@ class ServerProcess:
         """The id of the process that was started last, even if it has ended.
 
         Raises:
-            ServerError: it was never started.
+            ServerError: the server was never started.
         """
         if self._process is None:
             raise ServerError(f"{self.name} was never started")
@@ -165,7 +184,7 @@ class ServerProcess:
 
     @property
     def is_paused(self) -> bool:
-        """Whether it was paused and not resumed."""
+        """Whether the server was paused and not resumed."""
         return bool(self._frozen)
 
     @property
@@ -204,6 +223,7 @@ class ServerProcess:
                 extra_groups=None if self._user is None else (),
                 start_new_session=True,
             )
+        kill_at_exit(self._process.pid)
         if wait:
             self.wait_until_ready()
 
@@ -245,11 +265,15 @@ class ServerProcess:
         return self.exit_code
 
     def kill(self) -> None:
-        """Kill the server and its descendants. Does nothing if it is not running."""
-        if self._process is None or not self.is_running:
+        """Kill the server and its descendants. Safe to call twice."""
+        if self._process is None or self._process.returncode is not None:
             return
         tree = freeze(self._process.pid)
         kill_frozen(tree)
+        # If the server has crashed, its children have another parent, but are still in its process group. The id of
+        # the group is still ours, because the kernel does not reuse it before `wait` has collected the server.
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
         self._frozen = []
         self._reap_descendants(tree)
@@ -268,7 +292,7 @@ class ServerProcess:
         """Restart the server with the same folder and port.
 
         Raises:
-            ServerError: as `start`.
+            ServerError: the server did not become ready.
         """
         self.stop()
         self.start()

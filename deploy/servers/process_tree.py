@@ -40,8 +40,8 @@ def is_alive(process: psutil.Process) -> bool:
 def freeze(pid: int) -> list[psutil.Process]:
     """Suspend a process and its descendants, and list them, parents first.
 
-    Each parent is suspended before its children are listed. It then cannot fork or reap a child, so no process is
-    missed and no id is reused.
+    Each parent is suspended before its children are listed. A suspended parent cannot start or collect a child, so no
+    process is missed and no id is reused.
     """
     frozen = list_process_tree(pid)[:1]
     for process in frozen:  # grows during iteration

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from deploy.servers.group import ServerGroup, find_executable
-from deploy.servers.ports import HOST, free_port
+from deploy.servers.ports import HOST, free_port, is_listening
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, run_tool, wait_until
 
 __all__ = ("RabbitCluster",)
@@ -46,8 +46,8 @@ _DEBIAN_BIN = "/usr/lib/rabbitmq/bin"
 class RabbitCluster(ServerGroup):
     """Three RabbitMQ disk nodes. A node counts as down after about ten seconds without a response.
 
-    When it returns, the cluster detects a partition, and `autoheal` restarts the losing side. With
-    `pause_minority`, a node that was paused that long would not rejoin until restarted.
+    If such a node responds again, the cluster detects a partition, and `autoheal` restarts the losing side. The mode
+    `pause_minority` is not used, because the node would then not rejoin until it is restarted.
 
     Attributes:
         nodes: The nodes.
@@ -112,7 +112,7 @@ class RabbitCluster(ServerGroup):
         Raises:
             ServerError: no node is running, or the command failed. The message includes its output.
         """
-        return self._call_any_node(lambda node: self._run_ctl(self.get_erlang_name(node), *arguments))
+        return self._call_any_node(lambda node: self._run_ctl(self.names[self.nodes.index(node)], *arguments))
 
     def queue_leader(self, queue: str) -> ServerProcess:
         """Return the node that has the leader of a quorum queue in the virtual host "/".
@@ -125,10 +125,6 @@ class RabbitCluster(ServerGroup):
             if name == queue and leader in self.names:
                 return self.nodes[self.names.index(leader)]
         raise ServerError(f"no leader of {queue!r} is known")
-
-    def get_erlang_name(self, node: ServerProcess) -> str:
-        """Return a node's Erlang name, such as "kvcore-1@localhost"."""
-        return self.names[self.nodes.index(node)]
 
     def _call_any_node(self, call: Callable[[ServerProcess], T]) -> T:
         error: Exception = ServerError("no RabbitMQ node is running")
@@ -147,13 +143,13 @@ class RabbitCluster(ServerGroup):
         )
 
     def _port_mapper(self) -> ServerProcess:
-        """Erlang's epmd, which tells nodes each other's ports."""
+        """Return Erlang's port mapper, epmd, through which the nodes find each other."""
         return ServerProcess(
             "epmd",
             [self._epmd_path, "-address", HOST, "-port", str(self._epmd_port)],
             folder=self.folder,
             port=self._epmd_port,
-            is_ready=lambda: _is_listening(self._epmd_port),
+            is_ready=lambda: is_listening(self._epmd_port),
         )
 
     def _node(self, number: int, erlang_name: str) -> ServerProcess:
@@ -192,7 +188,7 @@ class RabbitCluster(ServerGroup):
             "ERL_EPMD_ADDRESS": HOST,
             "ERL_EPMD_PORT": str(self._epmd_port),
             "ERL_ZFLAGS": "-start_epmd false",  # a node or tool could otherwise leave an orphaned epmd
-            "RABBITMQ_CONF_ENV_FILE": str(self.folder / "rabbitmq-env.conf"),  # a missing file, to ignore /etc
+            "RABBITMQ_CONF_ENV_FILE": str(self.folder / "rabbitmq-env.conf"),  # does not exist; hides the file in /etc
             "RABBITMQ_CTL_ERL_ARGS": _LOOPBACK,
             "RABBITMQ_CTL_DIST_PORT_MIN": "0",  # any free port instead of the range from 35672
             "RABBITMQ_CTL_DIST_PORT_MAX": "0",
@@ -230,16 +226,11 @@ class RabbitCluster(ServerGroup):
 
 
 def _read_handshake(port: int) -> bytes:
-    """Return a node's AMQP 0-9-1 handshake. A node that has paused itself does not listen.
+    """Return a node's AMQP 0-9-1 handshake.
 
     Raises:
-        OSError: it does not respond.
+        OSError: the node does not respond.
     """
     with socket.create_connection((HOST, port), timeout=_SOCKET_TIMEOUT_S) as connection:
         connection.sendall(b"AMQP\x00\x00\x09\x01")
         return connection.recv(4096)
-
-
-def _is_listening(port: int) -> bool:
-    with socket.create_connection((HOST, port), timeout=_SOCKET_TIMEOUT_S):
-        return True

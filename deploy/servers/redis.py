@@ -33,10 +33,9 @@ maxmemory-policy volatile-ttl
 repl-diskless-sync-delay 0
 """
 
-# The down-after time must exceed one second, Sentinel's interval for PINGs and reconnects (`SENTINEL_PING_PERIOD`,
-# sentinel.c).
-# Otherwise a Sentinel often marks a new master as down. It may then fail over again at once, because the other
-# Sentinels' replies about the old master stay valid for 5 s.
+# The down-after time must exceed one second, which is Sentinel's interval for PINGs and reconnects
+# (`SENTINEL_PING_PERIOD` in sentinel.c). With a shorter time, a sentinel often marks a new master as down before its
+# first PING. It may then start a second failover, because the other sentinels' votes on the old master count for 5 s.
 _SENTINEL_CONF = """\
 bind {host}
 port {port}
@@ -53,12 +52,12 @@ def redis_command(port: int, *command: str, password: str | None = None) -> Repl
     """Send one command to the Redis or sentinel on that port of 127.0.0.1, and return its raw reply.
 
     Raises:
-        ServerError: it replies with an error, or does not reply within a second.
+        ServerError: the server replies with an error, or does not reply within a second.
     """
     import redis  # noqa: PLC0415 - the other servers work without the `production` extra
 
     # Unlike `redis.Redis`, a connection neither retries commands nor converts replies.
-    connection: Any = redis.Connection(  # type: ignore[no-untyped-call]  # of redis-py
+    connection: Any = redis.Connection(  # type: ignore[no-untyped-call]  # redis-py has no annotation here
         host=HOST,
         port=port,
         password=password,
@@ -84,8 +83,8 @@ class RedisServers(ServerGroup):
     initial roles. Use `current_master` after a failover.
 
     Attributes:
-        master: The first master.
-        replicas: The first replicas.
+        master: The initial master.
+        replicas: The initial replicas.
         sentinels: The sentinels, which ask for no password.
         master_name: The master's name in Sentinel.
         password: The password of all Redis servers.
@@ -108,7 +107,7 @@ class RedisServers(ServerGroup):
         return f"Redis {self._info(self.current_master(), 'server')['redis_version']}"
 
     def launch(self) -> None:  # noqa: D102 - documented in the base class
-        for server in (self.master, *self.replicas):  # sentinels look for them when they start
+        for server in (self.master, *self.replicas):  # the sentinels start later, see _start_processes
             server.start(wait=False)
 
     def current_master(self) -> ServerProcess:
@@ -220,7 +219,7 @@ class RedisServers(ServerGroup):
 
 
 def _write_config(path: Path, text: str) -> str:
-    """Write a file that Redis rewrites when its role changes."""
+    """Write a configuration file, and return its path. Redis needs a file, because it records role changes there."""
     path.parent.mkdir()
     path.touch(mode=0o600)
     path.write_text(text)

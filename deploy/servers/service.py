@@ -37,12 +37,12 @@ class Service(ServerGroup):
         nodes: Number of API nodes.
         workers: Number of workers. Workers need a shared queue, cache and store.
         folder: See `ServerGroup`.
-        flags: For settings that differ between the processes.
+        flags: Returns the additional arguments of a process, for settings that differ between processes.
 
     Attributes:
         nodes: The API nodes.
         workers: The workers.
-        config: The file with the settings, for `kvctl --config` too.
+        config: The settings file, which `kvctl --config` also accepts.
     """
 
     kind = "kvcore"
@@ -94,6 +94,6 @@ class Service(ServerGroup):
 
 
 def _toml(settings: Mapping[str, SettingValue]) -> str:
-    """Return settings as TOML, with a dotted name for each: values use JSON notation, with DEL escaped."""
+    """Return the settings as TOML. A JSON value is valid TOML, except that TOML requires the escape for DEL."""
     lines = (f"{path} = {json.dumps(value, ensure_ascii=False)}\n" for path, value in settings.items())
     return "".join(lines).replace("\x7f", "\\u007f")

@@ -183,10 +183,10 @@ def dead_letters(folder: Path) -> None:
         save(console, "dead-letters")
 
 
-def cluster(folder: Path) -> None:
+def cluster(_: Path) -> None:
     """Show the production topology under load, and a failover of Redis."""
     # The browser comes second: its event loop would keep the topology from migrating the database.
-    with Topology(folder=folder) as topology, running_chromium() as browser, send_traffic(url := topology.proxy.url):
+    with Topology() as topology, running_chromium() as browser, send_traffic(url := topology.proxy.url):
         with open_console(browser, url, PHONE) as console:
             console.page.wait_for_timeout(12_000)  # the figures cover ten seconds
             show_cluster(console)

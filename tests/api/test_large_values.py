@@ -194,4 +194,4 @@ def test_the_largest_values_work_on_the_production_topology(tmp_path: Path) -> N
     with required(lambda: Topology(nodes=2, workers=1, settings={"limits.max_value_bytes": SIZE})) as topology:
         if topology.database.kind != "postgresql":
             pytest.skip("CockroachDB takes values of 4 MiB")
-        check_everything(topology.proxy.url, topology.urls, tmp_path)
+        check_everything(topology.proxy.url, topology.service.urls, tmp_path)

@@ -70,7 +70,7 @@ esac
 @pytest.mark.parametrize(
     ("arguments", "variables", "advice"),
     [
-        ("", {"ENGINE_STATUS": "1"}, "-m deploy.local up"),
+        ("", {"ENGINE_STATUS": "1"}, "./start.sh local"),
         ("", {"COMPOSE_VERSION": "v2.23.3"}, "2.24 or later"),
         ("", {"MEMORY_BYTES": "2000000000"}, "./start.sh production --postgres"),
         ("--postgres", {"MEMORY_BYTES": "1000000000"}, "needs 1500 MB"),

@@ -4,11 +4,8 @@
 no_docker() {
     fail "$1
 
-Without Docker, the same servers can run as processes (docs/deploy/local.md). On Debian:
-    apt install redis-server rabbitmq-server postgresql nginx-light python3-venv
-    python3 -m venv .venv
-    .venv/bin/pip install -e '.[production,deploy]'
-    .venv/bin/python -m deploy.local up"
+Without Docker, the same servers can run as processes (docs/deploy/local.md):
+    ./start.sh local"
 }
 
 check_docker() {

@@ -65,11 +65,13 @@ class PatroniCluster(Database):
 
     def kill_leader(self) -> None:
         """Kill the leader's Patroni and its PostgreSQL, as a power failure does."""
-        leader = self.leader()
-        # Patroni detaches PostgreSQL, so it is not among the descendants.
-        postgres = freeze(int((leader.folder / "data" / "postmaster.pid").read_text().split()[0]))
-        leader.kill()
-        kill_frozen(postgres)
+        _kill_with_postgres(self.leader())
+
+    def stop(self) -> None:
+        """Kill all servers, including the PostgreSQL servers that Patroni has started."""
+        for node in self.nodes:
+            _kill_with_postgres(node)
+        super().stop()
 
     def execute(self, statement: str) -> str:
         """Run a statement on the leader."""
@@ -162,6 +164,16 @@ class PatroniCluster(Database):
         self._patroni = find_executable("patroni", package="patroni")
         self._etcd_executable = find_executable("etcd", package="etcd-server")
         self._psql = find_postgres_executable("psql")
+
+
+def _kill_with_postgres(node: ServerProcess) -> None:
+    """Patroni detaches PostgreSQL, so it is not among the descendants of the node."""
+    node.pause()
+    pid_file = node.folder / "data" / "postmaster.pid"
+    postgres = freeze(int(pid_file.read_text().split()[0])) if pid_file.exists() else []
+    node.kill()
+    kill_frozen(postgres)
+    pid_file.unlink(missing_ok=True)  # the id may be reused
 
 
 def _request(method: str, url: str, body: object = None) -> httpx.Response:

@@ -12,7 +12,6 @@ import pytest
 
 from deploy.servers import RedisServers, ServerProcess
 from deploy.servers.ports import free_port
-from deploy.servers.reaper import Reaper
 from kvcore.system.secret import Secret
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import RedisCache, open_redis
@@ -29,7 +28,6 @@ def start_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StartRedis
     executable = require_tool("redis-server")
     with ExitStack() as stack:
         root = tmp_path_factory.mktemp("servers")
-        stack.callback(Reaper(root).close)
 
         def start(*arguments: str, tls: bool = False, sentinel: bool = False, extra_config: str = "") -> ServerProcess:
             folder, port = root / secrets.token_hex(4), free_port()

@@ -11,12 +11,17 @@ import sys
 import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 import httpx
 import pytest
 
+from deploy.local.topology import Topology
+from deploy.servers.process import wait_until
+from deploy.servers.process_tree import is_alive, list_process_tree
 from tests.support.adapters import read_configuration
+from tests.support.fixtures import required
 from tests.support.readme import read_tour
 
 ROOT = Path(__file__).parents[3]
@@ -231,6 +236,52 @@ def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
     assert (checkout / "data" / "kvcore.db").exists()
     with running_node(str(checkout / "start.sh")) as url:
         assert httpx.get(f"{url}/kv/greeting", timeout=60).json() == "hello"
+
+
+@pytest.mark.slow
+@pytest.mark.servers
+def test_start_sh_local_survives_crashes_and_leaves_nothing(checkout: Path) -> None:
+    """Requests work through NGINX after `kill -9` of the Redis master and a node. Ctrl-C ends only its own processes."""
+    required(Topology.check_installed)
+    command = [str(checkout / "start.sh"), "local", "--port=0"]
+    with subprocess.Popen(
+        command, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True, start_new_session=True
+    ) as script:
+        try:
+            assert script.stdout is not None
+            output = "".join(takewhile(lambda line: not line.startswith("Ready"), script.stdout))
+            processes = list_process_tree(script.pid)
+            (url,) = re.findall(r"console +(\S+)/", output)
+            (folder,) = re.findall(r"logs +(\S+?)/\*", output)
+            pids = {name: int(pid) for name, pid in re.findall(r"^(\S+) +127\S+ +(\d+)", output, re.MULTILINE)}
+            write_read_and_delete(url, "before")
+            os.kill(pids["redis-1"], signal.SIGKILL)
+            os.kill(pids["node-1"], signal.SIGKILL)
+            for number in range(10):
+                write_read_and_delete(url, f"after-{number}")
+            os.kill(pids["nginx"], signal.SIGKILL)  # its workers outlive it
+            with subprocess.Popen(["cat"], cwd=folder, stdin=subprocess.PIPE) as bystander:
+                os.killpg(script.pid, signal.SIGINT)
+                assert script.wait(60) == 0
+                assert bystander.poll() is None
+        finally:
+            script.kill()
+    assert list(filter(is_alive, processes)) == []
+    assert not Path(folder).exists()
+
+
+def write_read_and_delete(url: str, key: str) -> None:
+    """Each request must succeed at once. A read may lag behind a write that missed the cache, so reads are repeated."""
+
+    def reads(status: int) -> bool:
+        response = httpx.get(f"{url}/kv", params={"key": key}, timeout=30)
+        assert response.status_code == 404 or response.json()["data"]["value"] == "hello"
+        return response.status_code == status
+
+    assert httpx.put(f"{url}/kv", json={"data": {"key": key, "value": "hello"}}, timeout=30).is_success
+    wait_until(lambda: reads(200), timeout_s=30, what="the key is read")
+    assert httpx.delete(f"{url}/kv", params={"key": key}, timeout=30).is_success
+    wait_until(lambda: reads(404), timeout_s=30, what="the key is gone")
 
 
 @pytest.mark.slow
