@@ -26,7 +26,7 @@ case "$*" in
 "run -e speed") needed="$needed valgrind:valgrind cc:gcc" ;;
 *--slow* | *newest-servers*)
     needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
-    needed="$needed pgbouncer:pgbouncer ccache:ccache cc:gcc mvn:maven"
+    needed="$needed pgbouncer:pgbouncer wrk:wrk ccache:ccache cc:gcc mvn:maven"
     needed="$needed /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
     ;;
 esac

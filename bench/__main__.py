@@ -26,8 +26,7 @@ from bench.systems import ROOT, SYSTEMS
 from kvcore import __version__
 
 _COMMANDS: Final = {
-    "report": "Write the report from saved results, without measuring.",
-    "publish": "Copy the saved results to the documentation, and write its tables and charts again.",
+    "publish": "Copy saved results to the documentation: those of the parts that follow, or else all.",
     "guard": "Fail if a request needs 10 percent more instructions than in bench/baseline.json.",
     "baseline": "Count the instructions and update bench/baseline.json.",
 }
@@ -41,20 +40,14 @@ def main() -> bool:
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(65536, open_files), open_files))
     if options.parts in (["guard"], ["baseline"]):
         return _guard(options)
-    if options.parts == ["publish"]:
-        _publish(options.output)
+    if options.parts[:1] == ["publish"]:
+        _publish(options.output, options.parts[1:])
         return True
-    completed = []
-    if options.parts != ["report"]:
-        if not shutil.which("wrk"):
-            sys.exit("wrk is not installed (Debian: apt install wrk)")
-        with ExitStack() as stack:
-            context = BenchContext(stack, options.seconds or (1 if options.quick else 2), options.quick, options.only)
-            completed = [_run_part(part, context, options) for part in options.parts or PARTS]
-    if not report.load(options.output):
-        sys.exit(f"There are no results in {options.output}.")
-    report.write(options.output)
-    progress(f"wrote {options.output / 'report.md'}")
+    if not shutil.which("wrk"):
+        sys.exit("wrk is not installed (Debian: apt install wrk)")
+    with ExitStack() as stack:
+        context = BenchContext(stack, seconds=0, quick=options.quick, only=options.only)
+        completed = [_run_part(part, context, options) for part in options.parts or PARTS]
     return all(completed)
 
 
@@ -68,8 +61,8 @@ def _parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help="parts to run (default: all), or one command")
-    add("--runs", type=int, help="repetitions (default: 3 or 1, depending on the part)")
-    add("--seconds", type=int, help="length of each measurement (default: 2)")
+    add("--runs", type=int, help="repetitions (default: 1 for rates and queue, otherwise 3)")
+    add("--seconds", type=int, help="length of each measurement (default: 30 for rates, 1 for clients, otherwise 2)")
     add("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="SYSTEM", help="any of: %(choices)s")
     add("--quick", action="store_true", help="try the benchmark with one short run on small data sets")
     add(
@@ -77,7 +70,8 @@ def _parse_options() -> argparse.Namespace:
     )
     add("--against", metavar="REVISION", help="make the guard compare with this Git revision, not with the baseline")
     options = parser.parse_args()
-    if not set(options.parts) <= (descriptions if len(options.parts) == 1 else PARTS).keys():
+    has_command = options.parts in (["guard"], ["baseline"]) or options.parts[:1] == ["publish"]
+    if not set(options.parts[1:] if has_command else options.parts) <= PARTS.keys():
         parser.error(f"choose any of {', '.join(PARTS)}, or one of {', '.join(_COMMANDS)}")
     return options
 
@@ -90,6 +84,7 @@ def _guard(options: argparse.Namespace) -> bool:
 
 def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> bool:
     runs = options.runs or (1 if context.quick else PARTS[part].runs)
+    context.seconds = options.seconds or (1 if context.quick else PARTS[part].seconds)
     started_at, completed = time.monotonic(), True
     samples: list[Sample] = []
     context.skipped.clear()
@@ -106,16 +101,14 @@ def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> 
     result = Result(part, _describe_environment(context, runs), context.quick, sorted(context.skipped), samples)
     report.save(result, options.output)
     progress(f"{part} took {time.monotonic() - started_at:.0f} s")
-    print(f"\n{report.tables(result)}", flush=True)
+    print(f"\n{report.describe(result)}", flush=True)
     return completed
 
 
 def _log_samples(part: str, samples: Iterable[Sample]) -> Iterator[Sample]:
     for sample in samples:
         sample.figures = {name: round(value, 4) for name, value in sample.figures.items()}
-        figures = [
-            f"{FIGURES[name]} {format_number(value)}" for name, value in sample.figures.items() if name in FIGURES
-        ]
+        figures = [f"{FIGURES[name]} {format_number(value)}" for name, value in sample.figures.items()]
         progress(f"{part}: {format_label(sample)}: {'; '.join([*figures, f'{sample.errors} errors', *sample.notes])}")
         yield sample
 
@@ -131,12 +124,15 @@ def _describe_environment(context: BenchContext, runs: int) -> str:
     )
 
 
-def _publish(folder: Path) -> None:
-    results = report.load(folder).values()
+def _publish(folder: Path, parts: list[str]) -> None:
+    saved = report.load(folder)
+    if missing := [part for part in parts if part not in saved]:
+        sys.exit(f"{folder} has no results of {', '.join(missing)}. Measure them first.")
+    results = [saved[part] for part in parts or saved]
     if partial := [result.part for result in results if result.quick or result.skipped]:
         sys.exit(
             f"Nothing was published, because these parts ran with --quick or skipped something: {', '.join(partial)}. "
-            f"Run them again, or delete their files in {folder}."
+            "Run them again, or name the parts to publish."
         )
     publish.publish(results)
     progress(f"published {len(results)} parts, and updated the documentation")
@@ -146,5 +142,5 @@ if __name__ == "__main__":
     try:
         sys.exit(0 if main() else 1)
     except KeyboardInterrupt:
-        progress("interrupted; `./bench.sh report` writes the report of the completed parts")
+        progress("interrupted; the results of the completed parts are saved")
         sys.exit(130)

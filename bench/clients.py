@@ -1,4 +1,4 @@
-"""The parts of the benchmark that compare the Python client with redis-py."""
+"""The part of the benchmark that compares the Python client with redis-py."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import gc
 import json
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack, closing
 from functools import partial
 from itertools import cycle
 from typing import Any, Final
@@ -22,48 +22,56 @@ from bench.context import BenchContext, temporary_folder
 from bench.data import make_value
 from bench.load import CONNECTIONS
 from bench.measure import HOT_KEYS, KEYS, Sample, Turn, compare, wait_until_idle
-from bench.results import Goal
 from bench.systems import Embedded, Production, start_available
 from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
-from deploy.servers import MissingServerError, NginxProxy, ServerError
+from deploy.servers import MissingServerError, NginxProxy, RedisServers, ServerError
 from deploy.servers.ports import HOST, free_port
 from kvcore.client import AsyncClient, Client
 from kvcore.errors import KvcoreError
 
-_ASYNC: Final = "AsyncClient.get, 64 tasks ÷ redis-py"
-_NEAR: Final = "Client.get, near cache ÷ redis-py"
-_DJANGO: Final = "Django's cache.get, near cache ÷ its Redis backend"
-GOALS: Final = (Goal("reads of 64 tasks with `AsyncClient` ÷ redis-py", _ASYNC, "ratio", 2),)
-NEAR_CACHE_GOALS: Final = (
-    Goal("reads from the near cache ÷ redis-py", _NEAR, "ratio", 20),
-    Goal("Django's reads from the near cache ÷ its Redis backend", _DJANGO, "ratio", 5),
-)
 _VALUE: Final = make_value().encode()
 _CLIENT_ERRORS: Final = (KvcoreError, redis.RedisError)
 
 
 def clients(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    """The Python client beside redis-py: on an embedded node, and through NGINX in production."""
+    """The Python client and its near cache, compared with redis-py."""
+    servers = stack.enter_context(RedisServers())
+    redis_url = f"redis://:{servers.password}@{servers.master.address}"
+    with redis.Redis.from_url(redis_url) as connection:
+        connection.mset(dict.fromkeys(KEYS, _VALUE))
+    context.versions |= {servers.version, f"redis-py {redis.__version__}", f"Django {django.__version__}"}
     for node in start_available([Embedded(context, stack)]):
-        yield from _embedded_cases(context, node, runs)
+        yield from _embedded_cases(context, node, redis_url, runs)
     for production in start_available([Production(context, stack)]):
-        yield from _proxy_cases(context, stack, production, runs)
+        yield from _proxy_cases(context, stack, production, redis_url, runs)
 
 
-def _embedded_cases(context: BenchContext, node: Embedded, runs: range) -> Iterator[Sample]:
-    try:
-        redis_url = _fill_redis(context)
-    except MissingServerError as error:
-        context.skip("redis-py", error)
-        return
+def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs: range) -> Iterator[Sample]:
+    def warm(get: Callable[[str], object]) -> Sample:
+        for key in KEYS * 2:  # fills the near cache
+            get(key)
+        return _run_sync(get, context.seconds)
+
     node.load(HOT_KEYS)
-    reference = partial(_run_async, partial(redis.asyncio.Redis.from_url, redis_url), _get, context.seconds)
     turn = partial(_run_async, partial(AsyncClient, node.url), _get, context.seconds)
-    yield from compare(node, runs, reference, {_ASYNC: turn})
+    reference = partial(_run_async, partial(redis.asyncio.Redis.from_url, redis_url), _get, context.seconds)
+    yield from compare(node, "AsyncClient.get, 64 tasks ÷ redis-py", runs, turn, reference)
+
+    with Client(node.url, cache_prefixes=["user"]) as client, redis.Redis.from_url(redis_url) as direct:
+        turn, reference = partial(warm, client.get), partial(warm, direct.get)
+        yield from compare(node, "Client.get, near cache ÷ redis-py", runs, turn, reference)
+
+    near = _open_django_cache("kvcore.contrib.django.KvcoreCache", node.url, {"cache_prefixes": [""]})
+    rival = _open_django_cache("django.core.cache.backends.redis.RedisCache", redis_url, {})
+    with closing(near._client):  # Django never closes the client, which would keep following the change feed
+        turn, reference = partial(warm, _get_from(near)), partial(warm, _get_from(rival))
+        yield from compare(node, "Django's cache.get, near cache ÷ Django's Redis backend", runs, turn, reference)
 
 
-def _proxy_cases(context: BenchContext, stack: ExitStack, node: Production, runs: range) -> Iterator[Sample]:
+def _proxy_cases(
+    context: BenchContext, stack: ExitStack, node: Production, redis_url: str, runs: range
+) -> Iterator[Sample]:
     folder, port = temporary_folder(stack), free_port()
     settings = Proxy(
         nodes=(node.server.address,),
@@ -78,7 +86,7 @@ def _proxy_cases(context: BenchContext, stack: ExitStack, node: Production, runs
         return
     context.versions.add(proxy.version)
     node.load(HOT_KEYS)
-    redis_url, seconds = _fill_redis(context), context.seconds / 2
+    seconds = context.seconds / 2  # these cases are less important, and there are four of them
     client = stack.enter_context(Client(proxy.url, token=node.token))
     direct = stack.enter_context(redis.Redis.from_url(redis_url))
     open_client = partial(AsyncClient, proxy.url, token=node.token)
@@ -95,18 +103,8 @@ def _proxy_cases(context: BenchContext, stack: ExitStack, node: Production, runs
         ("AsyncClient.get, 64 tasks", partial(_run_async, open_redis, _get), partial(_run_async, open_client, _get)),
         ("AsyncClient.put, 64 tasks", partial(_run_async, open_redis, _set), partial(_run_async, open_client, _put)),
     ):
-        cases = {f"{case}, NGINX ÷ redis-py": partial(then_drain, partial(load, seconds))}
-        yield from compare(node, runs, partial(reference, seconds), cases)
-
-
-def _fill_redis(context: BenchContext) -> str:
-    """Write the keys to a database of the Redis master that kvcore does not use, and return its URL."""
-    servers = context.backends.redis
-    url = f"redis://:{servers.password}@{servers.master.address}/3"
-    with redis.Redis.from_url(url) as connection:
-        connection.mset(dict.fromkeys(KEYS, _VALUE))
-    context.versions.add(f"redis-py {redis.__version__}")
-    return url
+        turn = partial(then_drain, partial(load, seconds))
+        yield from compare(node, f"{case}, NGINX ÷ redis-py", runs, turn, partial(reference, seconds))
 
 
 def _get(client: Any, key: str) -> Any:
@@ -125,14 +123,14 @@ class _Tally:
     """Counts the calls of one turn. A call succeeds if it returns something. The CPU time is that of this process."""
 
     def __init__(self, seconds: float) -> None:
-        gc.collect()  # a full collection of the benchmark's own objects would count for one of the turns
+        gc.collect()  # otherwise a full collection could slow down just one of the turns
         self.succeeded = self.calls = 0
         self._keys = cycle(KEYS)
         self._started_at, self._cpu_s = time.perf_counter(), time.process_time()
         self._deadline_at = self._started_at + seconds
 
     def next_key(self) -> str | None:
-        """Return the key for the next call. None: the turn is over."""
+        """Return the key for the next call, or None if the turn is over."""
         if time.perf_counter() >= self._deadline_at:
             return None
         self.calls += 1
@@ -183,30 +181,6 @@ def _run_async(
     return asyncio.run(run())
 
 
-def near_cache(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    """The near cache beside redis-py, and beside the Redis backend of Django."""
-
-    def measure(get: Callable[[str], object]) -> Sample:
-        for key in KEYS * 2:  # fills the near cache
-            get(key)
-        return _run_sync(get, context.seconds / 2)
-
-    for node in start_available([Embedded(context, stack)]):
-        try:
-            redis_url = _fill_redis(context)
-        except MissingServerError as error:
-            context.skip("redis-py", error)
-            return
-        node.load(HOT_KEYS)
-        with Client(node.url, cache_prefixes=["user"]) as client, redis.Redis.from_url(redis_url) as direct:
-            yield from compare(node, runs, partial(measure, direct.get), {_NEAR: partial(measure, client.get)})
-        context.versions.add(f"Django {django.__version__}")
-        near = _open_django_cache("kvcore.contrib.django.KvcoreCache", node.url, {"cache_prefixes": [""]})
-        stack.callback(near._client.close)  # Django never closes it, and it would retry its feed during later parts
-        rival = _open_django_cache("django.core.cache.backends.redis.RedisCache", redis_url, {})
-        yield from compare(node, runs, partial(measure, _get_from(rival)), {_DJANGO: partial(measure, _get_from(near))})
-
-
 def _open_django_cache(backend: str, location: str, options: dict[str, Any]) -> Any:
     """Fill a cache, and return the same kind of proxy for it as `django.core.cache.cache`."""
     caches = CacheHandler({"default": {"BACKEND": backend, "LOCATION": location, "OPTIONS": options}})
@@ -216,4 +190,4 @@ def _open_django_cache(backend: str, location: str, options: dict[str, Any]) -> 
 
 
 def _get_from(cache: Any) -> Callable[[str], object]:
-    return lambda key: cache.get(key)  # a bound method would skip the proxy
+    return lambda key: cache.get(key)  # look up `get` in each call, as applications do

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import os
-import time
 from contextlib import closing
 from functools import cache
 from pathlib import Path
@@ -31,12 +30,6 @@ _FILL_SQLITE: Final = """
 def make_key(number: int) -> str:
     """Return a key. It is also valid Base64, which etcd requires."""
     return f"user{number:08}"
-
-
-def new_batches(keys: int) -> list[list[str]]:
-    """Return unused keys in ascending order, split into batches."""
-    prefix = f"z{time.time_ns() // 1_000_000:x}"
-    return [[f"{prefix}{n:08}" for n in range(first, min(first + BATCH, keys))] for first in range(0, keys, BATCH)]
 
 
 @cache

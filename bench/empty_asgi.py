@@ -1,4 +1,4 @@
-"""The reference: an empty ASGI application."""
+"""An empty ASGI application, which shows what HTTP alone costs in Python."""
 
 from __future__ import annotations
 

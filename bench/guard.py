@@ -78,7 +78,7 @@ def record(context: BenchContext) -> bool:
 
 
 def _measure_revision(revision: str, only: list[str]) -> Counts:
-    """Record a baseline in a clone, which installs the libraries of that revision."""
+    """Count the instructions of a revision in a temporary clone, with the libraries of that revision."""
     commit = _git("rev-parse", "--verify", f"{revision}^{{commit}}")
     progress(f"measuring commit {commit[:10]} first")
     with ExitStack() as stack:

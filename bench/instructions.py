@@ -30,9 +30,9 @@ from kvcore.node.auth.tokens import hash_token, new_token
 SYSTEMS: Final = ("embedded", "production")
 _ROUNDS: Final = 5
 _TURNS: Final = {1: 16, CONNECTIONS: 2}
-"""The turns of a round, by the number of connections. A turn is one request on each connection."""
+"""Maps the number of connections to the number of turns in a round. A turn is one request on each connection."""
 _WARM_UP_ROUNDS: Final = 2
-"""Python specializes code that it has run a few times, and the database driver prepares statements."""
+"""Rounds that are not counted, because Python specializes code and psycopg prepares statements after a few uses."""
 _KEYS: Final = (_WARM_UP_ROUNDS + _ROUNDS) * sum(connections * turns for connections, turns in _TURNS.items())
 _TIMEOUT_S: Final = 60
 _HIT: Final = "kvcore; hit"
@@ -70,7 +70,8 @@ def _transaction(key: str, _: str) -> Request:
     return request("POST", "/batch", f'{{"atomic":true,"operations":[{first},{second}]}}')
 
 
-# Each case uses each key once. So the conditional write is the first write, and the delete is the last.
+# All cases use the same keys. The conditional write must be the first write, because it expects the version that the
+# key was loaded with. The delete must come last.
 _CASES: Final = (
     Case("GET cached", lambda key, _: request("GET", f"/kv?key={key}")),
     Case("PUT conditional", _conditional_put),
@@ -150,7 +151,10 @@ class CountedNode:
             self._turn(requests, connections)
 
     def _turn(self, requests: Iterator[Request], connections: int) -> None:
-        """Send a request on each connection and check the responses. The node finds all requests at once."""
+        """Send a request on each connection and check the responses.
+
+        The node is paused during the sending, so it receives all requests together and always forms the same batches.
+        """
         sent = list(zip(self._sockets[:connections], requests, strict=False))
         self._wait_until_idle()
         self._process.pause()
@@ -184,7 +188,10 @@ class CountedNode:
         return run_tool(command, environment=clean_environment(self._folder), folder=self._folder)
 
     def _stop_clock(self) -> bool:
-        """Stop the clock if the node works then. A slow start can break connections, and only timers restore them."""
+        """Stop the clock, and return True if the node still reaches all its servers.
+
+        A slow start can break connections, and the node needs timers to reconnect. In that case, restart the clock.
+        """
         if not self._uses_servers():
             return False
         with self._clock.open("r+b", buffering=0) as file:  # without truncating it, because the node has mapped it

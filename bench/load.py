@@ -41,7 +41,7 @@ Operation = Generator[bytes, tuple[int, bytes], bool]
 
 @dataclass
 class LoadStats:
-    """The result of a load. `delays_s` has the part of each latency that the generator caused by sending late."""
+    """The result of a load. `delays_s` says how late the generator itself sent each request."""
 
     succeeded: int = 0
     errors: int = 0
@@ -92,10 +92,11 @@ def run_load(
 ) -> LoadStats:
     """Run operations, one at a time on each connection.
 
-    With `rate`, the loop is open: operation n is due after n / rate seconds, and its latency counts from then, even if
-    it had to wait for a connection. Otherwise, a server that stalls would also stall the requests that reveal it.
+    With `rate`, operation n is due after n / rate seconds. Its latency counts from that moment, even if it has to wait
+    for a free connection. If latency counted from sending, a server that stalls for a second would delay the later
+    requests, and only the few that were already sent would show the stall.
 
-    An operation without a response is an error. If all connections close or time out, the rest is not sent.
+    An operation without a response is an error. If all connections close or time out, the run ends early.
     """
     with connect(port, connections) as client:
         return client.run(iter(operations), rate)

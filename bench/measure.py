@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import cycle, islice, takewhile
 from pathlib import Path
@@ -28,7 +28,7 @@ Method = Callable[[str], Request]
 
 
 class Sample(msgspec.Struct):
-    """The figures of one measurement. `x` is the quantity that a part varies, such as the number of connections."""
+    """The figures of one measurement. `x` is the quantity that a part varies, such as the number of keys."""
 
     figures: dict[str, float] = {}
     errors: int = 0
@@ -51,7 +51,7 @@ def cpu_s(processes: Iterable[ServerProcess]) -> float:
     ticks = 0
     for process in processes:
         for member in list_process_tree(process.pid):
-            with suppress(FileNotFoundError, ProcessLookupError):  # it has exited, and its parent has the time
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has exited, so its parent's figures include it
                 ticks += sum(map(int, Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
 
@@ -95,12 +95,12 @@ def measure(system: System, load: Callable[[], LoadStats]) -> Sample:
 
 
 def full_load(system: System, method: Method, keys: int = HOT_KEYS, connections: int = CONNECTIONS) -> Sample:
-    """Measure a closed loop: each connection sends its next request as soon as it has a response."""
+    """Measure full load with wrk: each connection sends its next request as soon as it has a response."""
     return measure(system, lambda: wrk(system.port, method(KEY_TEMPLATE), keys, system.context.seconds, connections))
 
 
-def closed_loop_load(system: System, operations: Iterable[Operation], connections: int = CONNECTIONS) -> Sample:
-    """Measure a closed loop from when all connections are open until the last response.
+def closed_loop_load(system: System, operations: Iterable[Operation], connections: int) -> Sample:
+    """Measure full load with the Python load generator, which waits for the last responses.
 
     wrk abandons the requests in progress when its time is up, which distorts the figures if they are many or slow.
     """
@@ -110,12 +110,7 @@ def closed_loop_load(system: System, operations: Iterable[Operation], connection
         return client.run(takewhile(lambda _: time.perf_counter() < deadline_at, operations))
 
     with connect(system.port, connections) as client:
-        if connections > CONNECTIONS:
-            wait_until_idle(system)
-        sample = measure(system, load)
-    if connections > CONNECTIONS:
-        wait_until_idle(system)
-    return sample
+        return measure(system, load)
 
 
 def repeat(method: Method, keys: int = HOT_KEYS) -> Iterator[Operation]:
@@ -124,29 +119,28 @@ def repeat(method: Method, keys: int = HOT_KEYS) -> Iterator[Operation]:
 
 
 def fixed_load(system: System, method: Method, rate: float, keys: int = HOT_KEYS) -> Sample:
-    """Measure latency in an open loop, at `rate` requests per second."""
+    """Measure the latency of requests that are sent on a fixed schedule, at `rate` requests per second."""
     count = max(1, round(rate * system.context.seconds))
     stats = run_load(system.port, islice(repeat(method, keys), count), rate=rate)
     wait_until_idle(system)
     figures = {f"p{percent}_ms": 1000 * percentile(stats.latencies_s, percent) for percent in (50, 99, 99.9)}
-    late_ms = 1000 * percentile(stats.delays_s, 99)
+    is_late = 1000 * percentile(stats.delays_s, 99) > _MAX_SEND_DELAY_MS
     notes = (
-        [f"the load generator did not keep up (p99 of its delay: {late_ms:.1f} ms)"]
-        if late_ms > _MAX_SEND_DELAY_MS
-        else []
+        [f"the load generator sent over 1 % of the requests more than {_MAX_SEND_DELAY_MS} ms late"] if is_late else []
     )
     return Sample(figures, count - stats.succeeded, notes)
 
 
-def compare(system: System, runs: range, reference: Turn, cases: Mapping[str, Turn]) -> Iterator[Sample]:
-    """Let the reference and the cases take turns. Divide each rate by the mean of the reference before and after."""
+def compare(system: System, case: str, runs: range, turn: Turn, reference: Turn) -> Iterator[Sample]:
+    """Run `turn` and `reference` alternately, and yield a sample for each run.
+
+    The sample's ratio is the rate of `turn`, divided by the mean rate of `reference` just before and just after it.
+    """
     after = reference()
     for run in runs:
-        samples = [turn().with_labels(system, case, run) for case, turn in cases.items()]
-        before, after = after, reference()
+        before, sample, after = after, turn(), reference()
         mean = (before.figures["per_s"] + after.figures["per_s"]) / 2
-        for sample in samples:
-            sample.figures = {name: sample.figures[name] for name in ("per_s", "cpu_us")}
-            sample.figures |= {"reference_per_s": mean, "ratio": sample.figures["per_s"] / mean}
-            sample.errors += before.errors + after.errors
-            yield sample
+        sample.figures = {name: sample.figures[name] for name in ("per_s", "cpu_us")}
+        sample.figures |= {"reference_per_s": mean, "ratio": sample.figures["per_s"] / mean}
+        sample.errors += before.errors + after.errors
+        yield sample.with_labels(system, case, run)

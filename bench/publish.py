@@ -1,52 +1,43 @@
 """Writes the published results into the documentation.
 
-A page gets a block of this module between the lines `<!-- begin benchmark NAME -->` and `<!-- end benchmark -->`. No
-page copies a result by hand, so none is left behind when the benchmark runs again.
+The text between the lines `<!-- begin benchmark NAME -->` and `<!-- end benchmark -->` of a page is generated. NAME is
+a part of the benchmark, or a key of `_SUMMARIES`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
-from pathlib import Path
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Final
 
 from bench import report
+from bench.charts import draw
 from bench.data import VALUE_BYTES
 from bench.load import CONNECTIONS
-from bench.parts import PARTS
 from bench.report import format_table
 from bench.results import Result, format_number
-from bench.systems import ROOT, Embedded, Production
-from bench.ycsb import READ_SHARES, RECORD_BYTES
+from bench.systems import ROOT, Consul, Embedded, Etcd, FastApiService, Production, Webdis
 
-FOLDER: Final = Path("docs/reference/benchmark")
-"""The published results and their charts, from the root of the repository."""
-BLOCK: Final = re.compile(r"(<!-- begin benchmark ([\w-]+) -->\n).*?(<!-- end benchmark -->)", re.DOTALL)
+_FOLDER: Final = ROOT / "docs/reference/benchmark"
+_BLOCK: Final = re.compile(r"(<!-- begin benchmark ([\w-]+) -->\n).*?(<!-- end benchmark -->)", re.DOTALL)
+_PAIRS: Final = ((Production, FastApiService), (Production, Webdis), (Embedded, Etcd), (Embedded, Consul))
 
 Results = Mapping[str, Result]
 
 
-def publish(results: Iterable[Result], root: Path = ROOT) -> None:
-    """Replace the published results of these parts. Then write all charts and blocks again."""
-    for result in results:
-        report.save(result, root / FOLDER)
-    report.draw_charts(report.load(root / FOLDER).values(), root / FOLDER)
-    for page, text in render_pages(root).items():
-        page.write_text(text, encoding="utf-8")
-
-
-def render_pages(root: Path = ROOT) -> dict[Path, str]:
-    """Return the current text of each page that has a block."""
-    results = report.load(root / FOLDER)
-    blocks = {part: report.section(result, FOLDER.name) for part, result in results.items()}
+def publish(new_results: Iterable[Result]) -> None:
+    """Replace the published results of these parts. Then write the chart and all generated text again."""
+    for result in new_results:
+        report.save(result, _FOLDER)
+    results = report.load(_FOLDER)
+    draw(results["systems"], _FOLDER / "systems.svg")
+    blocks = {part: report.describe(result) for part, result in results.items()}
     blocks |= {name: render(results) for name, render in _SUMMARIES.items()}
-    texts = {page: page.read_text(encoding="utf-8") for page in [*root.glob("*.md"), *root.glob("docs/**/*.md")]}
-    return {
-        page: BLOCK.sub(lambda match: f"{match[1]}\n{blocks[match[2]]}\n{match[3]}", text)
-        for page, text in texts.items()
-        if BLOCK.search(text)
-    }
+    for page in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]:
+        text, count = _BLOCK.subn(lambda match: f"{match[1]}\n{blocks[match[2]]}\n{match[3]}", page.read_text("utf-8"))
+        if count:
+            page.write_text(text, "utf-8")
 
 
 def _figure(result: Result, case: str, name: str = "per_s", system: str = Production.name, x: int = 0) -> str:
@@ -64,40 +55,39 @@ def _throughput(results: Results) -> str:
     return f"{format_table(rows)}\n{conditions}\n"
 
 
-def _requirements(results: Results) -> str:
-    result = results["rates"]
-    rows = [["load", "required p99, ms", "measured", "result"]]
+def _comparisons(results: Results, *, faster: bool) -> str:
+    """Return the cases in which kvcore is faster than another system, or those in which it is slower."""
+    rates = {(sample.case, sample.system): sample.figures["per_s"] for sample in results["systems"].medians()}
+    cases = [
+        (
+            rates[case, ours.name] / rates[case, theirs.name],
+            f"{work} on {CONNECTIONS} connections",
+            ours.name,
+            theirs.name,
+        )
+        for ours, theirs in _PAIRS
+        for case, work in (("GET", "reads"), ("PUT", "writes"))
+    ]
+    for sample in [*results["rivals"].medians(), *results["clients"].medians()]:
+        work, _, rival = sample.case.partition(" ÷ ")
+        cases.append((sample.figures["ratio"], work, sample.system, rival))
+    rows = [["case", "system", "compared with", "throughput"]]
     rows += [
-        [goal.title, goal.format_limit(), format_number(goal.measured(result)), goal.evaluate(result)]
-        for goal in PARTS["rates"].goals
+        [*labels, f"{ratio:.2g} ×" if ratio < 10 else f"{ratio:.0f} ×"]
+        for ratio, *labels in sorted(cases, reverse=True)
+        if (ratio >= 1) == faster
     ]
     return format_table(rows)
 
 
-def _missed_goals(results: Results) -> str:
-    goals = [(goal, results[name]) for name, part in PARTS.items() for goal in part.goals]
-    missed = [(goal, result) for goal, result in goals if goal.evaluate(result) != "met"]
-    units = {"ratio": "× the speed", "cpu_ratio": "× the CPU time", "p99_ms": "ms"}
-    rows = [["case", "measured", "goal"]]
-    for goal, result in missed:
-        value = f"{format_number(goal.measured(result))} {units[goal.figure]}"
-        rows.append(
-            [goal.title, value if goal.evaluate(result) == "not met" else goal.evaluate(result), goal.format_limit()]
-        )
-    return f"kvcore misses {len(missed)} of its {len(goals)} goals:\n\n{format_table(rows)}"
-
-
 def _capacity(results: Results) -> str:
     systems = results["systems"]
-    mixed = f"{100 * READ_SHARES['B']:.0f} % reads and the rest writes, with values of {RECORD_BYTES:,} bytes"
     memory, embedded = (_figure(systems, "PUT", "memory_mb", kind.name) for kind in (Production, Embedded))
     return format_table(
         [
             ["what", "result"],
             ["reads from the cache", f"{_figure(systems, 'GET')} requests/s per node"],
             ["accepted writes", f"{_figure(systems, 'PUT')} requests/s per node"],
-            [mixed, f"{_figure(results['ycsb'], 'B')} requests/s per node"],
-            ["a worker", f"{_figure(results['bulk'], 'worker', 'keys_per_s')} writes/s"],
             ["memory of a node", f"{memory} MB; {embedded} MB with the profile `embedded`"],
         ]
     )
@@ -116,10 +106,11 @@ def _queue_benefit(results: Results) -> str:
     return f"{format_table(distance)}\n{format_table(outage)}"
 
 
-_SUMMARIES: Final = {
+_SUMMARIES: Final[dict[str, Callable[[Results], str]]] = {
     "throughput": _throughput,
-    "requirements": _requirements,
-    "missed-goals": _missed_goals,
+    "requirements": lambda results: report.check_requirements(results["rates"]),
+    "faster": partial(_comparisons, faster=True),
+    "slower": partial(_comparisons, faster=False),
     "capacity": _capacity,
     "queue-benefit": _queue_benefit,
 }

@@ -1,4 +1,4 @@
-"""The benchmark of what the queue is for: accepted and stored writes while the database is far away, or down."""
+"""The part of the benchmark that compares accepted and stored writes while the database is far away or down."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ from tests.support.links import Link
 _DELAYS_MS: Final = (0, 5, 20)
 _OUTAGE_S: Final = 60
 _OUTAGE_RATE: Final = 200
-"""Writes per second, of each kind."""
+"""Accepted writes per second. Stored writes are sent at the same rate."""
 _OUTAGE_CONNECTIONS: Final = 400
-"""For each kind. Many writes can wait for a timeout at once, but `select` takes no descriptor above 1,023."""
+"""Connections for each kind of write. Many writes wait for a timeout at once, so this is as high as `select` allows:
+it takes no file descriptor above 1,023."""
 
 
 def queue(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
@@ -87,7 +88,7 @@ def _outage(
     with psycopg.connect(f"{database.url()}?target_session_attrs=primary", autocommit=True) as connection:
 
         def is_drained() -> bool:
-            time.sleep(0.1)  # each query takes time from the worker
+            time.sleep(0.1)  # frequent queries would slow down the worker
             stored = connection.execute("SELECT count(*) FROM kvcore_entries WHERE key = ANY(%s)", [acknowledged])
             return stored.fetchone() == (len(acknowledged),)
 

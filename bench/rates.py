@@ -8,24 +8,20 @@ from typing import Final
 
 from bench.context import BenchContext
 from bench.measure import HOT_KEYS, Sample, fixed_load, wait_until_idle
-from bench.results import Goal
 from bench.systems import Production, start_available
 
 _HITS, _MISSES, _WRITES = 1000, 100, 200
 """Requests per second."""
-_HIT: Final = f"GET hit, {_HITS:,} per second"
-_MISS: Final = f"GET miss, {_MISSES:,} per second"
-_WRITE: Final = f"PUT accepted, {_WRITES:,} per second"
-GOALS: Final = (
-    Goal(f"{_HITS:,} cached reads per second", _HIT, "p99_ms", 10, is_maximum=True),
-    Goal(f"{_MISSES:,} uncached reads per second", _MISS, "p99_ms", 50, is_maximum=True),
-    Goal(f"{_WRITES:,} writes per second", _WRITE, "p99_ms", 30, is_maximum=True),
-)
+_HIT: Final = f"{_HITS:,} cached reads per second"
+_MISS: Final = f"{_MISSES:,} uncached reads per second"
+_WRITE: Final = f"{_WRITES:,} writes per second"
+REQUIREMENTS: Final = {_HIT: 10, _MISS: 50, _WRITE: 30}
+"""The highest p99 latency that each load may have, in milliseconds."""
 
 
 def rates(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """Latency in production at the required rates of cached reads, uncached reads and writes."""
-    miss_keys = max(HOT_KEYS, _MISSES * context.seconds)  # a key misses only at its first read
+    miss_keys = max(HOT_KEYS, _MISSES * context.seconds)  # each read needs a new key, because it fills the cache
     for node in start_available([Production(context, stack)]):
         for run in runs:
             node.load(miss_keys)

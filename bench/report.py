@@ -1,16 +1,16 @@
-"""Saves results, and writes their tables and charts."""
+"""Saves and loads results, and formats them as tables."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
-from bench.charts import draw
-from bench.measure import Sample
 from bench.parts import PARTS
-from bench.results import FIGURES, Result, format_label, format_number
+from bench.rates import REQUIREMENTS
+from bench.results import FIGURES, Result, format_number
 
 
 def save(result: Result, folder: Path) -> None:
@@ -20,43 +20,40 @@ def save(result: Result, folder: Path) -> None:
 
 
 def load(folder: Path) -> dict[str, Result]:
-    """Return the saved result of each part that has one."""
+    """Return the saved results, by the name of their part."""
     paths = {part: folder / f"{part}.json" for part in PARTS}
     return {part: msgspec.json.decode(path.read_bytes(), type=Result) for part, path in paths.items() if path.exists()}
 
 
-def write(folder: Path) -> None:
-    """Write report.md and its charts from the results in the folder."""
-    results = load(folder).values()
-    draw_charts(results, folder)
-    sections = [f"## {result.part}\n\n{section(result, '.')}" for result in results]
-    (folder / "report.md").write_text("\n".join(["# Benchmark results\n", *sections]), encoding="utf-8")
+def describe(result: Result) -> str:
+    """Return the table of a part, followed by its notes."""
+    samples, axis = result.medians(), PARTS[result.part].axis
+    names = [name for name in FIGURES if any(name in sample.figures for sample in samples)]
+    rows = [["case", *([axis] if axis else []), "system", *(FIGURES[name] for name in names), "errors"]]
+    for sample in samples:
+        row = [sample.case, *([format_number(sample.x)] if axis else []), sample.system]
+        rows.append([*row, *(format_number(sample.figures.get(name)) for name in names), format_number(sample.errors)])
+    tables = [format_table(rows), *([check_requirements(result)] if result.part == "rates" else [])]
 
-
-def draw_charts(results: Iterable[Result], folder: Path) -> None:
-    """Write the chart of each result that has one."""
-    for result in filter(_has_chart, results):
-        draw(result, folder / f"{result.part}.svg")
-
-
-def section(result: Result, charts_url: str) -> str:
-    """Return the chart of a part, if it has one, and its tables."""
-    chart = f"![Chart of the table below]({charts_url}/{result.part}.svg)\n\n" if _has_chart(result) else ""
-    return chart + tables(result)
-
-
-def tables(result: Result) -> str:
-    """Return the tables of a part, and its notes."""
-    part, samples = PARTS[result.part], result.medians()
-    groups = [[sample for sample in samples if figure in sample.figures] for figure in part.tables] or [samples]
-    texts = [format_table(_sample_rows(group, part.axis)) for group in groups]
-    if part.goals:
-        texts.append(format_table(_goal_rows(result)))
     notes = [result.environment, *(f"Skipped {reason}" for reason in result.skipped)]
     if result.quick:
         notes.insert(0, "**Measured with `--quick` on small data sets: do not rely on these figures**")
-    notes += [f"{format_label(sample)}: {note}" for sample in result.samples for note in sample.notes]
-    return "\n".join([*texts, *(f"* {note}." for note in notes), ""])
+    affected = defaultdict(set)
+    for sample in result.samples:
+        for note in sample.notes:
+            affected[note].add(f"{sample.system}, {sample.case}")
+    notes += [f"In at least one run, {note}: {'; '.join(sorted(cases))}" for note, cases in affected.items()]
+    return "\n".join([*tables, *(f"* {note}." for note in notes), ""])
+
+
+def check_requirements(result: Result) -> str:
+    """Return a table that says whether each required rate was met: the median p99 is in time, and nothing failed."""
+    rows = [["load", "required p99, ms", "measured", "result"]]
+    for sample in result.medians():
+        limit_ms, p99_ms = REQUIREMENTS[sample.case], sample.figures["p99_ms"]
+        verdict = "not met (errors)" if sample.errors else "met" if p99_ms <= limit_ms else "not met"
+        rows.append([sample.case, f"≤ {limit_ms}", format_number(p99_ms), verdict])
+    return format_table(rows)
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> str:
@@ -64,26 +61,3 @@ def format_table(rows: Sequence[Sequence[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [rows[0], ["-" * width for width in widths], *rows[1:]]
     return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
-
-
-def _has_chart(result: Result) -> bool:
-    return bool(PARTS[result.part].chart and result.samples)
-
-
-def _sample_rows(samples: Sequence[Sample], axis: str) -> list[list[str]]:
-    names = [name for name in FIGURES if any(name in sample.figures for sample in samples)]
-    rows = [["case", *([axis] if axis else []), "system", *(FIGURES[name] for name in names), "errors"]]
-    for sample in samples:
-        row = [sample.case, *([format_number(sample.x)] if axis else []), sample.system]
-        rows.append([*row, *(format_number(sample.figures.get(name)) for name in names), format_number(sample.errors)])
-    return rows
-
-
-def _goal_rows(result: Result) -> list[list[str]]:
-    runs = sorted({sample.run for sample in result.samples})
-    rows = [["goal", "figure", "limit", *(f"run {run}" for run in runs), "result"]]
-    for goal in PARTS[result.part].goals:
-        values = {sample.run: sample.figures[goal.figure] for sample in goal.select(result)}
-        cells = [format_number(values.get(run)) for run in runs]
-        rows.append([goal.title, FIGURES[goal.figure], goal.format_limit(), *cells, goal.evaluate(result)])
-    return rows

@@ -1,10 +1,10 @@
-"""Saved results, the goals for them, and the names and formats of their figures."""
+"""Saved results, and the names and formats of their figures."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -22,12 +22,6 @@ FIGURES: Final = {
     "p99.9_ms": "p99.9 ms",
     "success_percent": "succeeded %",
     "drain_s": "s to drain",
-    "keys_per_s": "keys/s",
-    "cost_percent": "cost %",
-    "cost_p25_percent": "p25 of cost",
-    "cost_p75_percent": "p75 of cost",
-    "events_per_s": "events/s",
-    "cpu_percent": "CPU % of a core",
     "cpu_ratio": "CPU ÷ smallest store",
 }
 
@@ -52,44 +46,6 @@ class Result(msgspec.Struct):
             figures = {name: median(series) for name, series in values.items() if series}
             combined.append(Sample(figures, sum(run.errors for run in runs), system=system, case=case, x=x))
         return combined
-
-
-class Goal(NamedTuple):
-    """A limit for one figure of a case. It is a minimum unless `is_maximum` is set.
-
-    `title` is for readers of the documentation. `system` is needed if several systems run the case.
-    """
-
-    title: str
-    case: str
-    figure: str
-    limit: float
-    is_maximum: bool = False
-    system: str = ""
-
-    def select(self, result: Result) -> list[Sample]:
-        """Return the sample of each run."""
-        return [
-            sample
-            for sample in result.samples
-            if sample.case == self.case and self.system in ("", sample.system) and self.figure in sample.figures
-        ]
-
-    def measured(self, result: Result) -> float | None:
-        """Return the median of the runs, or None if there is none."""
-        values = [sample.figures[self.figure] for sample in self.select(result)]
-        return median(values) if values else None
-
-    def evaluate(self, result: Result) -> str:
-        """Compare the median of the runs with the limit. A measurement with errors cannot meet a goal."""
-        if (value := self.measured(result)) is None:
-            return "not measured"
-        if any(sample.errors for sample in self.select(result)):
-            return "not met (errors)"
-        return "met" if (value <= self.limit if self.is_maximum else value >= self.limit) else "not met"
-
-    def format_limit(self) -> str:
-        return f"{'≤' if self.is_maximum else '≥'} {format_number(self.limit)}"
 
 
 def format_number(value: float | None) -> str:

@@ -11,28 +11,14 @@ from bench.context import BenchContext
 from bench.data import KEY_TEMPLATE
 from bench.load import wrk
 from bench.measure import Sample, full_load
-from bench.results import Goal
 from bench.systems import Embedded, Kvcore, Production, start_available
 from deploy.servers import ServerError
 
-_SIZES: Final = (1000, 100_000, 10_000_000)
-_MISS, _WRITE = "GET miss", "PUT stored"
-GOALS: Final = tuple(
-    Goal(
-        f"{what}, {_SIZES[-1]:,} keys in {store} ÷ {_SIZES[0]:,} keys",
-        case,
-        "cpu_ratio",
-        1.2,
-        is_maximum=True,
-        system=kind.name,
-    )
-    for kind, store in ((Embedded, "SQLite"), (Production, "PostgreSQL"))
-    for what, case in (("uncached reads", _MISS), ("stored writes", _WRITE))
-)
+_SIZES: Final = (1000, 10_000_000)
 
 
 def stores(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    """Stores with 1,000 to 10 million keys."""
+    """Stores with 1,000 and with 10 million keys."""
     sizes = (1000, 20_000) if context.quick else _SIZES
     for kind in (Embedded, Production):
         with stack.enter_context(ExitStack()) as nodes_stack:
@@ -40,11 +26,10 @@ def stores(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sam
                 continue
             for node in nodes:
                 wrk(node.port, node.get(KEY_TEMPLATE), node.keys, seconds=1)  # warm-up
-            for (case, turn), run in product({_MISS: _misses, _WRITE: _writes}.items(), runs):
-                samples = [turn(node).with_labels(node, case, run, node.keys) for node in nodes]
-                smallest, *_, largest = samples
+            for (case, turn), run in product({"GET miss": _misses, "PUT stored": _writes}.items(), runs):
+                smallest, largest = [turn(node).with_labels(node, case, run, node.keys) for node in nodes]
                 largest.figures["cpu_ratio"] = largest.figures["cpu_us"] / smallest.figures["cpu_us"]
-                yield from samples
+                yield from (smallest, largest)
 
 
 def _misses(node: Kvcore) -> Sample:

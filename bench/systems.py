@@ -32,7 +32,9 @@ _MAX_CONNECTIONS: Final = 8192
 
 
 class System(ABC):
-    """A server that runs until `stack` is closed. By default, it has kvcore's HTTP interface.
+    """A server that runs until `stack` is closed.
+
+    `get` and `put` use kvcore's API unless a subclass replaces them.
 
     Attributes:
         server: The process that handles HTTP.
@@ -121,7 +123,7 @@ class System(ABC):
 
 
 class EmptyAsgi(System):
-    """The reference for all ratios."""
+    """An application that does nothing. It shows what HTTP alone costs in Python."""
 
     name = "empty ASGI"
 
@@ -136,13 +138,15 @@ class EmptyAsgi(System):
 
 
 class Kvcore(System):
-    """A node whose store starts with `keys` keys. With `cold`, its cache drops each key before it is read again.
+    """A kvcore node.
 
-    `settings` override those of the system.
+    Args:
+        context: The options and backends of the benchmark.
+        stack: Stops the node when it is closed.
+        keys: The number of keys that the store has at the start.
+        cold: Whether the cache forgets keys so fast that every read is a miss.
+        settings: Settings that replace the defaults of this system, keyed by path.
     """
-
-    node_count: ClassVar = 1
-    nodes: Sequence[ServerProcess]
 
     def __init__(
         self,
@@ -166,17 +170,14 @@ class Kvcore(System):
         url, headers = f"{self.url}/admin/cache/clear", {"Authorization": f"Bearer {self.token}"}
         self._http.post(url, json={}, headers=headers).raise_for_status()
 
-    def metric(self, prefix: str, process: ServerProcess | None = None) -> float:
-        """Return the sum of the series that start with `prefix`, from the node or another process."""
-        lines = self._http.get(f"http://{(process or self.server).address}/metrics").text.splitlines()
+    def metric(self, prefix: str) -> float:
+        """Return the sum of the node's series that start with `prefix`."""
+        lines = self._http.get(f"{self.url}/metrics").text.splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(prefix))
 
     def _service(self, settings: Mapping[str, SettingValue], workers: int = 0) -> Service:
         limits = {"limits.connections": _MAX_CONNECTIONS, "limits.concurrent_requests": _MAX_CONNECTIONS}
-        service = self._stack.push(
-            Service({**limits, **settings, **self._settings}, nodes=self.node_count, workers=workers)
-        )
-        self.nodes = service.nodes
+        service = self._stack.push(Service({**limits, **settings, **self._settings}, workers=workers))
         self.server, self.port, self.workers = service.nodes[0], service.nodes[0].port, service.workers
         if self.keys:
             progress(f"filling {self.name} with {self.keys:,} keys")
@@ -344,10 +345,10 @@ S = TypeVar("S", bound=System)
 
 
 def start_available(systems: Iterable[S]) -> list[S]:
-    """Start and return the systems that are selected and installed. The reference is always selected."""
+    """Start and return the systems that are selected and installed."""
     running = []
     for system in systems:
-        if isinstance(system, (EmptyAsgi, *(SYSTEMS[name] for name in system.context.only))):
+        if isinstance(system, tuple(SYSTEMS[name] for name in system.context.only)):
             progress(f"starting {system.name}")
             try:
                 system.start()

@@ -65,7 +65,7 @@ def main() -> None:
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./start.sh local", description=__doc__)
     add = parser.add_argument
-    add("--port", type=int, default=8080, help="the port of NGINX (default: %(default)s)")
+    add("--port", type=int, default=8080, help="the port of NGINX, or 0 for any free port (default: %(default)s)")
     add("--nodes", type=int, default=3, help="the number of API nodes (default: %(default)s)")
     add("--workers", type=int, default=2, help="the number of workers (default: %(default)s)")
     add("--set", type=_setting, action="append", default=[], metavar="SETTING=VALUE", help="can be repeated")

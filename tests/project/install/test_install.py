@@ -241,7 +241,7 @@ def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.servers
 def test_start_sh_local_survives_crashes_and_leaves_nothing(checkout: Path) -> None:
-    """Requests work through NGINX after `kill -9` of the Redis master and a node. Ctrl-C ends only its own processes."""
+    """Requests work after `kill -9` of the Redis master and a node. Ctrl-C ends all servers, and nothing else."""
     required(Topology.check_installed)
     command = [str(checkout / "start.sh"), "local", "--port=0"]
     with subprocess.Popen(
