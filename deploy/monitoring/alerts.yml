@@ -224,8 +224,10 @@ groups:
         # Above cache.max_staleness_s, 5 s by default, a node reads every key from the store.
         # While the store is down, no node can read its change log, and KvcoreStoreDown reports that.
         expr: >-
-          kvcore_cache_invalidation_lag_seconds > 4
-          unless on (job, instance) (kvcore_breaker_open{tier="store"} == 1 or kvcore_ready == 0)
+          (
+            kvcore_cache_invalidation_lag_seconds
+            unless on (job, instance) (kvcore_breaker_open{tier="store"} == 1 or kvcore_ready == 0)
+          ) > 4
         for: 2m
         labels: {severity: warning}
         annotations:

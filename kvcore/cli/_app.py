@@ -35,7 +35,7 @@ from kvcore.cli._output import ExitCode, escape_controls, print_message, write
 from kvcore.cli._status import status
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError, NotInHistoryError, copy_error
 from kvcore.system.environment import get_kvcore_variables
-from kvcore.system.secret import Secret, redact, register_secrets
+from kvcore.system.secret import HIDDEN, Secret, redact, register_secrets
 
 __all__ = ("app",)
 
@@ -107,6 +107,10 @@ class RootGroup(TyperGroup):
                 # If a password has a space and no quotes, the shell splits it, and its end is the next argument.
                 follows_password = "password" in previous or ("://" in previous and "@" in text and "://" not in text)
                 register_secrets(Secret(text) if follows_password and not text.startswith("--") else text)
+        for index, (option, name) in enumerate(pairwise(args[:-1])):
+            # In `--set store.postgres.password secret`, the "=" is missing, and the usage error would quote the secret.
+            if option == "--set" and "password" in name and "=" not in name:
+                args[index + 2] = HIDDEN
         for text in args:
             text.encode()
         with _hide_passwords():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, Final
@@ -74,8 +75,15 @@ class _Connector(aiohttp.TCPConnector):
     """Remembers the transport and the socket of each request, which aiohttp does not show to a middleware."""
 
     def __init__(self, endpoint: Endpoint) -> None:
+        self._pid = os.getpid()
         super().__init__(limit=0, ssl=endpoint.ssl_context or True)
         self.in_use: dict[aiohttp.ClientRequest, tuple[asyncio.Transport, Any]] = {}
+
+    def __del__(self, *args: Any) -> None:
+        # A forked process shares the selector of its parent. Closing a transport there would remove the socket from
+        # that selector, and the parent would never see its next response.
+        if self._pid == os.getpid():
+            super().__del__(*args)
 
     async def connect(self, req: aiohttp.ClientRequest, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(req, *args, **kwargs)

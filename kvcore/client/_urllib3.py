@@ -8,6 +8,7 @@ the wrong moment, as Ctrl-C and the time limits of Celery do.
 from __future__ import annotations
 
 import io
+import os
 import socket
 import ssl
 import weakref
@@ -50,6 +51,7 @@ class Urllib3Transport:
         deadline_at = monotonic() + deadline_s
         connection = self._take_idle_connection() or self._connect(timeout_s)
         sock: Any = connection.sock
+        pid = os.getpid()
 
         def limit_next_wait() -> None:
             if (remaining_s := deadline_at - monotonic()) <= 0:
@@ -60,7 +62,8 @@ class Urllib3Transport:
         try:
             response = self._exchange(connection, call, limit_next_wait)
         except BaseException as error:  # also an interrupt; raised again
-            reset_connection(sock.fileno())
+            if pid == os.getpid():  # a greenlet that a forked process has inherited must not reset its parent's socket
+                reset_connection(sock.fileno())
             connection.close()
             if isinstance(error, _NETWORK_ERRORS):
                 raise self._endpoint.response_error(_describe_error(error)) from None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+from collections.abc import Callable
+from typing import Any
 
 __all__ = ("VirtualTimeLoop",)
 
@@ -21,7 +23,7 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An asyncio loop in virtual time. It does not wait for threads or sockets."""
+    """An asyncio loop in virtual time. It does not wait for sockets."""
 
     def __init__(self) -> None:
         self._virtual_selector = _VirtualTimeSelector()
@@ -30,3 +32,12 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         """Return the virtual time, in seconds."""
         return self._virtual_selector.now
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]  # any arguments
+        """Call the function at once. Virtual time would run away while a thread works."""
+        future = self.create_future()
+        try:
+            future.set_result(func(*args))
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            future.set_exception(error)
+        return future
