@@ -44,12 +44,14 @@ _MAX_LOGGED_CHARACTERS: Final = 2000
 class BackupSchedule:
     """Keeps the newest backups of a database in `settings.backup_folder`, and reports their age through `context`."""
 
-    def __init__(self, settings: SqliteSettings, context: PluginContext) -> None:
+    def __init__(self, settings: SqliteSettings, token: int, context: PluginContext) -> None:
         from prometheus_client import Gauge  # noqa: PLC0415 - the child process does not need it
 
         self._settings, self._context = settings, context
         self._database, self._folder = Path(settings.path).resolve(), Path(settings.backup_folder).absolute()
-        self._prefix = f"{Path(settings.path).stem}-"
+        # If the database is lost, the node starts with an empty one. The new database has another token, so its backups
+        # never displace the backups of the lost database.
+        self._prefix = f"{Path(settings.path).stem}-{token & 0xFFFFFFFF:08x}-"
         self._newest_at = -math.inf
         description = "The age of the newest checked backup. Infinite if there is none."
         Gauge(AGE_METRIC, description, registry=context.metrics).set_function(self._age_s)
@@ -120,14 +122,8 @@ class BackupSchedule:
 
 async def _run_child(database: Path, target: Path) -> None:
     """Run `_main` in a child process. Raise `KvcoreError` if it fails."""
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        __name__,
-        str(database),
-        str(target),
-    ]  # -P: no imports from the working folder
+    # With -P, Python imports nothing from the working folder.
+    command = [sys.executable, "-P", "-m", __name__, str(database), str(target)]
     child = await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE
     )

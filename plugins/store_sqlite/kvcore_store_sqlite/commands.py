@@ -52,7 +52,7 @@ def backup(
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Copy a database, also while a node is using it.
+    """Copy a database and check the copy. A node may be using the database.
 
     \b
     kvctl sqlite backup /backup/kvcore.db

@@ -9,7 +9,7 @@ from typing import Final
 
 import typer
 
-from kvcore.plugin import SettingsError, load_settings, show
+from kvcore.plugin import KvcoreError, SettingsError, load_settings, show
 from kvcore_store_sqlite.copies import back_up, check_database, read_database
 from kvcore_store_sqlite.open_files import is_backup
 from kvcore_store_sqlite.restore import replace_database
@@ -17,7 +17,7 @@ from kvcore_store_sqlite.settings import SqliteSettings
 
 __all__ = ("backup", "check", "restore")
 
-_TOMBSTONE_NOTE: Final = ", including recently deleted ones"
+_TOMBSTONE_NOTE: Final = " (the count includes the records of recently deleted keys, which stay deleted)"
 _FILE_COPY_WARNING: Final = (
     "a file that was copied while a node was running lacks the latest writes, or all of them: use `kvctl sqlite backup`"
 )
@@ -33,9 +33,14 @@ def check(path: Path | None, config: Path | None, as_json: bool) -> None:
 
 
 def backup(target: Path, path: Path | None, config: Path | None, as_json: bool) -> None:
-    """Copy a database to `target`, and print the result."""
+    """Copy a database to `target`, check the copy, and print the result."""
     path = _resolve_path(path, config)
     back_up(path, target)
+    with read_database(target) as connection:
+        try:
+            check_database(path, connection)
+        except KvcoreError as error:  # the copy stays, because its other keys may be all that is left of the database
+            raise KvcoreError(f"wrote {target}, but it cannot be restored: {error}") from error
     size = target.stat().st_size
     document = {"path": str(target), "size_bytes": size, "database": str(path)}
     show(document, f"copied {path} to {target} ({size} bytes)", as_json=as_json)

@@ -20,10 +20,12 @@ from tests.plugins.store_sqlite.test_commands import fill, run
 pytestmark = pytest.mark.slow
 
 
-def add_backup(folder: Path, age: timedelta) -> Path:
-    """Add a file with the name of a backup of this age."""
-    folder.mkdir(exist_ok=True)
-    file = folder / f"kv-{datetime.now(UTC) - age:%Y%m%dT%H%M%SZ}.db"
+def add_backup(path: Path, age: timedelta) -> Path:
+    """Add a file with the name that a backup of this database would have at this age."""
+    with closing(apsw.Connection(str(path))) as connection:
+        token = connection.execute("SELECT token FROM kvcore_store").get
+    file = path.with_name("backups") / f"kv-{token & 0xFFFFFFFF:08x}-{datetime.now(UTC) - age:%Y%m%dT%H%M%SZ}.db"
+    file.parent.mkdir(exist_ok=True)
     file.touch()
     return file
 
@@ -37,7 +39,7 @@ def test_an_overdue_backup_is_made_at_the_start(path: Path) -> None:
     """One setting is enough. The backup can be restored, and a restart keeps its age instead of making another."""
     asyncio.run(fill(path, 3))
     folder = path.with_name("backups")
-    old = {add_backup(folder, timedelta(days=days)) for days in (1, -1)}  # a wrong clock must not postpone backups
+    old = {add_backup(path, timedelta(days=days)) for days in (1, -1)}  # a wrong clock must not postpone backups
     for _ in range(2):
         settings = {"store.sqlite.path": str(path), "store.sqlite.backup_folder": str(folder)}
         with running_node(settings) as node, make_client(node) as client:
@@ -55,7 +57,7 @@ def test_only_a_good_backup_displaces_an_old_one(path: Path) -> None:
     with closing(apsw.Connection(str(path))) as connection:
         connection.execute("UPDATE kvcore_large_values SET value = x'00'")
     folder = path.with_name("backups")
-    old = {add_backup(folder, timedelta(days=days)) for days in (1, 2)}
+    old = {add_backup(path, timedelta(days=days)) for days in (1, 2)}
     (foreign := folder / "kv-manual.db").touch()
     settings = {"path": str(path), "backup_folder": str(folder), "backup_interval_s": "1", "backups_kept": "2"}
     with (
@@ -70,4 +72,19 @@ def test_only_a_good_backup_displaces_an_old_one(path: Path) -> None:
         wait_until(lambda: not any(file.exists() for file in old), timeout_s=30, what="two good backups")
         assert client.get("/health").json()["status"] == "healthy"
     assert foreign.exists()
-    assert len(list(folder.glob("kv-2*.db"))) == 2
+    assert len(list(folder.glob("kv-*Z.db"))) == 2
+
+
+def test_the_backups_of_a_lost_database_stay(path: Path) -> None:
+    """A node that finds no database starts with an empty one, whose backups must not displace the only copy."""
+    asyncio.run(fill(path, 3))
+    old = add_backup(path, timedelta(minutes=20))
+    for file in path.parent.glob("kv.db*"):
+        file.unlink()
+    settings = {"path": str(path), "backup_folder": str(old.parent), "backup_interval_s": "60", "backups_kept": "1"}
+    with (
+        running_node({f"store.sqlite.{name}": value for name, value in settings.items()}) as node,
+        make_client(node) as client,
+    ):
+        wait_until(partial(has_recent_backup, client), timeout_s=30, what="a backup")
+    assert old.exists()

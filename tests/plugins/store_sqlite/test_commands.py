@@ -8,8 +8,10 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 from typer.testing import CliRunner, Result
 
@@ -65,6 +67,16 @@ async def test_reports_damage(path: Path) -> None:
         assert (result.exit_code, result.stdout) == (1, "")
         assert str(path) in result.stderr
     assert not target.exists()
+
+
+async def test_a_backup_with_a_damaged_key_is_no_success(path: Path) -> None:
+    """`restore` would refuse the copy, so `backup` says so at once. The copy stays, because it has the other keys."""
+    await fill(path, 3)
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("UPDATE kvcore_large_values SET value = x'00'")
+    target = path.with_name("copy.db")
+    result = run("backup", target, "--path", path)
+    assert (result.exit_code, "damaged key" in result.stderr, target.exists()) == (1, True, True)
 
 
 async def test_a_database_in_use_can_be_copied_and_checked(path: Path, store: SqliteStore) -> None:
