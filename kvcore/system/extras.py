@@ -16,13 +16,15 @@ _SERVER_MODULES: Final = ("httptools", "litestar", "structlog", "tomlkit", "uvic
 
 def install_hint(extra: str) -> str:
     """Return how to install an extra of kvcore, for the end of an error message."""
-    # pip keeps the kvcore that is installed, whether it came from a wheel or a folder, and adds only the libraries of
-    # the extra. That needs the pip of this environment, which may not be the first on PATH.
-    if sys.platform == "win32":
-        return f'run `{sys.executable} -m pip install "kvcore[{extra}]"`' + (
-            "" if extra == "cli" else ", on Linux or macOS"
-        )
-    return f"run `{shlex.quote(sys.executable)} -m pip install 'kvcore[{extra}]'`"
+    # pip and uv keep the kvcore that is installed, whether it came from a wheel or a folder, and add only the libraries
+    # of the extra. The command names this environment's Python, which may not be the first on PATH.
+    is_windows = sys.platform == "win32"
+    python = sys.executable if is_windows else shlex.quote(sys.executable)
+    package = f'"kvcore[{extra}]"' if is_windows else f"'kvcore[{extra}]'"
+    command = f"{python} -m pip install {package}"
+    if not find_spec("pip"):  # an environment that uv has made has no pip
+        command = f"uv pip install {package} --python {python}"
+    return f"run `{command}`" + (", on Linux or macOS" if is_windows and extra != "cli" else "")
 
 
 def require_server(extra: str = "embedded") -> None:

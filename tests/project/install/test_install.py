@@ -124,7 +124,7 @@ def test_a_plain_installation_is_small_and_kvctl_says_what_it_needs(wheel: Path,
     )
     result = subprocess.run([programs / "kvctl", "get", "a"], capture_output=True, text=True, check=False, timeout=60)
     assert result.returncode == 1
-    assert f"{programs / 'python'} -m pip install 'kvcore[cli]'" in result.stderr
+    assert f"uv pip install 'kvcore[cli]' --python {programs / 'python'}" in result.stderr
 
 
 def test_the_description_has_no_relative_links(wheel: Path) -> None:
