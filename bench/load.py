@@ -60,13 +60,10 @@ def request(method: str, target: str, body: str = "", *, status: int = 200, toke
     return Request(f"{head}\r\n{body}".encode(), status)
 
 
-def send(*requests: Request) -> Operation:
-    """Send each request after the response to the previous one. Stop at the first unexpected status."""
-    for wire, expected in requests:
-        status, _ = yield wire
-        if status != expected:
-            return False
-    return True
+def send(request: Request) -> Operation:
+    """Send one request. The operation succeeds if the response has the expected status."""
+    status, _ = yield request.wire
+    return status == request.status
 
 
 def percentile(values: Sequence[float], percent: float) -> float:

@@ -96,22 +96,14 @@ class NginxProxy(ServerGroup):
         """
         run_tool([*self._command, "-t"], environment=clean_environment(self.folder), folder=self.folder)
 
-    def reload(self, configuration: str | None = None) -> None:
-        """Reload or replace the configuration. Return once only the new workers accept connections.
+    def reload(self) -> None:
+        """Reload the configuration. Return once only the new workers accept connections.
 
         The old workers finish their current requests.
 
         Raises:
-            ServerError: NGINX rejected the configuration and kept the old one, or the reload timed out.
+            ServerError: the reload timed out.
         """
-        previous_config = self._configuration.read_text(encoding="utf-8")
-        if configuration is not None:
-            self._configuration.write_text(configuration, encoding="utf-8")
-        try:
-            self.check()
-        except BaseException:  # restore the file after Ctrl-C too; raised again
-            self._configuration.write_text(previous_config, encoding="utf-8")
-            raise
         old = self._workers()
         os.kill(self.process.pid, signal.SIGHUP)
         wait_until(lambda: self._is_replaced(old), timeout_s=_RELOAD_TIMEOUT_S, what="NGINX has new workers")

@@ -267,7 +267,6 @@ class Client(_BaseClient[Connections]):
     health = sync_method(Operations.health)
     is_ready = sync_method(Operations.is_ready)
     metrics = sync_method(Operations.metrics)
-    process_metrics = sync_method(Operations.process_metrics)
     whoami = sync_method(Operations.whoami)
     cache_stats = sync_method(Operations.cache_stats)
 
@@ -432,7 +431,6 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     health = async_method(Operations.health)
     is_ready = async_method(Operations.is_ready)
     metrics = async_method(Operations.metrics)
-    process_metrics = async_method(Operations.process_metrics)
     whoami = async_method(Operations.whoami)
     cache_stats = async_method(Operations.cache_stats)
 

@@ -68,7 +68,6 @@ from kvcore.errors import (
 from kvcore.model import JSON, Ack, is_version
 from kvcore.wire.caller import Caller
 from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
-from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import CacheStats, Health, Ready
 from kvcore.wire.history import Deletion, DeletionPage, KeyHistory, SkippedKey, UndoCounts, UndoPage
 from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
@@ -627,10 +626,6 @@ class Operations:
             return response.body.decode(errors="replace")
 
         return self._retrier.run(Call(method="GET", target="/metrics", parse=parse))
-
-    def process_metrics(self) -> Steps[ProcessMetrics]:
-        """Return what the node or worker has counted since its start, such as requests and their latency."""
-        return self._retrier.run(Call(method="GET", target="/metrics/process", parse=json_parser(ProcessMetrics)))
 
     def whoami(self) -> Steps[Caller]:
         """Return the name, scopes and key prefixes of this client's token. Any valid token may ask."""

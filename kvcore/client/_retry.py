@@ -41,7 +41,6 @@ __all__ = (
     "Join",
     "Retrier",
     "Retries",
-    "RetryState",
     "RetryWindow",
     "Steps",
     "Wait",

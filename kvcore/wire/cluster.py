@@ -1,4 +1,4 @@
-"""The state of the whole cluster: `/admin/cluster`, `/metrics/cluster` and `/metrics/process`."""
+"""The state of the whole cluster: `/admin/cluster` and `/metrics/cluster`."""
 
 from __future__ import annotations
 

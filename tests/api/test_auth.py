@@ -170,7 +170,7 @@ def test_two_tokens_can_use_the_same_idempotency_key(auth_node: AuthNode, form: 
 
 def test_every_operation_is_protected(auth_node: AuthNode) -> None:
     """Every operation needs a token unless it is open on purpose. Administration needs `admin` for all keys."""
-    public_paths = {"/health", "/health/live", "/health/ready", "/metrics", "/metrics/cluster", "/metrics/process"}
+    public_paths = {"/health", "/health/live", "/health/ready", "/metrics", "/metrics/cluster"}
     for path, item in auth_node.client.get("/docs/openapi.json").json()["paths"].items():
         for method, operation in item.items():
             target = path.format(key="a", id="x")

@@ -11,6 +11,7 @@ import multiprocessing
 import pickle
 import random
 import signal
+import subprocess
 import sys
 import tracemalloc
 from collections import UserString
@@ -129,6 +130,23 @@ async def test_a_process_can_be_forked_inside_an_event_loop(embedded: NodeProces
         child.start()
         await eventually(lambda: asyncio.sleep(0, child.exitcode is not None), what="the child has ended")
         assert (child.exitcode, await read_all(client, keys)) == (0, keys)
+
+
+def test_a_child_that_exits_leaves_the_connections_of_its_parent_alone(embedded: NodeProcess) -> None:
+    """Unlike a child of `multiprocessing`, a child of `os.fork` runs the finalizers of everything that it inherited."""
+    program = """
+import asyncio, os, sys
+from kvcore.client import AsyncClient, Retries
+
+loop, client = asyncio.new_event_loop(), AsyncClient(sys.argv[1], retries=Retries(tries=1))
+loop.run_until_complete(client.health())
+if not os.fork():
+    sys.exit()
+os.wait()
+loop.run_until_complete(client.health())
+"""
+    result = subprocess.run([sys.executable, "-c", program, embedded.url], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.filterwarnings("ignore:.*is multi-threaded, use of fork:DeprecationWarning")

@@ -176,7 +176,6 @@ FLOODS = {
     "getLiveness": Flood("GET /health/live", headers="".join(f"h{n}: xy\r\n" for n in range(98)), repeat=20),
     "getReadiness": small("GET /health/ready"),
     "getMetrics": small("GET /metrics"),
-    "getProcessMetrics": small("GET /metrics/process"),
     "getClusterMetrics": small("GET /metrics/cluster"),
     "getCaller": small("GET /whoami"),
     "getCacheStats": small("GET /cache/stats"),

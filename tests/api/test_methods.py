@@ -14,7 +14,6 @@ VOLATILE_PATHS = (
     "/health",
     "/metrics",
     "/metrics/cluster",
-    "/metrics/process",
     "/admin/cluster",
     "/admin/config",
     "/admin/queue",

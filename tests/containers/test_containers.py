@@ -41,7 +41,7 @@ def test_metrics_need_a_token(stack: Stack) -> None:
     """On some engines, all clients look like this one to NGINX. Prometheus has a token that opens nothing else."""
     token = stack.check("docker compose run --rm setup cat /secrets/prometheus/prometheus_token")
     with httpx.Client(base_url=stack.url, trust_env=False) as client:
-        assert {client.get(path).status_code for path in ("/metrics", "/metrics/cluster", "/metrics/process")} == {401}
+        assert {client.get(path).status_code for path in ("/metrics", "/metrics/cluster")} == {401}
         client.headers["Authorization"] = f"Bearer {token}"
         assert [client.get(path).status_code for path in ("/metrics", "/kv/foo")] == [200, 403]
 

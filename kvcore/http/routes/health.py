@@ -15,7 +15,7 @@ from kvcore.node.admin.cache_stats import get_read_counts
 from kvcore.node.admin.operations import Administration
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Instance, Node
-from kvcore.wire.cluster import ClusterMetrics, ProcessMetrics
+from kvcore.wire.cluster import ClusterMetrics
 from kvcore.wire.health import Alive, CacheStats, Health, NodeCacheStats, Ready
 
 __all__ = ("CacheStatsController", "ClusterMetricsController", "HealthController", "MetricsPage")
@@ -95,11 +95,6 @@ class HealthController(Controller):
     async def metrics(self, metrics_page: MetricsPage) -> Response:
         """Return the metrics in the Prometheus text format."""
         return make_response(metrics_page.render(), CONTENT_TYPE_LATEST.encode(), NO_STORE)
-
-    @endpoint("GET", "/metrics/process", operation_id="getProcessMetrics", access="token", open_if="open_metrics")
-    async def process_metrics(self, instance: Instance) -> ProcessMetrics:
-        """Return what this node or worker has counted since its start. The cluster view has the same for all."""
-        return instance.reporter.read_metrics()
 
 
 class ClusterMetricsController(Controller):

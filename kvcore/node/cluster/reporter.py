@@ -90,7 +90,7 @@ class Reporter:
         self._scheme = "http"
         self._now_s = asyncio.get_running_loop().time
         self._started_at = self._now_s()
-        self._samples = deque([self.read_metrics()], _WINDOW_SAMPLES)
+        self._samples = deque([self._read_metrics()], _WINDOW_SAMPLES)
         self._saving_since = dict.fromkeys(self.report_tiers, -math.inf)  # infinity while saving fails
 
     def set_address(self, host: str, port: int, scheme: str = "http") -> None:
@@ -103,7 +103,7 @@ class Reporter:
         """Return True if a tier has taken reports for so long that every running process has a recent one there."""
         return self._now_s() - self._saving_since[kind] > GONE_AFTER_S
 
-    def read_metrics(self) -> ProcessMetrics:
+    def _read_metrics(self) -> ProcessMetrics:
         """Return the counts since the start of this process, and its present state."""
         open_breakers = (kind for kind, tier in self._tiers.items() if tier.breaker.state is not BreakerState.CLOSED)
         return read_metrics(self._metrics, self._now_s() - self._started_at, open_breakers)
@@ -124,7 +124,7 @@ class Reporter:
                 group.create_task(self._save_periodically(tier))
             while True:
                 await asyncio.sleep(_INTERVAL_S)
-                self._samples.append(self.read_metrics())
+                self._samples.append(self._read_metrics())
 
     async def aclose(self) -> None:
         """Report that this process has stopped, after `run` was cancelled."""
@@ -172,7 +172,7 @@ class Reporter:
         )
 
     def _build_report(self, status: str, detail: str = "") -> Report:
-        recent = self.read_metrics().since(self._samples[0])
+        recent = self._read_metrics().since(self._samples[0])
         serves_cache = self._role == "node" and "cache" in self._tiers
         return Report(
             id=self.process_id,

@@ -34,7 +34,6 @@ CALLERS = {
 OPEN_PATHS = {
     "/health": "open_health",
     "/metrics": "open_metrics",
-    "/metrics/process": "open_metrics",
     "/metrics/cluster": "open_metrics",
     "/docs": "open_docs",
     "/": "open_console",
