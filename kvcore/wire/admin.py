@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, field
 
-from kvcore.model import JSON, VERSION_PATTERN, ZERO
+from kvcore.model import JSON, VERSION_PATTERN
 from kvcore.wire.batch import BatchKey
 from kvcore.wire.kv import (
     EXAMPLE_VERSION,
@@ -217,7 +217,7 @@ class RestoreEntry(EmbeddedValue, frozen=True, forbid_unknown_fields=True):
         str,
         Meta(
             description="The version that the key had.",
-            pattern=rf"^(?!{ZERO}){VERSION_PATTERN}\Z",
+            pattern=rf"^(?!0+\Z){VERSION_PATTERN}\Z",
             extra_json_schema={"pattern": f"^{ISSUED_VERSION_PATTERN}$"},
             examples=[EXAMPLE_VERSION],
         ),

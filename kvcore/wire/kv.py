@@ -60,8 +60,9 @@ T = TypeVar("T")
 
 MERGE_PATCH: Final = "application/merge-patch+json"
 EXAMPLE_VERSION: Final = "019ab3f2c4d80000a1b2c3d4"
-ISSUED_VERSION_PATTERN: Final = "(0[1-9a-f]|[1-9a-f][0-9a-f])[0-9a-f]{22}([0-9a-f]{24})?"
-"""The pattern of the versions that nodes create. They begin with a time, and 00 would be before 2005."""
+_TIMESTAMP_PATTERN: Final = "(0[1-9a-f]|[1-9a-f][0-9a-f])[0-9a-f]{22}"  # 00 would be a time before 2005
+ISSUED_VERSION_PATTERN: Final = f"({_TIMESTAMP_PATTERN}([0-9a-f]{{24}})?|0{{24}}{_TIMESTAMP_PATTERN})"
+"""The versions that nodes create. If a conditional write or an increment creates a key, the first timestamp is zero."""
 
 Key = Annotated[
     str,

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import httpx
 import pytest
 
+from kvcore.wire.kv import ISSUED_VERSION_PATTERN
 from tests.api.calls import STORED, Endpoint, delete, get, make_client, metric, parse_problem, put
 from tests.support.poison_node import PoisonNode
 
@@ -41,13 +43,21 @@ def test_a_restored_entry_is_unchanged(client: httpx.Client, key: str) -> None:
 
 def test_a_listing_can_be_restored_as_it_is(client: httpx.Client, key: str) -> None:
     """The items of a listing with values are valid entries, and restoring them changes nothing."""
-    put(client, f"{key}/json", [1], ttl=1000)
+    put(client, f"{key}/json", [1], {"If-None-Match": "*"}, ttl=1000)  # its version can begin with 24 zeros
     client.put(f"/kv/{key}/raw", content=b"\xff", params=STORED)
     listing = {"prefix": f"{key}/", "values": "true"}
     items = client.get("/keys", params=listing).json()["data"]
     entries = [{name: value for name, value in item.items() if name != "size"} for item in items]
     assert restore(client, *entries) == ["restored"] * 2
     assert client.get("/keys", params=listing).json()["data"] == items
+
+
+def test_a_key_that_a_condition_created_can_be_restored(client: httpx.Client, key: str) -> None:
+    """Its first timestamp is zero. The API description must allow the version too, because generated clients check."""
+    version = "0" * 24 + OLD_VERSION
+    assert restore(client, {"key": key, "version": version, "value": 1}) == ["restored"]
+    assert get(client, key).headers["etag"] == f'"{version}"'
+    assert re.fullmatch(ISSUED_VERSION_PATTERN, version)
 
 
 def test_a_restore_undoes_nothing_that_is_newer(client: httpx.Client, key: str) -> None:
