@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import BackendFactory, Capability, Diagnosis, PoolStats, Status, require
+from kvcore.backends.wrapper import StoreWrapper
 from kvcore.errors import SettingsError, UnavailableError
 
 __all__ = ("BackendConformance",)
@@ -224,8 +225,10 @@ class BackendConformance:
             await backend.ping()
 
 
-def _is_default(method: object) -> bool:
+def _is_default(method: Any) -> bool:
     """Return True if a backend has not overridden a method of `Status`. It then claims to know nothing."""
+    while getattr(method, "__func__", None) in (StoreWrapper.pool, StoreWrapper.servers):  # these only forward
+        method = getattr(method.__self__.inner, method.__name__)
     return getattr(method, "__func__", None) in (Status.pool, Status.servers)
 
 

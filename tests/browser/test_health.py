@@ -44,7 +44,7 @@ def test_an_outage_is_shown_without_a_reload(
         with outage(database):
             expect(console.status).to_have_text(status)
             expect(console.get_property("Status", parent=store)).to_have_text("down")
-            expect(store).to_contain_text("another program is using the database")
+            expect(store).to_contain_text("another program holds a lock on the database")
             expect(console.get_property("Status", parent=cache)).to_have_text("up")
             expect(store).to_contain_text("Writes fail.")  # a queue in memory takes no writes for a durable store
         expect(console.status).to_have_text("Healthy")
