@@ -1,7 +1,6 @@
 """A FastAPI application with sessions, a rate limit and feature flags in kvcore. See docs/use/fastapi.md."""
 
 import math
-import os
 import secrets
 import time
 from collections.abc import AsyncIterator
@@ -22,8 +21,7 @@ LOGINS_PER_MINUTE = 5
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, AsyncClient]]:
     """Open one client for all requests. Only flags use its near cache, because a logout must take effect at once."""
-    url, token = os.environ.get("KVCORE_URL", "http://127.0.0.1:8000"), os.environ.get("KVCORE_TOKEN")
-    async with AsyncClient(url, token=token, cache_prefixes=["shop/flags/"]) as client:
+    async with AsyncClient(cache_prefixes=["shop/flags/"]) as client:  # reads KVCORE_URL and KVCORE_TOKEN
         yield {"kvcore": client}
 
 
