@@ -152,7 +152,7 @@ async def test_scopes_and_prefixes(mode: Mode) -> None:
 @pytest.mark.parametrize("kind", ["node", "worker"])
 async def test_what_needs_no_token(mode: Mode, kind: str) -> None:
     """Each setting closes its own paths, on a worker too. The mode "none" ignores them."""
-    paths = list(OPEN_PATHS)[: 3 if kind == "worker" else None]
+    paths = ["/health", "/metrics"] if kind == "worker" else list(OPEN_PATHS)
     for closed in (None, *set(OPEN_PATHS.values())):
         async with serve(kind, mode.settings | ({f"auth.{closed}": "false"} if closed else {})) as client:
             for path in paths:
