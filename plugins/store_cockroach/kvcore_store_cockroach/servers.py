@@ -239,10 +239,10 @@ async def identify(connection: Connection) -> None:
         psycopg.Error: This version cannot use the schema.
     """
     await check(connection)
-    ((token, accepted_at_ms, replaced_by),) = await connection.run("identity", prepare=False)
-    # A dump copies the token, so the id also includes the cluster, the database and the schema. A copy then counts as
+    ((seed, accepted_at_ms, replaced_by),) = await connection.run("identity", prepare=False)
+    # A dump copies the seed, so the id also includes the cluster, the database and the schema. A copy then counts as
     # another store, unless it is restored in the place of the original.
-    store_id = derive_store_id(token, connection.system_id, connection.database, connection.schema)
+    store_id = derive_store_id(seed, connection.system_id, connection.database, connection.schema)
     connection.identity = StoreIdentity(store_id, accepted_at_ms, connection.timeline)
     connection.replaced_by = replaced_by if replaced_by.startswith(store_id) else ""
 

@@ -44,14 +44,14 @@ _MAX_LOGGED_CHARACTERS: Final = 2000
 class BackupSchedule:
     """Keeps the newest backups of a database in `settings.backup_folder`, and reports their age through `context`."""
 
-    def __init__(self, settings: SqliteSettings, token: int, context: PluginContext) -> None:
+    def __init__(self, settings: SqliteSettings, seed: int, context: PluginContext) -> None:
         from prometheus_client import Gauge  # noqa: PLC0415 - the child process does not need it
 
         self._settings, self._context = settings, context
         self._database, self._folder = Path(settings.path).resolve(), Path(settings.backup_folder).absolute()
-        # If the database is lost, the node starts with an empty one. The new database has another token, so its backups
-        # never displace the backups of the lost database.
-        self._prefix = f"{Path(settings.path).stem}-{token & 0xFFFFFFFF:08x}-"
+        # If the database is lost, the node starts with an empty one. Each database has its own random seed, so the new
+        # backups never displace the backups of the lost database.
+        self._prefix = f"{Path(settings.path).stem}-{seed & 0xFFFFFFFF:08x}-"
         self._newest_at = -math.inf
         description = "The age of the newest checked backup. Infinite if there is none."
         Gauge(AGE_METRIC, description, registry=context.metrics).set_function(self._age_s)

@@ -11,7 +11,7 @@ from kvcore.plugin import StoreIdentity, derive_store_id, may_use_schema, read_o
 from kvcore_store_sqlite.locking import path_error
 from kvcore_store_sqlite.sql import migrations
 
-__all__ = ("migrate_schema", "read_identity", "read_token", "schema_version")
+__all__ = ("migrate_schema", "read_identity", "read_seed", "schema_version")
 
 _APPLICATION_ID: Final = 0x6B766372
 
@@ -48,11 +48,11 @@ def migrate_schema(connection: apsw.Connection, version: int) -> None:
                 connection.pragma("user_version", number)
 
 
-def read_token(connection: apsw.Connection) -> int:
+def read_seed(connection: apsw.Connection) -> int:
     """Return the random number that a database got when it was created. Its backups have the same number."""
-    return int(connection.execute("SELECT token FROM kvcore_store").get)
+    return int(connection.execute("SELECT seed FROM kvcore_store").get)
 
 
 def read_identity(connection: apsw.Connection) -> StoreIdentity:
     """Return the identity of a database. The path is part of it, so a copy of the file counts as another store."""
-    return StoreIdentity(derive_store_id(read_token(connection), connection.filename))
+    return StoreIdentity(derive_store_id(read_seed(connection), connection.filename))

@@ -61,7 +61,7 @@ from kvcore_store_sqlite.checksums import verify_metadata
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.fences import find_fences
-from kvcore_store_sqlite.schema import read_identity, read_token
+from kvcore_store_sqlite.schema import read_identity, read_seed
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import statement
@@ -139,10 +139,10 @@ class SqliteStore(Store, Status):
         """
         self._writer.lock_timeout_s = _LOCK_SHARE * deadline_s
 
-    def read_token(self) -> int:
+    def read_seed(self) -> int:
         """Return the random number that tells this database apart from others."""
         with translate_errors(unavailable("not-applied")):
-            return read_token(self._reader)
+            return read_seed(self._reader)
 
     def warnings(self) -> Sequence[str]:
         """Return a warning while checkpoints fail."""

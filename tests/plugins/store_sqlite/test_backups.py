@@ -23,8 +23,8 @@ pytestmark = pytest.mark.slow
 def add_backup(path: Path, age: timedelta) -> Path:
     """Add a file with the name that a backup of this database would have at this age."""
     with closing(apsw.Connection(str(path))) as connection:
-        token = connection.execute("SELECT token FROM kvcore_store").get
-    file = path.with_name("backups") / f"kv-{token & 0xFFFFFFFF:08x}-{datetime.now(UTC) - age:%Y%m%dT%H%M%SZ}.db"
+        seed = connection.execute("SELECT seed FROM kvcore_store").get
+    file = path.with_name("backups") / f"kv-{seed & 0xFFFFFFFF:08x}-{datetime.now(UTC) - age:%Y%m%dT%H%M%SZ}.db"
     file.parent.mkdir(exist_ok=True)
     file.touch()
     return file
@@ -78,13 +78,14 @@ def test_only_a_good_backup_displaces_an_old_one(path: Path) -> None:
 def test_the_backups_of_a_lost_database_stay(path: Path) -> None:
     """A node that finds no database starts with an empty one, whose backups must not displace the only copy."""
     asyncio.run(fill(path, 3))
-    old = add_backup(path, timedelta(minutes=20))
+    folder = path.with_name("backups")
+    settings = {"path": str(path), "backup_folder": str(folder), "backups_kept": "1"}
+    settings = {f"store.sqlite.{name}": value for name, value in settings.items()}
+    with running_node(settings) as node, make_client(node) as client:
+        wait_until(partial(has_recent_backup, client), timeout_s=30, what="a backup")
+    (old,) = folder.iterdir()
     for file in path.parent.glob("kv.db*"):
         file.unlink()
-    settings = {"path": str(path), "backup_folder": str(old.parent), "backup_interval_s": "60", "backups_kept": "1"}
-    with (
-        running_node({f"store.sqlite.{name}": value for name, value in settings.items()}) as node,
-        make_client(node) as client,
-    ):
-        wait_until(partial(has_recent_backup, client), timeout_s=30, what="a backup")
-    assert old.exists()
+    with running_node(settings | {"store.sqlite.backup_interval_s": "1"}) as node:
+        wait_until(lambda: any("wrote and checked" in line for line in node.lines), timeout_s=30, what="a new backup")
+    assert "restored 3 keys" in run("restore", old, "--path", path).stdout

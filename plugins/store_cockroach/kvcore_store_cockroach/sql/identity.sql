@@ -1,3 +1,3 @@
-SELECT token, accepted_at_ms, replaced_by
+SELECT seed, accepted_at_ms, replaced_by
 FROM kvcore_store
 WHERE id = 0;

@@ -59,12 +59,12 @@ CREATE TABLE {if_not_exists} kvcore_fences (
 CREATE TABLE {if_not_exists} kvcore_store (
     id INT8 CONSTRAINT kvcore_store_pkey PRIMARY KEY,
     horizon {text} NOT NULL, -- the purge horizon: no removed tombstone or fence had a higher timestamp
-    token TEXT NOT NULL, -- a random value from which the store's id is derived
+    seed TEXT NOT NULL, -- a random value from which the store's id is derived
     accepted_at_ms INT8 NOT NULL DEFAULT 0, -- the time of the last `kvctl store accept`, in Unix milliseconds
     replaced_by {text} NOT NULL DEFAULT '' -- in a former primary: the identity of the server that has replaced it
 );
 
-INSERT INTO kvcore_store (id, horizon, token)
+INSERT INTO kvcore_store (id, horizon, seed)
 VALUES (0, '000000000000000000000000', gen_random_uuid()::text)
 ON CONFLICT (id) DO NOTHING;
 

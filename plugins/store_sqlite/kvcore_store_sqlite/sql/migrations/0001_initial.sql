@@ -109,8 +109,8 @@ CREATE TABLE kvcore_changes (
 -- The state of the whole store, in a single row.
 -- epoch: a random number. Restoring a backup replaces it, so that older cursors of the change log expire.
 -- horizon: the purge horizon, which is the highest timestamp of all tombstones and fences that were removed.
--- token: a random number that never changes. The store's id is derived from it.
-CREATE TABLE kvcore_store (epoch INTEGER NOT NULL, horizon TEXT NOT NULL, token INTEGER NOT NULL) STRICT;
+-- seed: a random number that never changes. The store's id is derived from it.
+CREATE TABLE kvcore_store (epoch INTEGER NOT NULL, horizon TEXT NOT NULL, seed INTEGER NOT NULL) STRICT;
 INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000', random());
 
 -- The prefix fences: one row for each recent deletion by prefix. They stop older writes that were still queued.
