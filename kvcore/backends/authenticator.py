@@ -41,7 +41,7 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
             ForbiddenError: the grant does not allow the access.
         """
         if scope not in self.scopes or not key.startswith(self.prefixes):
-            raise ForbiddenError(_FORBIDDEN_MESSAGE)
+            raise self._build_refusal()
         if scope == "write" and "admin" not in self.scopes and key.startswith(SYSTEM_PREFIX):
             raise ForbiddenError(f"writing a key under {SYSTEM_PREFIX} also needs the scope admin")
 
@@ -68,10 +68,14 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
             ForbiddenError: the grant does not have the scope.
         """
         if scope not in self.scopes:
-            raise ForbiddenError(_FORBIDDEN_MESSAGE)
+            raise self._build_refusal()
 
+    def _build_refusal(self) -> ForbiddenError:
+        # The message depends only on the grant, so it reveals nothing about the keys or the paths that exist.
+        scopes = ", ".join(sorted(self.scopes)) or "none"
+        keys = "all" if "" in self.prefixes else "only the prefixes that GET /whoami lists"
+        return ForbiddenError(f"the token does not allow this (its scopes: {scopes}; its keys: {keys})")
 
-_FORBIDDEN_MESSAGE: Final = "the token does not allow this: use one with the required scope and key prefix"
 
 UNRESTRICTED: Final = Grant("anybody", frozenset(("read", "write", "admin")))
 """The grant of all requests if the node asks for no tokens."""

@@ -119,6 +119,12 @@ def test_a_token_allows_what_its_scopes_and_prefixes_say(
     )
 
 
+def test_a_refusal_says_what_the_token_allows(auth_node: AuthNode) -> None:
+    """The caller can tell a missing scope from a key outside its prefixes."""
+    for name, text in {"reader": "scopes: read; its keys: all", "a-both": "read, write; its keys: only"}.items():
+        assert text in auth_node.request(auth_node.tokens[name], "PUT", "/kv/b/1", "1").json()["detail"]
+
+
 def test_a_token_can_ask_what_it_allows(auth_node: AuthNode) -> None:
     """That needs no particular scope or prefix, but it needs a token."""
     for name, (scopes, prefixes) in TOKENS.items():
