@@ -20,7 +20,7 @@ from kvcore.registry import PluginRegistry
 __all__ = ("TierFindings", "clock_findings", "examine")
 
 _TIMEOUT_S: Final = 20.0
-SKEW_WARNING_MS: Final = 1000
+_SKEW_WARNING_MS: Final = 1000
 
 
 class TierFindings(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,19 +71,17 @@ async def _examine_tier(resolved: ResolvedSettings, plugins: PluginRegistry, kin
     )
 
 
-def clock_findings(
-    ahead_ms: Mapping[str, int], max_ahead_ms: int, *, warning_ms: int = SKEW_WARNING_MS
-) -> list[Finding]:
+def clock_findings(ahead_ms: Mapping[str, int], max_ahead_ms: int) -> list[Finding]:
     """Return a finding about the clocks, given how far each named server's clock is ahead of this machine's.
 
-    A difference of `warning_ms` is a warning. A difference of `max_ahead_ms` (`clock.max_ahead_s`) is an error.
+    A difference of `_SKEW_WARNING_MS` is a warning. A difference of `max_ahead_ms` (`clock.max_ahead_s`) is an error.
     """
-    skewed = {name: ms for name, ms in ahead_ms.items() if abs(ms) >= warning_ms}
+    skewed = {name: ms for name, ms in ahead_ms.items() if abs(ms) >= _SKEW_WARNING_MS}
     if not ahead_ms:
         return []
     if not skewed:
         servers = ", ".join(sorted(ahead_ms))
-        summary = f"this machine's clock is within {warning_ms} ms of those of {servers}"
+        summary = f"this machine's clock is within {_SKEW_WARNING_MS} ms of those of {servers}"
         return [Finding(level="ok", subject="clock", summary=summary)]
     is_local_skew = len(ahead_ms) > 1 and len(skewed) == len(ahead_ms) and len({ms > 0 for ms in skewed.values()}) == 1
     return [

@@ -60,7 +60,6 @@ class TokenAuthenticator:
         *,
         on_error: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.time,
-        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         """Read the token file, if there is one. `on_error` is called if the file later changes and cannot be read.
 
@@ -69,11 +68,7 @@ class TokenAuthenticator:
         """
         static_tokens = tuple(configured)
         self._clock = clock
-        self._file = (
-            None
-            if file is None
-            else ReloadedFile(file, _make_parser(static_tokens, file), on_error=on_error, clock=monotonic)
-        )
+        self._file = None if file is None else ReloadedFile(file, _make_parser(static_tokens, file), on_error=on_error)
         self._table: _Table = _index_by_digest(static_tokens)
         if not (self._table if self._file is None else self._file.content()):
             raise SettingsError("auth: there are no tokens; create one with kvctl token create")
