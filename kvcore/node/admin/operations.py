@@ -143,11 +143,9 @@ class Administration:
         if self._checks is not None:  # these writes passed the checks once, but the rules may have changed
             wanted, now = set(ids), now_ms()
             found = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
-            refusals = self._checks.find_refusals(
-                ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now) for letter in found
-            )
-            for letter, refusal in zip(found, refusals, strict=True):
-                if refusal is not None:
+            for letter in found:
+                write = ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now)
+                if refusal := self._checks.find_refusal(write):
                     raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
             ids = [letter.id for letter in found]
         return await queue.guarded("replay", backend.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)

@@ -98,14 +98,10 @@ class ChangeLogReader:
 
     def __init__(self, store: Tier[Store], deadline_s: float = DEADLINE_S) -> None:
         log = cast("ChangeLog", store.backend)
-        self._watermarks = store.guarded("log_watermarks", log.log_watermarks, deadline_s=deadline_s)
+        self.watermarks = store.guarded("log_watermarks", log.log_watermarks, deadline_s=deadline_s)
         self._headers = store.guarded("log_headers", log.log_headers, results_for="all", deadline_s=deadline_s)
         self._records = store.guarded("log_records", log.log_records, results_for="all", deadline_s=deadline_s)
         self._trim = store.guarded("trim_log", log.trim_log, deadline_s=deadline_s)
-
-    async def watermarks(self) -> HighWatermarks:
-        """Return the current high watermarks."""
-        return await self._watermarks()
 
     async def position(self, watermarks: HighWatermarks) -> Position:
         """Return the position at the high watermarks."""

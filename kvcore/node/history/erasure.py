@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from kvcore.backends import Capability, KeyRange, require
-from kvcore.errors import KvcoreError, UnreadableValueError
+from kvcore.errors import UnreadableValueError, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.history.rows import (
     DELETIONS,
@@ -70,14 +70,12 @@ class Eraser:
         require(self._store.backend, Capability.LISTING)
         loop, erased = asyncio.get_running_loop(), 0
         deadline_at = loop.time() + _REQUEST_S
-        try:
+        with outcome_unknown_if(may_have_applied=True):
             async with aclosing(self._steps(text, is_prefix, RESERVED_PREFIX + (after or ""))) as steps:
                 async for count, last_name in steps:
                     erased += count
                     if loop.time() > deadline_at:
                         return erased, last_name.removeprefix(RESERVED_PREFIX)
-        except KvcoreError as error:
-            raise error.with_outcome("unknown") from error.__cause__
         self._size.measure_soon()
         return erased, None
 

@@ -6,7 +6,7 @@ The call of `Store.apply` itself is in `kvcore.node.tiers.poison.isolated_apply`
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -17,15 +17,14 @@ from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.logs import log_fields
 from kvcore.node.metrics.families import WriteMetrics
+from kvcore.node.tiers.poison import BulkCall
 
-__all__ = ("ApplyFunction", "WriteObserver", "apply_all", "mutation_log_fields")
+__all__ = ("WriteObserver", "apply_all", "mutation_log_fields")
 
 logger = logging.getLogger(__name__)
 
-ApplyFunction = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult]]]
 
-
-async def apply_all(apply: ApplyFunction, mutations: Sequence[Mutation]) -> list[ApplyResult]:
+async def apply_all(apply: BulkCall[Mutation, ApplyResult], mutations: Sequence[Mutation]) -> list[ApplyResult]:
     """Apply mutations that may share keys, and return one result for each. A store takes each key once in a call.
 
     If a key has several mutations in a row, only the newest is sent, because it would overwrite the others at once.

@@ -14,9 +14,9 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.poison import isolated_apply
+from kvcore.node.tiers.poison import BulkCall, isolated_apply
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.writes.apply import ApplyFunction, WriteObserver, apply_all
+from kvcore.node.writes.apply import WriteObserver, apply_all
 
 __all__ = ("DirectWriter",)
 
@@ -64,7 +64,7 @@ class DirectWriter:
         return (self._large_batcher if is_large else self._batcher).many(writes, deadline_at, requesters)
 
     async def _apply_batch(
-        self, apply: ApplyFunction, writes: Sequence[Mutation]
+        self, apply: BulkCall[Mutation, ApplyResult], writes: Sequence[Mutation]
     ) -> Sequence[ApplyResult | KvcoreError]:
         """Apply a batch, and refresh the cache. If the disk is full, apply the deletes alone: they free space."""
         try:
