@@ -20,7 +20,7 @@ from kvcore.wire.health import Alive, CacheStats, Health, NodeCacheStats, Ready
 
 __all__ = ("CacheStatsController", "ClusterMetricsController", "HealthController", "MetricsPage")
 
-_RETRY_AFTER: Final = b"retry-after: 1\r\n"
+_RETRY_HEADERS: Final = b"retry-after: 1\r\n" + NO_STORE
 _SCRAPES_PER_S: Final = 10.0
 _SCRAPE_BURST: Final = 20
 
@@ -80,13 +80,11 @@ class HealthController(Controller):
             # This route needs no token, and the reason may name servers and users.
             is_public = instance.authenticator is None or instance.settings.auth.open_health
             reason = instance.start_problem if is_public else "this process has not reached its store: see its log"
-            return problem("unavailable", reason, _RETRY_AFTER + NO_STORE, outcome="not-applied")
+            return problem("unavailable", reason, _RETRY_HEADERS, outcome="not-applied")
         if instance.phase != "ready":
-            return problem(
-                "draining", f"this process is {instance.phase}", _RETRY_AFTER + NO_STORE, outcome="not-applied"
-            )
+            return problem("draining", f"this process is {instance.phase}", _RETRY_HEADERS, outcome="not-applied")
         if error := await instance.store_error():
-            return problem("unavailable", error, _RETRY_AFTER + NO_STORE, outcome="not-applied")
+            return problem("unavailable", error, _RETRY_HEADERS, outcome="not-applied")
         return Ready()
 
     @endpoint(

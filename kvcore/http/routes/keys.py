@@ -14,7 +14,7 @@ from litestar import Controller
 from kvcore.backends import KeyMetadata, KeyRange, ScanPage
 from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import KvcoreError, OverloadedError, ResponseTooLargeError
+from kvcore.errors import OverloadedError, ResponseTooLargeError, unwrap
 from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
@@ -145,13 +145,10 @@ def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanP
 async def _build_items(service: KeyValueService, query: ListQuery, items: Sequence[KeyMetadata]) -> list[ListedKey]:
     if query.values:
         return await _read_items_with_values(service, items)
-    return [_build_item(metadata) for metadata in items]
-
-
-def _build_item(metadata: KeyMetadata) -> ListedKey:
-    return ListedKey(
-        metadata.key, metadata.version, metadata.size_bytes, metadata.media_type, to_datetime(metadata.expires_at_ms)
-    )
+    return [
+        ListedKey(item.key, item.version, item.size_bytes, item.media_type, to_datetime(item.expires_at_ms))
+        for item in items
+    ]
 
 
 async def _read_items_with_values(service: KeyValueService, listed: Sequence[KeyMetadata]) -> list[ListedKey]:
@@ -162,9 +159,7 @@ async def _read_items_with_values(service: KeyValueService, listed: Sequence[Key
     for key, result in zip(keys, results, strict=True):
         if isinstance(result, ResponseTooLargeError):
             raise OverloadedError("the values have grown while they were listed: try again")
-        if isinstance(result, KvcoreError):
-            raise result
-        if (entry := result.entry) is not None:
+        if (entry := unwrap(result).entry) is not None:
             size, expires_at = len(entry.value or b""), to_datetime(entry.expires_at_ms)
             value = embed_value(entry.value or b"", as_json=entry.media_type == JSON)
             items.append(ListedKey(key, entry.version, size, entry.media_type, expires_at, **value))
