@@ -15,10 +15,10 @@
     │   ├── WrongTypeError          the value is not a counter, or not JSON
     │   ├── CounterOverflowError    the result does not fit into 64 bits
     │   ├── IdempotencyKeyReusedError  another request has used this idempotency key
-    │   ├── RefusedByPluginError            a plugin refuses this write
+    │   ├── RefusedByPluginError    a plugin refuses this write
     │   ├── NotInHistoryError       the version or the deletion is not kept
     │   ├── HistoryFullError        a deletion cannot keep its values: delete without undo
-    │   ├── RejectedByStoreError           the store refuses this write
+    │   ├── RejectedByStoreError    the store refuses this write
     │   └── UnsupportedError        the backend does not have the capability
     ├── AccessError                 use another token
     │   ├── UnauthenticatedError    there is no valid token

@@ -14,9 +14,11 @@ __all__ = ("add_large_value_defaults", "build_limits")
 _OPERATION_BYTES: Final = 1 << 20
 """The size of an operation of a batch without its value. JSON needs up to 384 KiB for a key."""
 _BUFFERED_VALUES: Final = 16
-"""Bodies share half of the budget, and a write needs its value twice. So four of them run at once."""
+"""Bodies may use half of the memory budget, and a write holds its value twice, so four large writes run at once."""
 _MAX_FACTOR: Final = 16
-"""For 64 MiB. With longer deadlines, the store's would not end before `worker.deadline_s` and the database's own."""
+"""Deadlines stop growing at values of 64 MiB, so that a call to the store ends before `worker.deadline_s` and before
+the timeout of the database.
+"""
 
 
 def add_large_value_defaults(tree: dict[str, Any], sources: dict[str, str]) -> None:
@@ -25,7 +27,7 @@ def add_large_value_defaults(tree: dict[str, Any], sources: dict[str, str]) -> N
     value_bytes = tree.get("limits", {}).get("max_value_bytes", limits.max_value_bytes)
     if value_bytes <= LARGE_VALUE_BYTES:
         return
-    # A read does not know its size in advance, and small calls wait behind large ones. So all calls get the time.
+    # All deadlines grow, because a read does not know its size in advance, and small calls wait behind large calls.
     factor = min(value_bytes / LARGE_VALUE_BYTES, _MAX_FACTOR)
     base64_bytes = (value_bytes + 2) // 3 * 4
     defaults = {
@@ -34,7 +36,7 @@ def add_large_value_defaults(tree: dict[str, Any], sources: dict[str, str]) -> N
         ("limits", "read_deadline_s"): round(factor * limits.read_deadline_s, 2),
         ("limits", "write_deadline_s"): round(factor * limits.write_deadline_s, 2),
         ("store", "deadline_s"): round(factor * StoreSettings(backend="").deadline_s, 2),
-        # The cache has no large values, but copying one delays the event loop, and so its replies.
+        # The cache holds no large values, but its replies are read late while the event loop copies a large value.
         ("cache", "deadline_s"): round(factor * CacheSettings(backend="").deadline_s, 2),
     }
     for (table, name), value in defaults.items():

@@ -16,7 +16,7 @@ __all__ = ("FileSecret",)
 
 _CREDENTIALS: Final = re.compile(r"(?<=://)[^/@]*@|(?<=[?&])(?:user|username|password)=[^&]*")
 _VALID_CREDENTIALS: Final = re.compile(r"(?:[\w.~!$&'()*+,;=:-]|%(?!00)[0-9A-Fa-f]{2})*@?", re.ASCII)
-"""What RFC 3986 allows, and so every driver takes."""
+"""Matches the users and passwords that RFC 3986 allows in a URL. Every driver accepts these."""
 
 
 class FileSecret(Secret):
@@ -50,9 +50,9 @@ def _read_text(setting: str, file: str, source: str) -> str:
     try:
         text = decode_text(Path(file).read_bytes())
     except (OSError, ValueError) as error:
-        # Unless it names a folder that exists, the value may be the secret itself.
+        # Show the path only if its folder exists, because the operator may have given the secret in place of a path.
         folder = file.rpartition("/")[0]
-        display = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - this one never raises
+        display = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - unlike Path.is_dir, it never raises
         reason = error.strerror if isinstance(error, OSError) else "it is not text"
         raise SettingsError(f"{setting}: the file{display} cannot be read: {reason} (from {source})") from None
     return text.removesuffix("\n").removesuffix("\r")

@@ -80,7 +80,7 @@ def convert_values(
                 f"{content}, by {source}",
             )
         register_secrets(content)
-        if content != {} or path[0] == "plugins":  # there, an empty table turns a plugin on, or is a value
+        if content != {} or path[0] == "plugins":  # in [plugins], an empty table enables a plugin or is a value
             _put(tree, path, content)
         sources[".".join(_get_setting_path(schema, path))] = source
     return tree, sources
@@ -146,7 +146,7 @@ def _may_contain_secret(type_: Any) -> bool:
 
 def _suggest_setting(schema: dict[str, Any], path: SettingPath, name: str, table: dict[str, Any]) -> str:
     """Return a hint for an unknown setting."""
-    if candidates := _find_by_suffix("_".join(path), schema):  # of KVCORE_HTTP_PORT, or KVCORE_PORT
+    if candidates := _find_by_suffix("_".join(path), schema):  # for a mistake such as KVCORE_HTTP_PORT
         return f"did you mean {' or '.join(candidates[:3])}?"
     if similar := difflib.get_close_matches(name, table, n=1):
         return f"did you mean {similar[0]!r}?"

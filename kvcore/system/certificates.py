@@ -80,7 +80,7 @@ def _explain_ca_errors(ca_file: str) -> Iterator[None]:
 
 
 def _check_readable(kind: str, file: str) -> None:
-    """Raise an error that names the file. That of OpenSSL does not."""
+    """Raise an error that names the file if it cannot be read, because the error of OpenSSL lacks the name."""
     if "-----BEGIN" in file:  # the message must not repeat a key
         raise SettingsError(f"give the path of the {kind} file, not its content")
     try:

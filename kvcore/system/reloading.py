@@ -22,7 +22,7 @@ _in_use: Final[WeakSet[ReloadedFiles[Any]]] = WeakSet()
 
 
 class ReloadedFiles(Generic[T]):
-    """What `load` makes of some files, such as a TLS context.
+    """Holds the object that `load` builds from some files, such as a TLS context.
 
     `content` checks the files at most once a second. If one is missing or broken, the old content stays valid,
     `on_error` is called, and the log says why. The files should be small and on a local disk, since they are read in
@@ -84,7 +84,7 @@ class ReloadedFiles(Generic[T]):
 
 
 class ReloadedFile(ReloadedFiles[T]):
-    """What `parse` makes of the bytes of one file."""
+    """Holds the object that `parse` builds from the bytes of one file."""
 
     def __init__(
         self,

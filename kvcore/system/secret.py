@@ -35,11 +35,11 @@ _PARAMETER: Final = re.compile(
 )
 """A password in a query, a connection string or JSON."""
 _URL_IN_MESSAGE: Final = re.compile(r"://[^\s:/\[]{0,200}:(?=.)|(?:redis|valkey)s?://(?=[^:]+$)", re.IGNORECASE)
-"""What precedes the password, in a word that is cut at its last @."""
+"""Matches the part of a URL before its password. The text must end before the last @ of the URL."""
 _UP_TO_AT: Final = re.compile(r"(?<!\S)\S+(?=@)")
 _PASSWORD_ONLY: Final = re.compile(r"(?:redis|valkey)s?://([^:]+)@", re.IGNORECASE)
 _URL_IN_INPUT: Final = re.compile(r"""(?:://?|^|[="'])[\w.%@+$-]*:(?!//)(?!\d+/[^@]*\?\w+=)(.+)@""", re.DOTALL)
-"""In a single value, the scheme may be missing, and the password may have any character."""
+"""Finds the password in a setting or flag. The scheme may be missing, and the password may have any character."""
 _WEB_PATH: Final = re.compile(r"https?://[^/?]+[/?]+(\S+)", re.IGNORECASE)
 """The part of a secret URL that has its token, as in the address of a webhook."""
 _QUERY: Final = re.compile(r"@[^@]*\?\w+=.*", re.DOTALL)
@@ -115,7 +115,7 @@ def register_secrets(value: object) -> None:
         if url := _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text):
             password = _QUERY.sub("", url[1])
             _register_password(password)
-            # A parser takes what surrounds a delimiter for the host, the port or the database.
+            # A driver may split the password at a delimiter, and quote a part as the host, the port or the database.
             if re.search(r"[@/?#\[\]\s]", password):
                 for part in re.findall(r"[^@/?#\[\]\s:,&=]{3,}", password):
                     _hide(part)

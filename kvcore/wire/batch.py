@@ -42,7 +42,7 @@ BatchKey = Annotated[
         description="The key: 1 to 65,536 bytes of UTF-8 without NUL. Outside a transaction, only increments can share a key."
     ),
 ]
-"""It has no pattern: an invalid key fails alone, not the whole request."""
+"""This type has no pattern, because an invalid key must fail only its own operation, and not the whole request."""
 IfMatch = Annotated[
     Annotated[str, Meta(extra_json_schema={"pattern": rf"^(\*|{ISSUED_VERSION_PATTERN})$"})] | None,
     Meta(description="A version: the key must have it. `*`: the key must exist."),

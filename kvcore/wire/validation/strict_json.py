@@ -54,7 +54,7 @@ _CONTINUED: Final = secrets.token_hex(16)
 _GC_PAUSE_MIN_BYTES: Final = 4096
 """A larger body can have enough objects to start the garbage collector."""
 _SEARCH_MIN_BYTES: Final = 16 << 10
-"""`count` looks at each byte, and `find` at many at once. In a larger body, dozens of searches take less time."""
+"""From this size on, dozens of calls of `find` are faster than one `count`, which looks at each byte separately."""
 _OVERFLOW_DIGITS: Final = 309
 """The number of digits of the smallest integer that does not fit into a double."""
 _LONG_DIGIT_RUN: Final = b"0" * (_OVERFLOW_DIGITS - 99)  # an exponent of two digits can add the rest
@@ -131,7 +131,7 @@ def decode_unchecked(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
 
 
 def check_depth(body: bytes, max_depth: int) -> None:
-    """Check the depth of a JSON document. A large one must be valid. The decoder finds the errors in others.
+    """Check the depth of a JSON document. A large document must be valid JSON, because it is split into pieces.
 
     Raises:
         InvalidRequestError: the document has more levels.
@@ -146,7 +146,7 @@ def check_depth(body: bytes, max_depth: int) -> None:
 
 
 def _check_depth_at_once(body: bytes, max_depth: int) -> None:
-    """Each pass removes the innermost pairs of brackets, as long as that is faster than counting."""
+    """Check the depth. Remove the innermost brackets while that is faster than counting, then count the rest."""
     brackets, removed_levels = _extract_brackets(body, _BRACES_TO_BRACKETS), 0
     while len(reduced := brackets.replace(b"[]", b"")) < len(brackets) * 0.75:
         brackets, removed_levels = reduced, removed_levels + 1
@@ -185,9 +185,8 @@ def _check_content_at_once(body: bytes, full_body: bytes) -> None:
     if body.startswith(b'"'):
         return  # a string has no members and no numbers
     normalized = body.translate(_NORMALIZE_NUMBERS)
-    has_large_exponent = (
-        normalized.find(b"e000") >= 0 or normalized.find(b"e-000") >= 0
-    )  # as in all numbers near the limits of a double
+    # Numbers near the limits of a double have an exponent of three digits.
+    has_large_exponent = normalized.find(b"e000") >= 0 or normalized.find(b"e-000") >= 0
     has_many_digits = normalized.find(_LONG_DIGIT_RUN) >= 0  # also for digits in a string
     if not (has_large_exponent or has_many_digits) and _count_up_to(body, b":", 2) < 2:
         return  # nothing can be wrong
