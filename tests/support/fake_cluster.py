@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
-from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.errors import KvcoreError, UnavailableError, unwrap
 from kvcore.model import Ack, Entry
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
@@ -48,19 +48,13 @@ class SingleKeyService:
         """Read a key."""
         return _unwrap_single(await self.batch.read([key], **options))
 
-    async def put(
-        self, key: str, value: bytes, *, ack: Ack | None = None, idempotency_key: bytes = b"", **fields: Any
-    ) -> WriteResult:
+    async def put(self, key: str, value: bytes, *, ack: Ack | None = None, **fields: Any) -> WriteResult:
         """Write a key."""
-        return _unwrap_single(
-            await self.batch.write([Write(key, value, idempotency_key=idempotency_key, **fields)], ack=ack)
-        )
+        return _unwrap_single(await self.batch.write([Write(key, value, **fields)], ack=ack))
 
-    async def delete(
-        self, key: str, *, ack: Ack | None = None, idempotency_key: bytes = b"", **fields: Any
-    ) -> WriteResult:
+    async def delete(self, key: str, *, ack: Ack | None = None, **fields: Any) -> WriteResult:
         """Delete a key."""
-        return _unwrap_single(await self.batch.write([Write(key, idempotency_key=idempotency_key, **fields)], ack=ack))
+        return _unwrap_single(await self.batch.write([Write(key, **fields)], ack=ack))
 
     async def restore(self, key: str, entry: Entry) -> RestoreStatus:
         """Restore a key."""
@@ -69,9 +63,7 @@ class SingleKeyService:
 
 def _unwrap_single(results: Sequence[T | KvcoreError]) -> T:
     (result,) = results
-    if isinstance(result, KvcoreError):
-        raise result
-    return result
+    return unwrap(result)
 
 
 class FakeCluster:

@@ -13,9 +13,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.registry import PluginRegistry, load_plugins
 from tests.support.fakes import ChangeLogStore, FakeCache, FakeQueue
 
-__all__ = ("FakePlugin", "FakeSettings", "FakeStore", "Log", "fake_plugins")
-
-Log = list[str]
+__all__ = ("FakePlugin", "FakeSettings", "FakeStore", "fake_plugins")
 
 
 class FakeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -53,8 +51,8 @@ class PrivateCache(FakeCache):
 class FakePlugin:
     """Has the backend "fake" for each tier, and variants without capabilities."""
 
-    def __init__(self, log: Log | None = None, *, failing: str = "") -> None:
-        self.log: Log = [] if log is None else log
+    def __init__(self, *, failing: str = "") -> None:
+        self.log: list[str] = []
         self.failing = failing
         self.opened: dict[str, Any] = {}
 

@@ -221,13 +221,13 @@ class FakeQueue(Queue, QueueAdministration):
         {Capability.SHARED, Capability.DURABLE, Capability.ADMINISTRATION}
     )
 
-    def __init__(self, max_messages: int = 10_000) -> None:
+    def __init__(self) -> None:
         self.faults = Faults()
         self.waiting: dict[Channel, list[Message]] = {"writes": [], "refreshes": []}
         self.unacked: dict[Channel, int] = {"writes": 0, "refreshes": 0}
         self.probes: dict[int, asyncio.Event] = {}
         self.rejected: list[tuple[Mutation, str]] = []
-        self.max_messages = max_messages
+        self.max_messages = 10_000
         self._arrived = asyncio.Event()
         self._held: list[list[FakeDelivery]] = []
 
