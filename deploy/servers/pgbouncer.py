@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping
-from pathlib import Path
 
 from deploy.servers.database import Database
 from deploy.servers.group import find_executable
@@ -20,16 +19,13 @@ class PgBouncer(Database):
 
     Args:
         server: The PostgreSQL server. With a primary and a standby, PgBouncer uses the first until `follow` is called.
-        folder: See `ServerGroup`.
         settings: More lines for pgbouncer.ini, such as {"default_pool_size": 1}.
     """
 
     kind = "postgresql"
 
-    def __init__(
-        self, server: Database, folder: Path | None = None, *, settings: Mapping[str, object] | None = None
-    ) -> None:
-        super().__init__(folder)
+    def __init__(self, server: Database, *, settings: Mapping[str, object] | None = None) -> None:
+        super().__init__()
         self._server = server
         self.user, self.password = server.user, server.password
         port, owner = free_port(), server_user()

@@ -151,8 +151,8 @@ class ReplicatedPostgres(PostgresServer):
     _names = ("postgresql-1", "postgresql-2")
     _settings = _SETTINGS | _REPLICATION_SETTINGS
 
-    def __init__(self, folder: Path | None = None) -> None:
-        super().__init__(folder)
+    def __init__(self) -> None:
+        super().__init__()
         self.standby = self.nodes[1]
         self.has_standby = False
 

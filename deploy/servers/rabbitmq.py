@@ -95,9 +95,7 @@ class RabbitCluster(ServerGroup):
         """
         for process in self.processes:
             process.resume()
-        self._epmd.start()
-        for node in self.nodes:
-            node.start(wait=False)
+        self.launch()
         try:
             wait_until(self._is_healthy, timeout_s=_RECOVERY_TIMEOUT_S, what="the RabbitMQ nodes are one cluster")
         except ServerError:
