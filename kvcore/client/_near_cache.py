@@ -210,10 +210,10 @@ class NearCache:
     def _confirm(self, key: str, value: Value, seen: LastSeen, wait_s: float) -> Steps[Value | None]:
         """Check a value for a key that was last seen missing, because the node's cache may have lost the delete."""
         if value.version != seen.version:
-            with suppress(UnavailableError):  # trust the value while the store is down: accepted writes go on
+            with suppress(UnavailableError):  # if the store is down, trust the value: it may be an accepted write
                 return (yield from self._operations.get(key, from_store=True)) and value
             return value
-        if get_expiry_unix_s(value) < time.time() + FRESH_S:  # the miss was its expiry, by another node's clock
+        if get_expiry_unix_s(value) < time.time() + FRESH_S:  # the key was missing because a node saw it as expired
             return None
         next_version = f"{int(value.version.ljust(48, '0'), 16) + 1:048x}"
         return (yield from self._operations.get(key, min_version=next_version, wait_s=wait_s))

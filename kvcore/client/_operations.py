@@ -158,7 +158,7 @@ class Operations:
         def parse(response: ReceivedResponse) -> ListedKey | None:
             if response.status == 429 or response.status >= 500:
                 raise UnavailableError(f"responded with {response.status}", retry_after_s=parse_retry_after(response))
-            version, size = get_version(response), str(response.headers.get("content-length", ""))
+            version, size = get_version(response), response.headers.get("content-length", "")
             if response.status != 200 or version is None or not size.isdecimal():
                 return None
             media_type = response.headers.get("content-type", "application/octet-stream")
@@ -173,8 +173,7 @@ class Operations:
             yield from self._retrier.check_url(attempts)
             metadata = call.parse((yield attempts.next_attempt(call)))
         except UnavailableError as error:
-            delay_s = attempts.next_delay_s(error)
-            yield delay_s
+            yield attempts.next_delay_s(error)
         if metadata is not None:
             return metadata
         # A response to HEAD has no body that could tell a missing key from another problem, so ask again with GET.

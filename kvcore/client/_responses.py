@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -117,7 +117,7 @@ def unexpected_response_error(response: ReceivedResponse) -> KvcoreError:
 
 def get_media_type(response: ReceivedResponse) -> str:
     """Return the media type without its parameters."""
-    return str(response.headers.get("content-type", "")).partition(";")[0]
+    return response.headers.get("content-type", "").partition(";")[0]
 
 
 def get_version(response: ReceivedResponse) -> str | None:
@@ -137,5 +137,5 @@ def parse_expiry(response: ReceivedResponse) -> datetime | None:
 
 def parse_retry_after(response: ReceivedResponse) -> float:
     """Return the number of seconds in `Retry-After`, or 0."""
-    text: Any = response.headers.get("retry-after", "")
+    text = response.headers.get("retry-after", "")
     return float(text) if text.isascii() and text.isdigit() else 0.0
