@@ -96,7 +96,14 @@ class MemoryDelivery:
         self.messages: Sequence[Message] = tuple(item.message for item in pending)
 
     async def settle(self, results: Sequence[ApplyResult]) -> None:
-        self._consumer.settle(self, results)
+        if self not in self._consumer.unacked:
+            raise UnavailableError("this delivery was already settled or put back")
+        pairs = list(zip(self.pending, results, strict=True))
+        for pending, result in pairs:
+            if result.status is ApplyStatus.REJECTED:
+                self._consumer.on_rejected(pending.message.mutation, result.reason)
+            pending.resolve()
+        self._consumer.unacked.remove(self)
 
 
 class MemoryConsumer:
@@ -105,7 +112,7 @@ class MemoryConsumer:
     def __init__(self, channel_queue: ChannelQueue, limit: int, on_rejected: Callable[[Mutation, str], None]) -> None:
         self._channel_queue = channel_queue
         self._limit = limit
-        self._on_rejected = on_rejected
+        self.on_rejected = on_rejected
         self.unacked: list[MemoryDelivery] = []
 
     def __aiter__(self) -> MemoryConsumer:
@@ -115,22 +122,6 @@ class MemoryConsumer:
         delivery = MemoryDelivery(self, await self._channel_queue.take(self._limit))
         self.unacked.append(delivery)
         return delivery
-
-    def settle(self, delivery: MemoryDelivery, results: Sequence[ApplyResult]) -> None:
-        """Acknowledge a delivery.
-
-        Raises:
-            UnavailableError: the delivery has already been settled or put back.
-        """
-        if delivery not in self.unacked:
-            raise UnavailableError("this delivery was already settled or put back")
-        pairs = list(zip(delivery.pending, results, strict=True))
-        for pending, result in pairs:
-            if result.status is ApplyStatus.REJECTED:
-                self._on_rejected(pending.message.mutation, result.reason)
-        for pending in delivery.pending:
-            pending.resolve()
-        self.unacked.remove(delivery)
 
     def requeue_unacked(self) -> None:
         """Put back all deliveries that were not settled."""

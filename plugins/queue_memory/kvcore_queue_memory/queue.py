@@ -27,8 +27,6 @@ from kvcore_queue_memory.channel import ChannelQueue, MemoryConsumer, PendingMes
 
 __all__ = ("MemoryQueue", "MemoryQueueSettings", "open_queue")
 
-CHANNELS: tuple[Channel, ...] = get_args(Channel)
-
 
 class MemoryQueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The size of the queue."""
@@ -49,7 +47,7 @@ class MemoryQueue(Queue, QueueAdministration):
 
     def __init__(self, settings: MemoryQueueSettings) -> None:
         self._max_messages = settings.max_messages
-        self._channels: dict[Channel, ChannelQueue] = {channel: ChannelQueue() for channel in CHANNELS}
+        self._channels: dict[Channel, ChannelQueue] = {channel: ChannelQueue() for channel in get_args(Channel)}
         self._dead_letters: dict[str, DeadLetter] = {}
         self._ids = itertools.count(1)
 
