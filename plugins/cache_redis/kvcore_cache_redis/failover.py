@@ -135,9 +135,8 @@ class MasterMonitor:
             self._master, self._reason = master, _CLOSED
             self.is_cluster = self.is_unusable = False
             logger.info("the cache is %s", master)
-            asyncio.get_running_loop().call_at(
-                master.usable_at + 0.01, self.initialized.set
-            )  # 10 ms later, because timers may fire 1 ms early
+            # Add 10 ms, because a timer may fire 1 ms early.
+            asyncio.get_running_loop().call_at(master.usable_at + 0.01, self.initialized.set)
             while True:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_INTERVAL_S):

@@ -146,9 +146,8 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         }
         return {
             self.removed_queue: quorum | {"x-delivery-limit": _NO_LIMIT},
-            self.dead_letter_queue: quorum
-            | guarded
-            | {"x-delivery-limit": _NO_LIMIT},  # no limit, because each listing counts as a delivery
+            # Dead letters have no delivery limit, because each listing counts as a delivery.
+            self.dead_letter_queue: quorum | guarded | {"x-delivery-limit": _NO_LIMIT},
             self.queue("refreshes"): bounded | {"x-delivery-limit": _NO_LIMIT},
             self.queue("writes"): bounded | guarded | {"x-delivery-limit": _DELIVERY_LIMIT},
         }

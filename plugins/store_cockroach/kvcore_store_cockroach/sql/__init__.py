@@ -121,9 +121,6 @@ ADAPTERS: Final = AdaptersMap(psycopg.adapters)
 ADAPTERS.register_dumper(TextArray, _TextArrayDumper)
 ADAPTERS.register_dumper(Int8Array, _Int8ArrayDumper)
 ADAPTERS.register_dumper(ByteaArray, _ByteaArrayDumper)
-for _type, _oid in (
-    (TextArray, 1009),
-    (ByteaArray, 1001),
-    (Int8Array, 1016),
-):  # the ids of these array types in pg_type, which are the same on CockroachDB
+# The numbers are the ids of these array types in pg_type. They are the same on CockroachDB.
+for _type, _oid in ((TextArray, 1009), (ByteaArray, 1001), (Int8Array, 1016)):
     ADAPTERS.register_dumper(_type, ADAPTERS.get_dumper_by_oid(_oid, Format.BINARY))
