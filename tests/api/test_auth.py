@@ -228,6 +228,19 @@ def test_all_refusals_are_alike(auth_node: AuthNode) -> None:
     assert "or as the password" in basic.json()["detail"]
 
 
+@pytest.mark.slow
+def test_readiness_hides_the_error_of_the_store_if_health_is_closed(auth_node: AuthNode, tmp_path: Path) -> None:
+    """Anybody may ask whether a node is ready, but only a caller with a token may learn why it is not."""
+    settings = {"store.sqlite.path": str(tmp_path / "kv.db"), "auth.file": str(auth_node.file)}
+    headers = {"Authorization": f"Bearer {auth_node.tokens['both']}"}
+    with running_node(settings | {"auth.open_health": "false"}) as node, make_client(node) as client:
+        (tmp_path / "kv.db").unlink()
+        assert client.put("/kv/a", json=1, headers=headers).status_code == 503
+        wait_until(lambda: client.get("/health/ready").status_code == 503, timeout_s=30, what="the node is not ready")
+        error = client.get("/health", headers=headers).json()["components"]["store"]["detail"]
+        assert error not in client.get("/health/ready").json()["detail"]
+
+
 def test_a_token_can_be_the_password(auth_node: AuthNode) -> None:
     """The user name does not matter, and the token keeps its limits."""
     token, client = auth_node.tokens["a-reader"], auth_node.client

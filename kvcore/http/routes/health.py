@@ -76,15 +76,16 @@ class HealthController(Controller):
         The status is 503 until the node has reached its store once, while it stops, and if it cannot write to a store
         of its own. A later outage of a shared store leaves the node ready.
         """
+        # This route needs no token, and a reason may name servers, users and files.
+        is_public = instance.authenticator is None or instance.settings.auth.open_health
         if instance.phase == "starting" and instance.start_problem:
-            # This route needs no token, and the reason may name servers and users.
-            is_public = instance.authenticator is None or instance.settings.auth.open_health
             reason = instance.start_problem if is_public else "this process has not reached its store: see its log"
             return problem("unavailable", reason, _RETRY_HEADERS, outcome="not-applied")
         if instance.phase != "ready":
             return problem("draining", f"this process is {instance.phase}", _RETRY_HEADERS, outcome="not-applied")
         if error := await instance.store_error():
-            return problem("unavailable", error, _RETRY_HEADERS, outcome="not-applied")
+            reason = error if is_public else "the store of this process has failed: see GET /health"
+            return problem("unavailable", reason, _RETRY_HEADERS, outcome="not-applied")
         return Ready()
 
     @endpoint(
