@@ -126,7 +126,7 @@ class RequestAuthorizer:
         return "open" if setting and getattr(self._auth, setting) else handler.opt.get("access")
 
 
-def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool = False) -> RequestAuthorizer:
+def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool) -> RequestAuthorizer:
     """Return the authorizer of a node or worker. With `is_mounted`, another server chooses the address."""
     settings = instance.settings
     if instance.authenticator is not None:

@@ -168,8 +168,8 @@ class DeadLetterPath(msgspec.Struct, frozen=True):
 class DeadLetter(EmbeddedValue, frozen=True):
     """A write or delete that the store rejected, and why.
 
-    `version` is the version that the key would have. `condition` is null, since conditional writes are never queued.
-    Only a put has a media type, and its value is only in the response for a single dead letter.
+    `version` is the version that the key would have. Only a put has a media type, and its value is only in the response
+    for a single dead letter.
     """
 
     id: str
@@ -180,7 +180,6 @@ class DeadLetter(EmbeddedValue, frozen=True):
     size_bytes: int = field(name="size")
     media_type: str | None = None
     expires_at: Timestamp | None = None
-    condition: str | None = None
 
     @property
     def value(self) -> Value | None:

@@ -250,11 +250,8 @@ class PrefixOperations:
             try:
                 self._validator.check_key(key)
                 self._validator.check_value(entry.value or b"")
+                if self._checks is not None:
+                    self._checks.check_all([ProposedWrite.from_entry(key, entry, caller, self._clock.now_ms())])
             except RequestError as error:
                 refusals[key] = error
-        if self._checks is not None:
-            keys, now_ms = [key for key in entries if key not in refusals], self._clock.now_ms()
-            writes = (ProposedWrite.from_entry(key, entries[key], caller, now_ms) for key in keys)
-            found = self._checks.find_refusals(writes)
-            refusals |= {key: refusal for key, refusal in zip(keys, found, strict=True) if refusal}
         return refusals

@@ -84,10 +84,6 @@ class WriteChecks:
                 )
         return None
 
-    def find_refusals(self, writes: Iterable[ProposedWrite]) -> list[RefusedByPluginError | None]:
-        """Return the result of `find_refusal` for each write."""
-        return [self.find_refusal(write) for write in writes]
-
     def check_all(self, writes: Iterable[ProposedWrite]) -> None:
         """Raise `RefusedByPluginError` if a plugin refuses one of the writes."""
         for write in writes:

@@ -62,7 +62,7 @@ def test_a_missing_dead_letter_has_the_exit_code_of_a_missing_key(node: FakeNode
     assert kvctl("dead-letters", "discard", "--yes", "1", "2").exit_code == 3
 
 
-HOSTILE_LETTER = LETTER | dict.fromkeys(("id", "key", "version", "reason", "media_type", "condition"), HOSTILE)
+HOSTILE_LETTER = LETTER | dict.fromkeys(("id", "key", "version", "reason", "media_type"), HOSTILE)
 HOSTILE_TIER = {"status": HOSTILE, "backend": HOSTILE, "ping_ms": 1, "detail": HOSTILE}
 HOSTILE_HEALTH = {"components": {HOSTILE: HOSTILE_TIER}} | dict.fromkeys(("version", "node", "profile"), HOSTILE)
 
