@@ -149,7 +149,7 @@ def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) 
     if text.startswith("no node responds"):
         return f"{text}. Start a node with `kvctl serve`, or set --url or {URL_VARIABLE}"
     if isinstance(error, AccessError):
-        return f"{text}. Set a token with {TOKEN_VARIABLE} or --token-file"
+        return f"{text}. Choose the token with {TOKEN_VARIABLE} or --token-file"
     if isinstance(error, RateLimitedError):
         return f"{text}. Wait, or use `kvctl batch` to send many operations in one request"
     if isinstance(error, UnsupportedError):

@@ -61,9 +61,10 @@ def export(
     from kvcore.cli.transfer.exporter import export as export_keys
     from kvcore.cli.transfer.exporter import export_file
 
-    if output is not None and is_stdout(output) and output.suffix not in (".gz", ".zst"):
-        output = None  # so that the summary does not end up among the keys
-    if output is None and (as_json or resume):
+    uses_stdout = output is None or is_stdout(output)  # then the summary must not go there too
+    if uses_stdout and output is not None and output.suffix not in (".gz", ".zst"):
+        output = None
+    if uses_stdout and (as_json or resume):
         raise typer.BadParameter(
             "it needs --output, because the keys go to stdout", param_hint="--json" if as_json else "--resume"
         )
@@ -77,7 +78,7 @@ def export(
             summary = export_keys(client, prefix, write_json_lines, lambda current: update_progress(current.keys))
         else:
             summary = export_file(client, prefix, output, lambda current: update_progress(current.keys), resume=resume)
-    if output is None:
+    if uses_stdout:
         print_message(_format_export_summary(summary))
     else:
         show({"file": str(output), "summary": summary}, _format_export_summary(summary), as_json=as_json)
@@ -213,9 +214,10 @@ def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
 
 def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
     skipped, dropped = summary.skipped, summary.dropped
+    older = "" if dry_run else f" {skipped.newer:,} older than on the node,"  # a dry run compares no versions
     return (
         f"read {summary.read:,} entries in {summary.seconds:,.1f} s:"
-        f" {summary.written:,} {'would be written' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB),"
-        f" {skipped.expired:,} expired, {skipped.newer:,} older than on the node, {summary.failed:,} failed"
+        f" {summary.written:,} {'valid' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB),"
+        f" {skipped.expired:,} expired,{older} {summary.failed:,} failed"
         + "".join(f"; {count:,} {feature} were dropped" for feature, count in dropped.items())
     )

@@ -52,6 +52,11 @@ def test_output_goes_through_pipes_and_links(shell: Shell, command: str) -> None
     """)
 
 
+def test_a_compressed_export_can_go_to_stdout(shell: Shell) -> None:
+    """The summary must not follow the compressed data."""
+    shell('ln -s /dev/stdout out.gz; kvctl export --prefix "$KEY" -o out.gz | gunzip | grep tea')
+
+
 def test_input_comes_from_pipes(shell: Shell) -> None:
     """Each input is read once, and failed entries can go to a pipe."""
     shell("""

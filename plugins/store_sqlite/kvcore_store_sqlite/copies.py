@@ -65,7 +65,9 @@ def copy_database(connection: apsw.Connection, target: Path) -> None:
     except FileExistsError:
         raise SettingsError(f"{target} already exists; choose another name") from None
     except OSError as error:
-        raise SettingsError(f"cannot write {target} ({error.strerror}); choose another place") from error
+        raise SettingsError(
+            f"cannot write {target} ({error.strerror}); its folder must exist and be writable"
+        ) from error
     try:
         with translate_errors(lambda reason: SettingsError(f"cannot copy {connection.filename} to {target}: {reason}")):
             connection.execute("VACUUM INTO ?", (str(target.absolute()),))

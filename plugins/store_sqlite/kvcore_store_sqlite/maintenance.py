@@ -17,7 +17,7 @@ from kvcore_store_sqlite.settings import SqliteSettings
 
 __all__ = ("backup", "check", "restore")
 
-_TOMBSTONE_NOTE: Final = " (the count includes the records of recently deleted keys, which stay deleted)"
+_TOMBSTONE_NOTE: Final = ". This number also counts recently deleted keys, which stay deleted"
 _FILE_COPY_WARNING: Final = (
     "a file that was copied while a node was running lacks the latest writes, or all of them: use `kvctl sqlite backup`"
 )
