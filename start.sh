@@ -63,8 +63,8 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "$fingerprint" ] || ! "$venv/bin/python" -
     echo "$fingerprint" >"$stamp"
 fi
 
-# The drivers of the servers are installed when they are first needed.
-settings="$* $(env | grep '^KVCORE_' || true) $(grep -v '^#' "${KVCORE_CONFIG:-kvcore.toml}" 2>/dev/null || true)"
+# The drivers of the servers are installed when they are first needed. KVCORE_URL is for kvctl, and names no server.
+settings="$* $(env | grep '^KVCORE_' | grep -v '^KVCORE_URL=' || true) $(grep -v '^#' "${KVCORE_CONFIG:-kvcore.toml}" 2>/dev/null || true)"
 case $settings in
 "local "* | *://* | *--config* | *production* | *postgres* | *cockroach* | *redis* | *rabbitmq*)
     if [ "$(cat "$stamp-servers" 2>/dev/null)" != "$fingerprint" ]; then
