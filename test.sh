@@ -13,7 +13,7 @@ cd "$here"
 # Most tests wait for servers part of the time, so one more environment than cores keeps the machine busy.
 parallel=$(($(getconf _NPROCESSORS_ONLN) + 1))
 # The longest environments come first. The floods run alone at the end: see tox.ini.
-long_run=plugins,cluster,api,consistency,py314,unit,deploy,browser,project,types,lint,examples,floods
+long_run=plugins,cluster,api,consistency,unit,deploy,browser,project,types,lint,examples,floods
 case "$*" in
 "") set -- run-parallel --parallel "$parallel" ;;
 all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow ;;
