@@ -21,6 +21,7 @@ from deploy.servers.process_tree import list_process_tree
 
 HOT_KEYS: Final = 1000
 KEYS: Final = [make_key(number) for number in range(HOT_KEYS)]
+_MAX_STOLEN_PERCENT: Final = 5
 _MAX_SEND_DELAY_MS: Final = 2
 _SATURATION_THRESHOLD: Final = 0.9
 
@@ -121,14 +122,23 @@ def repeat(method: Method, keys: int = HOT_KEYS) -> Iterator[Operation]:
 def fixed_load(system: System, method: Method, rate: float, keys: int = HOT_KEYS) -> Sample:
     """Measure the latency of requests that are sent on a fixed schedule, at `rate` requests per second."""
     count = max(1, round(rate * system.context.seconds))
+    stolen_before_s = _read_steal_time_s()
     stats = run_load(system.port, islice(repeat(method, keys), count), rate=rate)
+    stolen_percent = 100 * (_read_steal_time_s() - stolen_before_s) / system.context.seconds
     wait_until_idle(system)
     figures = {f"p{percent}_ms": 1000 * percentile(stats.latencies_s, percent) for percent in (50, 99, 99.9)}
     is_late = 1000 * percentile(stats.delays_s, 99) > _MAX_SEND_DELAY_MS
     notes = (
         [f"the load generator sent over 1 % of the requests more than {_MAX_SEND_DELAY_MS} ms late"] if is_late else []
     )
+    if stolen_percent > _MAX_STOLEN_PERCENT:
+        notes.append(f"the host of this virtual machine withheld over {_MAX_STOLEN_PERCENT} % of a core (steal time)")
     return Sample(figures, count - stats.succeeded, notes)
+
+
+def _read_steal_time_s() -> float:
+    """Return how long the cores of a virtual machine have waited for their host in total: see proc_stat(5)."""
+    return int(Path("/proc/stat").read_text("ascii").split()[8]) / os.sysconf("SC_CLK_TCK")
 
 
 def compare(system: System, case: str, runs: range, turn: Turn, reference: Turn) -> Iterator[Sample]:
