@@ -142,4 +142,5 @@ nav:
       - Example plugin: examples/audit/README.md
       - CONTRIBUTING.md
       - docs/extend/speed-guard.md
+      - docs/extend/releases.md
       - Report a vulnerability: SECURITY.md

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds the files of a release into dist/: scripts/release.sh v1.2.3
-# It needs hatchling, npm and Docker, and uploads nothing. CONTRIBUTING.md has the procedure.
+# It needs hatchling, npm and Docker, and uploads nothing. docs/extend/releases.md has the procedure.
 set -eu
 
 fail() {

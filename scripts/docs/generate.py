@@ -160,14 +160,15 @@ METRICS_INTRO: Final = """\
 
 <!-- Made by scripts/docs/generate.py from the metrics themselves: change those. -->
 
-`GET /metrics` of a node, and of a worker, shows these in the Prometheus text format, counted since the process began, and what
-prometheus-client knows of every process (`process_*`, `python_*`).
+Each node and worker serves these metrics at `GET /metrics`, in the Prometheus text format. It also serves the standard metrics of
+prometheus-client (`process_*`, `python_*`), and those of plugins, such as `kvcore_sqlite_backup_age_seconds`.
 
 Nodes and workers show the same names. Queue metrics change only where a worker runs, in `kvctl worker` or in a node with
-`worker.in_node`. Sum over all of them; but each worker sees the same queue (`kvcore_queue_*`): take the largest there.
+`worker.in_node`. For the whole cluster, add up the values of all processes. The exception is `kvcore_queue_*`: all workers report the
+same queue, so take the maximum.
 
-A label has no other values than are named here, however many keys, addresses and tokens there are. Counters whose labels are all listed
-are there with 0 before anything happens, so that a rate sees the first event; those by tier, for the tiers that the process has.
+A label takes only the values in the table, so the number of series does not grow with your keys, clients or tokens. If the table lists
+all label values of a counter, the counter exists from the start with the value 0, so that `rate()` sees its first event.
 
 """
 

@@ -25,7 +25,7 @@ NEXT_VERSION = "99.0.0"
 
 
 def build_next_release(folder: Path) -> None:
-    """Copy the code, and change it as CONTRIBUTING.md allows."""
+    """Copy the code, and change it as docs/extend/releases.md allows."""
     for package in (kvcore, kvcore_store_cockroach):
         shutil.copytree(package.__path__[0], folder / package.__name__)
 

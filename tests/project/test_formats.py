@@ -1,4 +1,4 @@
-"""Samples of what releases exchange. Add samples, and do not change them: see "Formats" in CONTRIBUTING.md."""
+"""Samples of what releases exchange. Add samples, and do not change them: see docs/extend/releases.md."""
 
 from __future__ import annotations
 
