@@ -12,8 +12,8 @@ cd "$here"
 
 # Most tests wait for servers part of the time, so one more environment than cores keeps the machine busy.
 parallel=$(($(getconf _NPROCESSORS_ONLN) + 1))
-# The longest environments come first. The floods run alone at the end: see tox.ini.
-long_run=plugins,cluster,api,consistency,unit,deploy,browser,project,types,lint,examples,floods
+# The longest environments come first. `load` runs alone at the end: see tox.ini.
+long_run=api,plugins,cluster,consistency,browser,unit,project,deploy,types,lint,examples,load
 case "$*" in
 "") set -- run-parallel --parallel "$parallel" ;;
 all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow ;;

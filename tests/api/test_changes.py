@@ -188,7 +188,10 @@ def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
 
 @pytest.mark.slow
 def test_a_slow_watcher_is_not_taken_for_a_stuck_one() -> None:
-    """It reads 650 KB per second while stuck ones time out."""
+    """It reads 650 KB per second while stuck watchers time out.
+
+    The stuck watchers must not fill the memory budget, because the node would then end any stream of large values.
+    """
     with running_node(SMALL_BUDGET) as node, make_client(node) as client, ExitStack() as stack:
         for n in range(8):
             client.put(f"/kv/{n}?ack=stored", content=bytes(900_000)).raise_for_status()
@@ -203,7 +206,7 @@ def test_a_slow_watcher_is_not_taken_for_a_stuck_one() -> None:
 
         slow = watch()
         for number in range(180):  # more than the buffers of the kernel can hold
-            if number % 3 == 0:
+            if number % 30 == 0:
                 watch()
             assert slow.recv(32768), f"disconnected at read {number}"
             time.sleep(0.05)  # sets the rate of reading

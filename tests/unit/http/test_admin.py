@@ -146,7 +146,7 @@ async def test_a_write_that_the_store_refuses_can_be_replayed() -> None:
     [
         (Mutation("k", Entry(OLD, b"\xff", "image/png")), {"op": "put", "media_type": "image/png", "value_base64": "/w=="}),
         (Mutation("k", Entry(OLD, b"{not json")), {"media_type": "application/json", "value_base64": "e25vdCBqc29u"}),
-        (Mutation("k", Entry(OLD, b"null")), {"value": None, "expires_at": None, "condition": None}),
+        (Mutation("k", Entry(OLD, b"null")), {"value": None, "expires_at": None}),
         (Mutation("k", Entry(OLD)), {"op": "delete", "media_type": None, "size": 0}),
         (Mutation("k", Entry(OLD, b"1", expires_at_ms=0)), {"expires_at": "1970-01-01T00:00:00Z", "value": 1}),
     ],

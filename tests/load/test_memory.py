@@ -1,6 +1,6 @@
 """The peak memory of a node with default settings, while 1,000 clients send requests to one route and read nothing.
 
-`./test.sh -e floods -- -rP` prints the peaks. All floods hit the same node, whose cache is full. So a peak includes
+`./test.sh -e load -- -rP` prints the peaks. All floods hit the same node, whose cache is full. So a peak includes
 what the allocator has kept of earlier floods.
 
 Run nothing else meanwhile. The node needs a whole core to work through a flood within `RECOVERY_S`.
