@@ -95,9 +95,11 @@ class RabbitCluster(ServerGroup):
         """
         for process in self.processes:
             process.resume()
+        # On a busy machine, a node can take longer to start than a resumed node takes to rejoin.
+        timeout_s = _RECOVERY_TIMEOUT_S if all(node.is_running for node in self.nodes) else _HEALTHY_TIMEOUT_S
         self.launch()
         try:
-            wait_until(self._is_healthy, timeout_s=_RECOVERY_TIMEOUT_S, what="the RabbitMQ nodes are one cluster")
+            wait_until(self._is_healthy, timeout_s=timeout_s, what="the RabbitMQ nodes are one cluster")
         except ServerError:
             # A paused node sometimes fails to rejoin, regardless of the partition handling mode.
             for node in self.nodes:
@@ -166,6 +168,8 @@ class RabbitCluster(ServerGroup):
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._plugins),
             # One scheduler, since many servers share the machine.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"+S 1:1 -kernel net_ticktime {_NET_TICKTIME_S} {_LOOPBACK}",
+            # By default, Erlang would bind the only scheduler of every node to the same core.
+            "RABBITMQ_SCHEDULER_BIND_TYPE": "u",
             # Makes the script exec the server, so that signals reach the server directly.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
