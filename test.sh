@@ -16,7 +16,7 @@ parallel=$(($(getconf _NPROCESSORS_ONLN) + 1))
 long_run=api,plugins,cluster,consistency,browser,unit,project,deploy,types,lint,examples,load
 case "$*" in
 "") set -- run-parallel --parallel "$parallel" ;;
-all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow ;;
+all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow -m "not nightly" ;;
 *) set -- run "$@" ;;
 esac
 

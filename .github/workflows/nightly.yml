@@ -38,6 +38,8 @@ jobs:
           node-version: "20"
       - run: ./test.sh all
       - if: ${{ !cancelled() }}
+        run: ./test.sh -e api,project -- --slow -m nightly
+      - if: ${{ !cancelled() }}
         run: ./test.sh -e speed
 
   compose:

@@ -99,7 +99,7 @@ java -cp "classes:$(echo tools/lib/python*/site-packages/openapi_generator_cli/o
 RUN_TYPESCRIPT = "npx tsc --strict --target es2022 --module nodenext example.mts; node example.mjs"
 RUN = {"typescript": RUN_TYPESCRIPT, "java": RUN_JAVA, "python": "tools/bin/python example.py"}
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.nightly, pytest.mark.timeout(900)]
 
 
 def run(script: str, folder: Path) -> str:

@@ -16,6 +16,7 @@ from tests.support.fixtures import require_tool, required
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.servers
 @pytest.mark.timeout(600)
 def test_every_part_has_results(tmp_path: Path) -> None:

@@ -285,6 +285,7 @@ def write_read_and_delete(url: str, key: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_the_commands_of_contributing_work(checkout: Path) -> None:
     """The set-up is two commands, after which the tests run."""
     text = (ROOT / "CONTRIBUTING.md").read_text()
