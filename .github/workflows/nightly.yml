@@ -38,7 +38,7 @@ jobs:
           node-version: "20"
       - run: ./test.sh all
       - if: ${{ !cancelled() }}
-        run: ./test.sh -e api,project -- --slow -m nightly
+        run: ./test.sh -e api,plugins,project -- --slow -m nightly
       - if: ${{ !cancelled() }}
         run: ./test.sh -e speed
 

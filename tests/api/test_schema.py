@@ -46,6 +46,7 @@ def test_responses_are_as_described(embedded: Endpoint, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(3600)
 @production_only
 def test_all_responses_are_as_described(node: Endpoint, tmp_path: Path) -> None:

@@ -76,7 +76,11 @@ def limited_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProce
         yield node
 
 
-@pytest.mark.parametrize("node", ["embedded", pytest.param("production", marks=pytest.mark.servers)], indirect=True)
+@pytest.mark.parametrize(
+    "node",
+    [pytest.param("embedded", marks=pytest.mark.nightly), pytest.param("production", marks=pytest.mark.servers)],
+    indirect=True,
+)
 @pytest.mark.parametrize("name", ["client", "faults", "keyv", "keyv-suite", "lock"])
 def test_a_file_of_tests_passes(application: Path, node: Endpoint, limited_node: NodeProcess, name: str) -> None:
     """All its tests pass, and none is skipped."""

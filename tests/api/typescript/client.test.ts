@@ -227,6 +227,8 @@ test("versions are listed, read, reverted and erased", async () => {
 });
 
 test("thousands of calls with one signal succeed beside a hundred watches", async () => {
+  // The last call waits for all the others. On a busy machine, that can take longer than the default deadline.
+  const client = new Client(url, { retries: { deadlineMs: 90_000 } });
   const key = newKey();
   const warnings: Error[] = [];
   process.on("warning", (warning) => warnings.push(warning));

@@ -59,6 +59,7 @@ async def pooled_db(pooler: PgBouncer) -> PostgresSettings:
     return settings
 
 
+@pytest.mark.nightly
 class TestPooledStore(StoreConformance):
     """The conformance suite."""
 

@@ -76,7 +76,8 @@ def encrypt_existing_store(settings: dict[str, str], folder: Path) -> dict[str, 
     """Check that the files have all plain secrets and no encrypted one. Return plain values that were rewritten."""
     with running_node(settings) as node, Client(node.url) as client:
         plain = write_secrets(client)
-        assert search(folder, plain) == plain.keys()
+        # A page header in the WAL can cut a secret in two, so each kind of secret has a second sample.
+        assert search(folder, plain) | search(folder, write_secrets(client)) == plain.keys()
         node.stop()  # or the cluster view would show it for five minutes
     with running_node(settings | {KEYS: f"{NEW} plaintext"}) as node, Client(node.url) as client:
         assert search(folder, write_secrets(client)) == set()
