@@ -54,8 +54,8 @@ def undo(
 ) -> None:
     """List the recent deletions by prefix, or undo one.
 
-    The keys come back with their media types and expiry times. Keys that were written since, or have expired, are
-    skipped and printed. If the command is interrupted, undo the same id again.
+    The keys come back with their media types and expiry times. Keys that have since been written or deleted, or have
+    expired, are skipped and printed. If the command is interrupted, undo the same id again.
 
     The exit code is 3 if the deletion is no longer kept, and 1 if the node refuses to write a key.
 
