@@ -10,11 +10,9 @@ here=$(CDPATH='' cd -- "$(dirname -- "$0")" && pwd -P)
 cd "$here"
 . scripts/environment.sh
 
-needed="redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postgresql"
 case "${1:-}" in
-publish | -h | --help) needed= ;;
-guard | baseline) needed="$needed valgrind:valgrind cc:gcc" ;;
-*) needed="$needed wrk:wrk etcd:etcd-server webdis:webdis nginx:nginx-light" ;;
+publish | -h | --help) prepare_environment "" "" ;;
+guard | baseline) prepare_environment servers "valgrind:valgrind cc:gcc" ;;
+*) prepare_environment servers "wrk:wrk etcd:etcd-server webdis:webdis" ;;
 esac
-prepare_environment "$needed"
 exec python -m bench "$@"

@@ -16,9 +16,16 @@ import hypothesis
 import pytest
 import typer.main
 
+from deploy.downloads import find_downloaded
 from kvcore.system import secret
 
-pytest_plugins = ["tests.support.encrypted_nodes", "tests.support.fixtures", "tests.support.short_suite"]
+pytest_plugins = [
+    "tests.support.encrypted_nodes",
+    "tests.support.fixtures",
+    "tests.support.isolation",
+    "tests.support.results",
+    "tests.support.short_suite",
+]
 
 gc.set_threshold(10_000)  # as in a node; with the default, collections take a tenth of the unit tests' time
 
@@ -29,8 +36,10 @@ hypothesis.settings.load_profile("kvcore")
 
 def pytest_configure() -> None:
     """Prepare what the processes that tests start inherit."""
-    os.environ["PATH"] = sysconfig.get_path("scripts") + os.pathsep + os.environ["PATH"]  # as if activated
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each node would compile its modules again
+    # As if the environment were activated. The servers come with programs such as openssl and zstd.
+    folders = (sysconfig.get_path("scripts"), os.environ["PATH"], find_downloaded("tools"), find_downloaded("servers"))
+    os.environ["PATH"] = os.pathsep.join(str(folder) for folder in folders if folder)
+
     # A shell ignores SIGINT in background jobs, but tests stop processes with it.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -29,8 +29,8 @@ for argument in "$@"; do
     -h | --help)
         cat <<'END'
 Usage: ./start.sh [OPTIONS]     run a node on SQLite at 127.0.0.1:8000
-       ./start.sh local         run the production stack without Docker
-                                [--port 8080] [--nodes 3] [--workers 2] [--set SETTING=VALUE]
+       ./start.sh local         download Redis, RabbitMQ, PostgreSQL and NGINX, and run the production stack
+                                [--data FOLDER] [--port 8080] [--nodes 3] [--workers 2] [--set SETTING=VALUE]
        ./start.sh production    start the production stack in Docker
 
 The first start installs kvcore into .venv, which takes about a minute.
@@ -63,23 +63,29 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "$fingerprint" ] || ! "$venv/bin/python" -
     echo "$fingerprint" >"$stamp"
 fi
 
-# The drivers of the servers are installed when they are first needed. KVCORE_URL is for kvctl, and names no server.
-settings="$* $(env | grep '^KVCORE_' | grep -v '^KVCORE_URL=' || true) $(grep -v '^#' "${KVCORE_CONFIG:-kvcore.toml}" 2>/dev/null || true)"
-case $settings in
-"local "* | *://* | *--config* | *production* | *postgres* | *cockroach* | *redis* | *rabbitmq*)
-    if [ "$(cat "$stamp-servers" 2>/dev/null)" != "$fingerprint" ]; then
+# The drivers of the servers are installed when they are first needed, with the extra $1.
+require_extra() {
+    if [ "$(cat "$stamp-$1" 2>/dev/null)" != "$fingerprint" ]; then
         echo "start.sh: installing the drivers for PostgreSQL, Redis and RabbitMQ" >&2
-        install_extras production
-        echo "$fingerprint" >"$stamp-servers"
+        install_extras "$1"
+        echo "$fingerprint" >"$stamp-$1"
     fi
-    ;;
-esac
+}
 
 if [ "${1:-}" = local ]; then
     shift
-    cd "$here"
-    exec "$venv/bin/python" -m deploy.local "$@"
+    require_extra local
+    run_python "$venv/bin/python" -P -m deploy.downloads servers
+    exec "$venv/bin/python" -P -m deploy.local "$@"
 fi
+
+# KVCORE_URL is for kvctl, and names no server.
+settings="$* $(env | grep '^KVCORE_' | grep -v '^KVCORE_URL=' || true) $(grep -v '^#' "${KVCORE_CONFIG:-kvcore.toml}" 2>/dev/null || true)"
+case $settings in
+*://* | *--config* | *production* | *postgres* | *cockroach* | *redis* | *rabbitmq*)
+    require_extra production
+    ;;
+esac
 
 # Keep the data beside this file, unless the settings choose another path.
 if [ -z "${KVCORE_STORE__SQLITE__PATH:-}${KVCORE_CONFIG:-}" ] && [ ! -e kvcore.toml ]; then

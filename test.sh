@@ -1,9 +1,5 @@
 #!/bin/sh
 # Installs what the tests need, and runs tox.
-#   ./test.sh                    the short run, before each commit
-#   ./test.sh all                the long run, before a release
-#   ./test.sh -e unit            one environment of tox.ini; all arguments go to tox
-#   ./test.sh -e unit -- --slow  the same with its slow tests; arguments after -- go to pytest
 set -eu
 
 here=$(CDPATH='' cd -- "$(dirname -- "$0")" && pwd -P)
@@ -14,37 +10,53 @@ cd "$here"
 parallel=$(($(getconf _NPROCESSORS_ONLN) + 1))
 # The longest environments come first. `load` runs alone at the end: see tox.ini.
 long_run=api,plugins,cluster,consistency,browser,unit,project,deploy,types,lint,examples,load
+
 case "$*" in
+-h | --help)
+    cat <<'END'
+Usage: ./test.sh                           the short run, before each commit
+       ./test.sh all                       the long run, before a release
+       ./test.sh tests/unit/FILE[::TEST]   these tests, even if they are slow
+       ./test.sh -e unit                   one environment of tox.ini; all arguments go to tox
+       ./test.sh -e unit -- --slow         the same with its slow tests; arguments after -- go to pytest
+
+It installs libraries into .venv-test and servers into .test. See CONTRIBUTING.md.
+END
+    exit
+    ;;
 "") set -- run-parallel --parallel "$parallel" ;;
 all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow -m "not nightly" ;;
+tests/* | ./tests/* | examples* | "-- tests/"* | "-- examples"*)
+    [ "$1" != -- ] || shift
+    path=${1#./}
+    path=${path#tests/}
+    set -- run -e "${path%%/*}" -- "$@"
+    ;;
 *) set -- run "$@" ;;
 esac
 
-needed="redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postgresql nginx:nginx-light chromium:chromium"
-needed="$needed curl:curl wget:wget shasum:perl openssl:openssl"
-case "$*" in
-"run -e lint" | "run -e types" | "run -e audit") needed= ;;
-"run -e speed") needed="$needed valgrind:valgrind cc:gcc" ;;
-*--slow* | *newest-servers*)
-    needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
-    needed="$needed pgbouncer:pgbouncer wrk:wrk ccache:ccache cc:gcc mvn:maven"
-    needed="$needed /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
+# Choose what this run needs: groups of deploy/downloads.toml, and EXECUTABLE:DEBIAN_PACKAGE.
+downloads=servers
+programs="chromium:chromium curl:curl wget:wget shasum:perl openssl:openssl"
+case "$* " in
+"run -e lint " | "run -e types " | "run -e audit ") downloads='' programs='' ;;
+"run -e unit "*) programs='' ;;
+"run -e speed ") programs="valgrind:valgrind cc:gcc" ;;
+*py314* | *"-m matrix"*) downloads="servers python" ;;
+*--slow* | *.py* | *" -k"*) # a test that is named can be slow too
+    programs="$programs promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
+    programs="$programs pgbouncer:pgbouncer wrk:wrk ccache:ccache cc:gcc mvn:maven"
+    programs="$programs /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
+    case "$*" in
+    "run -- "* | *cluster* | *deploy* | *project*) downloads="servers tools" ;;
+    esac
     ;;
 esac
-prepare_environment "$needed"
 
-# Debian has no packages of these programs. Without micromamba, their tests use what is on PATH.
-tools=$here/.test/tools
-case "$*" in
-*--slow* | *py314* | *matrix*)
-    if [ ! -d "$tools/bin" ] && command -v micromamba >/dev/null; then
-        echo "test.sh: installing OpenTofu, Kubernetes, actionlint and Python 3.14 in .test/tools" >&2
-        micromamba create --yes --quiet --prefix "$tools" --channel conda-forge python=3.14 actionlint \
-            opentofu terraform-provider-aws=6 terraform-provider-random=3 kubernetes-server=1.34 kubernetes-client=1.34 etcd
-    fi
-    ;;
+prepare_environment "$downloads" "$programs"
+case $downloads in
+*tools) install_requirements requirements-slow.txt || echo "test.sh: going on without requirements-slow.txt" >&2 ;;
 esac
-PATH=$PATH:$tools/bin
 
 # tox does not find pyenv's interpreters through its shims.
 if command -v pyenv >/dev/null; then
@@ -52,8 +64,8 @@ if command -v pyenv >/dev/null; then
         [ -d "$bin" ] && PATH=$PATH:$bin
     done
 fi
+PATH=$PATH:$here/.test/python/bin
 
 # The environments share the packages of .venv-test. Where CI is set, a missing Python is a failure.
 export TOX_OVERRIDE="testenv.deps=${CI:+;tox.skip_missing_interpreters=false}"
-export TOX_PARALLEL_NO_SPINNER=1
-exec tox "$@" </dev/null
+exec python scripts/run_tests.py "$@" </dev/null

@@ -1,11 +1,54 @@
 # shellcheck shell=sh
-# Finds Python and creates a virtual environment, for start.sh and environment.sh, which read this file with `.`.
+# Installs Debian packages and creates a virtual environment, for start.sh and environment.sh, which read this file with `.`.
 # Both define `fail`, which prints one line and exits.
+
+can_install_packages() {
+    command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]
+}
+
+# Install Debian packages. Their services are neither started nor enabled, because tests start servers of their own.
+install_packages() (
+    echo "${0##*/}: installing with apt: $*" >&2
+    policy=/usr/sbin/policy-rc.d
+    if [ ! -e "$policy" ] || grep -q "kvcore's test.sh" "$policy"; then
+        trap 'rm -f "$policy"' EXIT
+        trap 'exit 1' HUP INT TERM
+        printf "#!/bin/sh\n# made by kvcore's test.sh\nexit 101\n" >"$policy"
+        chmod +x "$policy"
+    fi
+    enabled=/etc/systemd/system/multi-user.target.wants
+    enabled_before=$(echo "$enabled"/*.service)
+
+    export DEBIAN_FRONTEND=noninteractive
+    apt_get() { apt-get -o DPkg::Lock::Timeout=600 "$@" </dev/null >/dev/null 2>&1; }
+    apt_get update || true # the old package lists may be good enough
+    if ! apt_get install -y --no-install-recommends "$@"; then
+        for package in "$@"; do # an unknown package keeps apt from installing the others
+            apt_get install -y --no-install-recommends "$package" || echo "${0##*/}: could not install $package" >&2
+        done
+    fi
+
+    for link in "$enabled"/*.service; do
+        case $enabled_before in *"$link"*) continue ;; esac
+        update-rc.d "$(basename "$link" .service)" disable >/dev/null 2>&1 || true # only some have a SysV script
+        rm -f "$link"
+    done
+)
+
+# Make sure that the Python named $1 can create virtual environments. Debian has that part in a separate package.
+require_venv_module() {
+    "$1" -c 'import ensurepip' 2>/dev/null && return
+    if can_install_packages; then
+        install_packages "$1-venv"
+    fi
+    "$1" -c 'import ensurepip' 2>/dev/null || fail "Python's venv module is missing. Install it with: sudo apt install $1-venv"
+}
 
 # Print the first Python on PATH that is new enough.
 find_python() {
     for name in python3 python3.14 python3.13 python3.12 python3.11; do
         if "$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+            require_venv_module "$name"
             command -v "$name"
             return
         fi
@@ -43,11 +86,5 @@ ensure_venv() {
         return
     fi
     rm -rf "$1"
-    # The fallback is for Debian without python3-venv, where the module exists but cannot install pip.
-    run_python "$2" -m venv "$1" >/dev/null 2>&1 && "$1/bin/python" -c 'import pip' 2>/dev/null && return
-    rm -rf "$1"
-    run_python "$2" -m venv --without-pip "$1" >/dev/null 2>&1 && run_python "$2" -m pip --python "$1/bin/python" install --quiet pip && return
-    rm -rf "$1"
-    run_python "$2" -m virtualenv --quiet "$1" && return
-    fail "cannot make a virtual environment at $1: needs the venv module or pip (on Debian: apt install python3-venv)"
+    run_python "$2" -m venv "$1" >&2 || fail "cannot create a virtual environment at $1, see above"
 }

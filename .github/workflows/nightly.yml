@@ -26,12 +26,6 @@ jobs:
           fetch-depth: 0 # the speed guard may have to measure the commit of its baseline
       - name: Let Git read a checkout that another user owns
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install micromamba, for the tools that Debian lacks
-        uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          micromamba-root-path: /opt/micromamba
-          init-shell: none
       - name: Install the oldest Node.js that the TypeScript client declares
         uses: actions/setup-node@v6
         with:
@@ -41,6 +35,22 @@ jobs:
         run: ./test.sh -e api,plugins,project -- --slow -m nightly
       - if: ${{ !cancelled() }}
         run: ./test.sh -e speed
+
+  # The oldest servers that kvcore supports. All other jobs download the versions in deploy/downloads.toml.
+  debian-servers:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size 1g
+    env:
+      SERVERS_PATH: /usr/bin
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: apt-get update && apt-get install -y --no-install-recommends redis-server rabbitmq-server postgresql nginx-light
+      - run: ./test.sh -e plugins,cluster,deploy -- --slow -m "not nightly"
 
   compose:
     runs-on: ubuntu-24.04
@@ -79,7 +89,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        environment: [newest, newest-servers, encrypted, audit, coverage]
+        environment: [newest, encrypted, audit, coverage]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -87,12 +97,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - if: ${{ matrix.environment == 'newest-servers' }}
-        uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - if: ${{ matrix.environment == 'newest-servers' }}
-        run: sudo apt-get update && sudo apt-get install -y pgbouncer
       - run: ./test.sh -e ${{ matrix.environment }}
       - if: ${{ !cancelled() && matrix.environment == 'coverage' }}
         uses: actions/upload-artifact@v7

@@ -17,7 +17,7 @@ jobs:
   short:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    # As root on Debian 12, test.sh installs the servers. Tests kill servers, so an init process must reap their children.
+    # As root on Debian 12, test.sh installs Chromium. Tests kill servers, so an init process must reap their children.
     container:
       image: python:3.11-bookworm
       options: --init --shm-size 1g
@@ -37,11 +37,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: Install micromamba, for actionlint
-        uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - run: ./test.sh -e project -- --slow -k "actionlint or shellcheck"
+      - run: ./test.sh -e project -- --slow -k "actionlint or shellcheck or deno"
 
   matrix:
     runs-on: ubuntu-24.04

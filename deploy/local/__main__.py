@@ -1,19 +1,25 @@
 """Run NGINX, API nodes, workers, Redis with Sentinel, RabbitMQ and a database on this machine, until Ctrl-C.
 
-All servers listen on 127.0.0.1, and no token is needed. All data is deleted at the end.
+All servers listen on 127.0.0.1, and no token is needed. Without --data, all data is deleted at the end.
+The variables CACHE_MAX_MEMORY (100mb) and CACHE_MAX_KEYS (10000) limit the cache.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
+import re
 import signal
 import sys
 import time
+from contextlib import nullcontext
+from pathlib import Path
 from typing import Final, NoReturn
 
 import psutil
 
+from deploy.local.data import claim_data_folder
 from deploy.local.topology import Topology
 from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process_tree import is_alive
@@ -27,7 +33,7 @@ API docs   {url}/docs
 health     {url}/health
 metrics    {url}/metrics
 settings   {config}
-logs       {folder}/*/*/*.log
+logs       {logs}
 
 Write, read and delete a key through NGINX:
     curl -X PUT {url}/kv -d '{{"data": {{"key": "greeting", "value": "hello"}}}}'
@@ -37,34 +43,46 @@ Write, read and delete a key through NGINX:
 The service goes on if you kill the Redis master and a node:
     kill -9 {master} {node}
 
-Ready. Ctrl-C stops all processes and deletes all data."""
+Ready. Ctrl-C stops all processes and {fate}."""
 
 
 def main() -> None:
     """Run the topology until a signal arrives."""
     options = _parse_options()
+    max_memory, max_keys = _read_cache_limits()
+
     for number in _STOP_SIGNALS:
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup ignores SIGHUP
             signal.signal(number, _interrupt)
     try:
-        with Topology(
-            nodes=options.nodes,
-            workers=options.workers,
-            port=options.port,
-            settings=dict(options.set),
-            on_progress=_say,
-        ) as topology:
-            _describe(topology)
+        with (
+            claim_data_folder(options.data) if options.data else nullcontext(),
+            Topology(
+                nodes=options.nodes,
+                workers=options.workers,
+                port=options.port,
+                data=options.data,
+                cache_max_memory=max_memory,
+                settings={"cache.redis.max_keys": max_keys, **dict(options.set)},
+                on_progress=_say,
+            ) as topology,
+        ):
+            _describe(topology, options.data)
             _report_exits(topology)
     except KeyboardInterrupt:
-        _say("\nStopped all processes and deleted all data.")
-    except (MissingServerError, ServerError, KvcoreError) as error:
+        _say(
+            f"Stopped. The data is in {options.data}"
+            if options.data
+            else "\nStopped all processes and deleted all data."
+        )
+    except (MissingServerError, ServerError, KvcoreError, OSError) as error:
         sys.exit(f"start.sh: {error}")
 
 
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./start.sh local", description=__doc__)
     add = parser.add_argument
+    add("--data", type=_absolute_path, metavar="FOLDER", help="keep the database and the queues in this folder")
     add("--port", type=int, default=8080, help="the port of NGINX, or 0 for any free port (default: %(default)s)")
     add("--nodes", type=int, default=3, help="the number of API nodes (default: %(default)s)")
     add("--workers", type=int, default=2, help="the number of workers (default: %(default)s)")
@@ -73,6 +91,23 @@ def _parse_options() -> argparse.Namespace:
     if min(options.nodes, options.workers) < 1 or not 0 <= options.port < 2**16:
         parser.error("--nodes and --workers must be at least 1, and --port must be a TCP port")
     return options
+
+
+def _read_cache_limits() -> tuple[str, int]:
+    """Read the same variables as the Compose stack."""
+    max_memory = os.environ.get("CACHE_MAX_MEMORY") or "100mb"
+    if not re.fullmatch(r"[1-9][0-9]*[kmg]b?|[1-9][0-9]{6,}", max_memory, re.IGNORECASE):
+        sys.exit(f"start.sh: CACHE_MAX_MEMORY is {max_memory!r}, but must be a whole number with a unit, such as 100mb")
+
+    max_keys = os.environ.get("CACHE_MAX_KEYS") or "10000"
+    if not re.fullmatch(r"[1-9][0-9]*", max_keys):
+        sys.exit(f"start.sh: CACHE_MAX_KEYS is {max_keys!r}, but must be a positive whole number, such as 10000")
+
+    return max_memory, int(max_keys)
+
+
+def _absolute_path(text: str) -> Path:
+    return Path(text).expanduser().resolve()
 
 
 def _setting(assignment: str) -> tuple[str, SettingValue]:
@@ -91,13 +126,16 @@ def _interrupt(*_: object) -> NoReturn:
     raise KeyboardInterrupt
 
 
-def _describe(topology: Topology) -> None:
+def _describe(topology: Topology, data: Path | None) -> None:
     master, service = topology.redis.current_master(), topology.service
     _say(f"\n{topology.version}\n\n{'process':14}{'address':18}pid")
     for process in topology.processes:
         _say(f"{process.name:14}{process.address:18}{process.pid}{'  (master)' if process is master else ''}")
+
+    logs = " and ".join(f"{folder}/*/*/*.log" for folder in (topology.folder, data) if folder)
+    fate = f"keeps the data in {data}" if data else "deletes all data. To keep the data, start with --data FOLDER"
     pids = {"master": master.pid, "node": service.nodes[0].pid}
-    _say(_READY.format(url=topology.proxy.url, config=service.config, folder=topology.folder, **pids))
+    _say(_READY.format(url=topology.proxy.url, config=service.config, logs=logs, fate=fate, **pids))
 
 
 def _report_exits(topology: Topology) -> NoReturn:

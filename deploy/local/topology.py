@@ -29,12 +29,14 @@ class Topology(ServerGroup):
     """NGINX, API nodes, workers, Redis with Sentinel, a RabbitMQ cluster, and CockroachDB or else PostgreSQL.
 
     Entering the context starts all processes and waits until they are healthy. Leaving the context kills them and
-    deletes their data. The nodes require no tokens, because they listen only on 127.0.0.1.
+    deletes their data, unless `data` is given. The nodes require no tokens, because they listen only on 127.0.0.1.
 
     Args:
         nodes: The number of API nodes.
         workers: The number of workers.
         port: The port of NGINX. Default: a free port.
+        data: An existing folder that keeps the database and the queues.
+        cache_max_memory: The `maxmemory` of Redis.
         settings: Additional settings of nodes and workers, keyed by path. NGINX gets the same limits.
         on_progress: Called with a description of each step of the start.
 
@@ -51,6 +53,8 @@ class Topology(ServerGroup):
         nodes: int = 3,
         workers: int = 2,
         port: int | None = None,
+        data: Path | None = None,
+        cache_max_memory: str = "100mb",
         settings: Mapping[str, SettingValue] | None = None,
         on_progress: Callable[[str], None] = lambda _: None,
     ) -> None:
@@ -64,15 +68,19 @@ class Topology(ServerGroup):
             raise ServerError(f"limits: {error}") from None
         super().__init__()
         self._on_progress = on_progress
-        self.redis = RedisServers(self._subfolder("redis"))
-        self.rabbit = RabbitCluster(self._subfolder("rabbitmq"))
-        self.database = database_class()(self._subfolder("database"))
+        self._keeps_data = data is not None
+        self.redis = RedisServers(_subfolder(self.folder, "redis"), max_memory=cache_max_memory)
+        self.rabbit = RabbitCluster(_subfolder(data or self.folder, "rabbitmq"))
+        self.rabbit.folder.chmod(0o700)  # the queues contain values
+        self.database = database_class()(_subfolder(data or self.folder, "database"))
         defaults = connection_settings(
             self.redis, self.rabbit, self.database, name="kvcore", database_name=self.database.database
         )
         defaults |= {"http.trusted_proxies": [HOST], "log.format": "text"}
-        self.service = Service({**defaults, **settings}, nodes=nodes, workers=workers, folder=self._subfolder("kvcore"))
-        folder = self._subfolder("nginx")
+        self.service = Service(
+            {**defaults, **settings}, nodes=nodes, workers=workers, folder=_subfolder(self.folder, "kvcore")
+        )
+        folder = _subfolder(self.folder, "nginx")
         proxy = Proxy(
             nodes=tuple(node.address for node in self.service.nodes),
             listen=(f"{HOST}:{port}",),
@@ -91,6 +99,18 @@ class Topology(ServerGroup):
 
     def wait_until_healthy(self) -> None:
         """Do nothing, because the start has waited for each group of servers."""
+
+    def stop(self) -> None:
+        """Stop all processes. If the data is kept, the workers, the database and RabbitMQ shut down gracefully."""
+        try:
+            if self._keeps_data:
+                self._on_progress("\nStopping")
+                for process in (self.proxy.process, *self.service.nodes):
+                    process.kill()  # they keep no state
+                for group in (self.service, self.database, self.rabbit):
+                    group.stop()
+        finally:
+            super().stop()
 
     def _start_processes(self) -> None:
         self._on_progress("Starting Redis with Sentinel, RabbitMQ and the database")
@@ -120,7 +140,9 @@ class Topology(ServerGroup):
             command = f"sudo apt install --no-install-recommends {' '.join(packages)}"
             raise MissingServerError(f"servers are missing. On Debian or Ubuntu, install them with:\n    {command}")
 
-    def _subfolder(self, name: str) -> Path:
-        folder = self.folder / name
-        folder.mkdir()
-        return folder
+
+def _subfolder(parent: Path, name: str) -> Path:
+    folder = parent / name
+    folder.mkdir(exist_ok=True)
+    folder.chmod(0o711)  # whatever the umask is, because root runs PostgreSQL as another user
+    return folder

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import tempfile
 from abc import ABC, abstractmethod
@@ -12,9 +13,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import ClassVar, Self
 
+from deploy.downloads import find_downloaded
 from deploy.servers.process import ServerProcess
 
-__all__ = ("MissingServerError", "ServerGroup", "find_executable", "start_together")
+__all__ = ("MissingServerError", "ServerGroup", "find_executable", "read_or_create_secret", "start_together")
 
 
 class MissingServerError(Exception):
@@ -26,17 +28,30 @@ class MissingServerError(Exception):
 
 
 def find_executable(name: str, *, package: str, first: str = "", last: str = "") -> str:
-    """Search `first`, PATH and `last` for an executable, in that order. Each is a colon-separated list of folders.
+    """Return the path of an executable. `first` and `last` are colon-separated lists of folders.
+
+    The search begins in SERVERS_PATH, or in the downloaded servers if that variable is not set. It goes on with the
+    installed servers in `first`, PATH and `last`.
 
     Raises:
         MissingServerError: the executable was not found.
     """
-    first = os.environ.get("SERVERS_PATH") or first  # see scripts/newest_servers.sh
-    search_path = os.pathsep.join(folder for folder in (first, os.environ.get("PATH", os.defpath), last) if folder)
+    preferred = os.environ.get("SERVERS_PATH") or find_downloaded("servers")
+    folders = (preferred, first, os.environ.get("PATH", os.defpath), last)
+    search_path = os.pathsep.join(str(folder) for folder in folders if folder)
+
     executable = shutil.which(name, path=search_path)
     if executable is None:
-        raise MissingServerError(f"{name} is not installed (Debian: apt install {package})", package)
-    return executable
+        raise MissingServerError(f"{name} is not installed (Debian: sudo apt install {package})", package)
+    return str(Path(executable).absolute())
+
+
+def read_or_create_secret(file: Path) -> str:
+    """Return the random secret in a private file. Servers that keep their folder need the same secret at each start."""
+    file.touch(mode=0o600)
+    if not file.read_text():
+        file.write_text(secrets.token_hex(16))
+    return file.read_text()
 
 
 def start_together(processes: Iterable[ServerProcess]) -> None:

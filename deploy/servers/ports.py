@@ -13,7 +13,7 @@ HOST = "127.0.0.1"
 _MIN_PORT = 10_000
 _PORT_LIMIT = 65_536
 _MAX_ATTEMPTS = 1_000
-_allocated_ports: set[int] = set()
+_allocated_ports = {15_672, 25_672, 26_257, 26_379}  # left to the user's own RabbitMQ, CockroachDB and Sentinel
 
 
 def free_port() -> int:

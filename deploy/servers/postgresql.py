@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import pwd
-import secrets
 import shutil
 import signal
 from pathlib import Path
 from typing import ClassVar
 
 from deploy.servers.database import Database
-from deploy.servers.group import find_executable, start_together
+from deploy.servers.group import find_executable, read_or_create_secret, start_together
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, get_group_id, run_tool, wait_until
 
@@ -45,7 +44,7 @@ class PostgresServer(Database):
 
     def __init__(self, folder: Path | None = None) -> None:
         super().__init__(folder)
-        self.password: str = secrets.token_hex(16)
+        self.password: str = read_or_create_secret(self.folder / "password")
         self._owner = server_user()
         self.processes = self.nodes = tuple(map(self._node, self._names))
         self.primary = self.nodes[0]
@@ -106,14 +105,18 @@ class PostgresServer(Database):
             self.execute(f"CREATE DATABASE {self.database}")
 
     def _initialise(self, folder: Path) -> None:
-        folder.mkdir()
+        # The data gets its final name at the end, so that the next start repeats an interrupted initialisation.
+        new_data = folder / "data.new"
+        shutil.rmtree(new_data, ignore_errors=True)
+        folder.mkdir(exist_ok=True)
+
         password = folder / "password"
         password.touch(mode=0o600)
         password.write_text(self.password)
         if self._owner is not None:
             for path in (folder, password):
                 shutil.chown(path, self._owner, get_group_id(self._owner))
-        command = [self._initdb, f"--pgdata={folder / 'data'}", f"--username={self.user}", f"--pwfile={password}"]
+        command = [self._initdb, f"--pgdata={new_data}", f"--username={self.user}", f"--pwfile={password}"]
         command += ["--auth=scram-sha-256", "--encoding=UTF8", "--locale=C.UTF-8"]
         with_icu = [*command, "--locale-provider=icu", "--icu-locale=und"]
         environment = clean_environment(folder)
@@ -123,7 +126,9 @@ class PostgresServer(Database):
             if "ICU is not supported" not in str(error):
                 raise
             run_tool(command, environment=environment, folder=folder, user=self._owner)
+
         password.unlink()
+        new_data.rename(folder / "data")
 
     def _find_executables(self) -> None:
         self._postgres, self._initdb, self._psql = map(find_postgres_executable, ("postgres", "initdb", "psql"))

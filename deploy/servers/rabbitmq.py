@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import re
-import secrets
 import socket
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from deploy.servers.group import ServerGroup, find_executable
+from deploy.servers.group import ServerGroup, find_executable, read_or_create_secret
 from deploy.servers.ports import HOST, free_port, is_listening
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, run_tool, wait_until
 
@@ -61,7 +61,7 @@ class RabbitCluster(ServerGroup):
 
     def __init__(self, folder: Path | None = None) -> None:
         super().__init__(folder)
-        self.password = secrets.token_hex(16)
+        self.password = read_or_create_secret(self.folder / "password")
         self._epmd_port = free_port()
         self._epmd = self._port_mapper()
         self.names = tuple(f"kvcore-{number}@localhost" for number in range(1, _NODES + 1))
@@ -187,6 +187,7 @@ class RabbitCluster(ServerGroup):
     def _shared_environment(self) -> dict[str, str]:
         return {
             "HOME": str(self.folder),  # where Erlang looks for the cookie
+            "PATH": os.pathsep.join([str(Path(self._epmd_path).parent), *os.get_exec_path()]),  # `erl` is beside epmd
             "ERL_EPMD_ADDRESS": HOST,
             "ERL_EPMD_PORT": str(self._epmd_port),
             "ERL_ZFLAGS": "-start_epmd false",  # a node or tool could otherwise leave an orphaned epmd
@@ -205,10 +206,7 @@ class RabbitCluster(ServerGroup):
         self._config.write_text(_CONF.format(username=self.username, password=self.password, peers="\n".join(peers)))
         self._plugins = self.folder / "enabled_plugins"
         self._plugins.write_text("[].\n")
-        cookie = self.folder / ".erlang.cookie"
-        cookie.touch(mode=0o600)
-        cookie.write_text(secrets.token_hex(16))
-        cookie.chmod(0o400)
+        read_or_create_secret(self.folder / ".erlang.cookie")
 
     def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
         wait_until(self._is_healthy, timeout_s=_HEALTHY_TIMEOUT_S, what="the RabbitMQ nodes are one cluster")

@@ -23,12 +23,12 @@ _SENTINELS = 3
 _SERVER_CONF = """\
 bind {host}
 port {port}
-dir {folder}
+dir "{folder}"
 requirepass {password}
 masterauth {password}
 save ""
 appendonly no
-maxmemory 100mb
+maxmemory {max_memory}
 maxmemory-policy volatile-ttl
 repl-diskless-sync-delay 0
 """
@@ -39,7 +39,7 @@ repl-diskless-sync-delay 0
 _SENTINEL_CONF = """\
 bind {host}
 port {port}
-dir {folder}
+dir "{folder}"
 sentinel monitor {master_name} {host} {master_port} 2
 sentinel auth-pass {master_name} {password}
 sentinel down-after-milliseconds {master_name} 1500
@@ -93,8 +93,9 @@ class RedisServers(ServerGroup):
     kind = "redis"
     master_name = "kvcore"
 
-    def __init__(self, folder: Path | None = None) -> None:
+    def __init__(self, folder: Path | None = None, *, max_memory: str = "100mb") -> None:
         super().__init__(folder)
+        self._max_memory = max_memory
         self.password = secrets.token_hex(16)
         self.master = self._redis("redis-1", master=None)
         self.replicas = tuple(self._redis(f"redis-{number}", master=self.master) for number in range(2, _REPLICAS + 2))
@@ -127,7 +128,9 @@ class RedisServers(ServerGroup):
 
     def _redis(self, name: str, *, master: ServerProcess | None) -> ServerProcess:
         folder, port = self.folder / name, free_port()
-        config = _SERVER_CONF.format(host=HOST, port=port, folder=folder, password=self.password)
+        config = _SERVER_CONF.format(
+            host=HOST, port=port, folder=folder, password=self.password, max_memory=self._max_memory
+        )
         if master is not None:
             config += f"replicaof {master.host} {master.port}\n"
         return ServerProcess(

@@ -14,6 +14,7 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
 from kvcore.errors import RefusedByPluginError
+from tests.support.fixtures import require_tool
 from tests.support.readme import read_tour
 
 ROOT = Path(__file__).parents[2]
@@ -26,9 +27,7 @@ pytestmark = pytest.mark.slow
 def run_command(node: NodeProcess, command: list[str]) -> str:
     """Run a command that must succeed and print something."""
     environment = os.environ | {"KVCORE_URL": node.url}
-    result = subprocess.run(
-        command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False, timeout=100
-    )
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=100)
     assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
     assert result.stdout, command
     return result.stdout
@@ -36,6 +35,7 @@ def run_command(node: NodeProcess, command: list[str]) -> str:
 
 def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
     """The undo brings the value back, and each program runs. tests/project/install does this after `./start.sh`."""
+    require_tool("curl")
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
         script, programs, _ = read_tour(node.url)
         output = run_command(node, ["sh", "-ec", script.replace(".venv/bin", str(Path(sys.executable).parent))])
@@ -62,6 +62,7 @@ def test_the_plugin_of_the_readme_works(kvcore_client: Client) -> None:
 
 def test_the_commands_of_the_transaction_guide_work(embedded: NodeProcess) -> None:
     """Each command succeeds."""
+    require_tool("curl")
     guide = (ROOT / "docs/use/transactions.md").read_text("utf-8").replace(ADDRESS, embedded.url)
     for block in re.findall(r"```console\n(.*?)```", guide, re.DOTALL):
         run_command(embedded, ["sh", "-ec", block.replace("curl ", "curl --fail-with-body ")])
@@ -72,6 +73,7 @@ def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
 
     tests/project/install covers the `sh` blocks, which install and start the node.
     """
+    require_tool("curl")
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
         page = (ROOT / "docs/start/tutorial.md").read_text("utf-8").replace(ADDRESS, node.url)
         (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)

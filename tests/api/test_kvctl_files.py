@@ -16,7 +16,7 @@ from kvcore.client import Client
 Shell = Callable[[str], None]
 ETCD = '{"header":{},"kvs":[{"key":"ZXRjZA==","create_revision":1,"mod_revision":1,"version":1}]'
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def test_an_incomplete_input_is_a_failure(shell: Shell) -> None:
 def test_a_read_only_mount_can_be_imported(shell: Shell) -> None:
     """Failed entries go to the current folder, or to stderr if that is read-only too."""
     if subprocess.run(["sh", "-c", "unshare -rm true"], capture_output=True, check=False).returncode:
-        pytest.skip("this user cannot create a mount namespace")
+        pytest.skip("this user cannot create a mount namespace (sudo ./test.sh all)")
     shell("""
         mkdir backups; kvctl export --prefix "$KEY" >backups/good; cat backups/good <(echo broken) >backups/bad
         export -f kvctl

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from deploy.servers.nodes import NodeProcess
-from tests.support.fixtures import require_tool
+from tests.support.fixtures import require_tool, skip_or_fail
 
 BODY = '{"data":{"key":"%s","value":"read by %s"}}'
 JAVA = """
@@ -41,6 +41,9 @@ SHELL = {
 def test_a_client_writes_and_reads_with_its_defaults(embedded: NodeProcess, program: str, tmp_path: Path) -> None:
     """Java's HttpClient and `curl --http2` offer HTTP/2 with each request."""
     require_tool(program)
+    if program == "perl" and subprocess.run(["perl", "-MHTTP::Tiny", "-e1"], check=False).returncode:
+        skip_or_fail("Perl's HTTP::Tiny is not installed (Debian: sudo apt install perl)")
+
     source = tmp_path / "Client.java"
     source.write_text(JAVA)
     command = {

@@ -11,6 +11,7 @@ from playwright.sync_api import Request, expect
 
 from kvcore.client import Client, Put
 from tests.browser.console import Console, ConsoleFactory, get_text
+from tests.support.fixtures import require_tool
 from tests.support.poison_node import PoisonNode
 
 ODD_KEYS = {
@@ -185,6 +186,7 @@ def test_copying(open_console: ConsoleFactory, node: PoisonNode, client: Client,
         return str(console.page.evaluate("navigator.clipboard.readText()"))
 
     assert [copy(f"Copy {label}") for label in ("key", "version", "value")] == [name, version, '{"n":1}']
+    require_tool("curl")
     command = copy("Copy as curl")
     assert subprocess.run(command, shell=True, capture_output=True, text=True, check=True).stdout == '{"n":1}'  # noqa: S602 - it is for a shell
 
@@ -218,6 +220,7 @@ def test_the_empty_pane_shows_how_to_write_a_first_key(
     prefix = f"{key}/it's $a/"
     console = open_console(node.url, f"keys?prefix={prefix}")
     expect(console.heading).to_have_text("Write your first key", use_inner_text=True)
+    require_tool("curl")
     for name, interpreter in (("curl", "sh"), ("Python", sys.executable)):
         client.delete(f"{prefix}greeting")
         code = console.editor.get_by_role("group", name=name).inner_text()

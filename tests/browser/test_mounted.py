@@ -15,7 +15,7 @@ from deploy.servers import NginxProxy
 from deploy.servers.ports import HOST, free_port
 from kvcore.asgi import create_app
 from tests.browser.console import ConsoleFactory
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool, required
 from tests.support.mounted import mount, serve
 from tests.support.poison_node import PoisonNode
 
@@ -51,6 +51,7 @@ def proxy(node: PoisonNode) -> Iterator[NginxProxy]:
 @pytest.mark.slow
 def test_the_pages_work_behind_a_proxy_that_removes_a_prefix(open_console: ConsoleFactory, proxy: NginxProxy) -> None:
     """A key that the proxy would change in a path arrives unchanged, also from the curl commands of both pages."""
+    require_tool("curl")
     key, url = "prefix/eve/..//bob +'&", f"{proxy.url}/kvcore"
 
     def run(command: str) -> str:

@@ -20,13 +20,14 @@ import pytest
 import trustme
 
 from deploy.servers import PostgresServer, ServerProcess
+from deploy.servers.group import find_executable
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import wait_until
 from deploy.servers.redis import redis_command
 from tests.plugins.queue_rabbitmq.test_doctor import TlsNode
 from tests.support.certificates import replace_file
-from tests.support.fixtures import require_tool, required
+from tests.support.fixtures import required
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
 
@@ -41,7 +42,7 @@ class Servers:
         self.folder, self._tls_port, port = folder, free_port(), free_port()
         options = f"--bind {HOST} --port {port} --tls-port {self._tls_port} --tls-ca-cert-file ca.crt"
         options += " --tls-cert-file server.crt --tls-key-file server.key"
-        command = [require_tool("redis-server"), *options.split()]
+        command = [required(lambda: find_executable("redis-server", package="redis-server")), *options.split()]
         self._redis = partial(redis_command, port)
         redis = ServerProcess("redis", command, folder=folder, port=port, is_ready=lambda: bool(self._redis("PING")))
         stack.callback(redis.kill)

@@ -85,6 +85,7 @@ def has_open_request(port: int) -> bool:
 
 
 @pytest.mark.parametrize("path", ["plain", "tls", "nginx", "nginx with tls"])
+@pytest.mark.linux  # /proc/net/tcp
 def test_no_attempt_that_was_given_up_is_applied(path: str, tmp_path: Path) -> None:
     """Whether it has timed out or was cancelled, alone or in a batch, small or large."""
     authority = Authority(tmp_path / "ca.crt")

@@ -21,6 +21,7 @@ from kvcore.config import resolve
 from kvcore.errors import SettingsError
 from kvcore.registry import load_plugins
 from kvcore.system.environment import NOT_SETTINGS
+from tests.support.fixtures import require_tool
 
 ROOT: Final = Path(__file__).parents[2]
 COMPOSE: Final = ROOT / "deploy/compose"
@@ -160,9 +161,12 @@ def test_the_stack_has_its_clusters(stack: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("path", ["deploy/compose/Dockerfile", "deploy/terraform/Dockerfile"])
+@pytest.mark.slow
 def test_a_dockerfile_has_no_findings(path: str) -> None:
     """Hadolint accepts the file."""
-    result = subprocess.run(["hadolint", ROOT / path], capture_output=True, text=True, check=False, timeout=60)
+    result = subprocess.run(
+        [require_tool("hadolint"), ROOT / path], capture_output=True, text=True, check=False, timeout=60
+    )
     assert result.returncode == 0, result.stdout
 
 

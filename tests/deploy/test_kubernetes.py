@@ -98,6 +98,7 @@ def forbid_unknown_fields(schema: object) -> None:
             forbid_unknown_fields(inner)
 
 
+@pytest.mark.slow
 def test_pods_get_valid_settings(overlay: list[Resource], tmp_path: Path) -> None:
     """The settings in the Secret are valid, and a process listens on the port of its pod, and has time to stop."""
     (secret,) = (item for item in overlay if "kvcore.toml" in item.get("data", {}))
@@ -119,6 +120,7 @@ def test_pods_get_valid_settings(overlay: list[Resource], tmp_path: Path) -> Non
         assert pod["terminationGracePeriodSeconds"] > shutdown_s
 
 
+@pytest.mark.slow
 def test_no_pod_starves_and_a_rollout_keeps_the_old_pods(overlay: list[Resource]) -> None:
     """Every container requests CPU and memory, and an old pod stops only when its successor is ready."""
     for pod in pods(overlay):
@@ -137,6 +139,7 @@ def test_the_settings_for_the_operators_are_valid(tmp_path: Path) -> None:
     assert resolve(load_plugins(), file=file, environment={}).settings.store.backend == "cockroach"
 
 
+@pytest.mark.slow
 def test_selectors_match_pods(overlay: list[Resource]) -> None:
     """Each Service, budget, policy and monitor selects at least one pod."""
     labels = [pod["metadata"]["labels"].items() for pod in pods(overlay)]
@@ -146,6 +149,7 @@ def test_selectors_match_pods(overlay: list[Resource]) -> None:
     assert [item for item in selectors if not any(item.get("matchLabels", item).items() <= pod for pod in labels)] == []
 
 
+@pytest.mark.slow
 def test_the_gateway_routes_the_public_paths(tmp_path: Path) -> None:
     """All documented paths are routed, except /admin and /metrics."""
     (route,) = (resource for resource in render("production", tmp_path) if resource["kind"] == "HTTPRoute")

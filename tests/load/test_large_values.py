@@ -23,7 +23,7 @@ from deploy.servers.nodes import running_node
 from kvcore.client import AsyncClient, Client, Get, Put, Retries, Value, Written
 from kvcore.errors import ValueTooLargeError
 from kvcore.model import JSON
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool, required
 from tests.support.typescript import install_client, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -149,7 +149,7 @@ def check_programs(url: str, values: dict[str, tuple[bytes, str]], folder: Path)
     """Use curl and kvctl, and export and import the values."""
     binary, file, export = values["large/binary"][0], folder / "value", folder / "export.jsonl"
     file.write_bytes(binary)
-    subprocess.run(["curl", "-fsS", "--noproxy", "*", "-T", file, f"{url}/raw?key=curl"], check=True)
+    subprocess.run([require_tool("curl"), "-fsS", "--noproxy", "*", "-T", file, f"{url}/raw?key=curl"], check=True)
     kvctl(url, "put", "kvctl", "--file", file)
     assert all(kvctl(url, "get", key) == binary for key in ("curl", "kvctl"))
     kvctl(url, "export", "--prefix", "large/", "--output", export)

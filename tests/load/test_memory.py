@@ -12,7 +12,6 @@ import json
 import os
 import re
 import socket
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -30,7 +29,7 @@ from kvcore.client import Client
 from kvcore.http.server.system import raise_file_limit
 from tests.api.calls import make_client, metric
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="reads the peak from /proc")]
+pytestmark = [pytest.mark.slow, pytest.mark.linux]  # the peak is in /proc
 
 MAX_MIB = 512
 CLIENTS = 1000

@@ -10,7 +10,6 @@ import pytest
 
 from bench import report
 from bench.parts import PARTS
-from bench.systems import ROOT
 from deploy.local.topology import Topology
 from tests.support.fixtures import require_tool, required
 
@@ -24,5 +23,5 @@ def test_every_part_has_results(tmp_path: Path) -> None:
     required(Topology.check_installed)
     require_tool("wrk")
     options = ["--quick", f"--output={tmp_path}", "--only", "embedded", "production", "fastapi"]
-    subprocess.run([sys.executable, "-m", "bench", *options], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "-m", "bench", *options], check=True)
     assert [part for part, result in report.load(tmp_path).items() if result.samples] == list(PARTS)

@@ -25,6 +25,7 @@ from kvcore.registry import load_plugins
 from kvcore_store_sqlite.backups import AGE_METRIC
 from scripts.docs.generate import PAGES
 from tests.deploy.monitoring.monitoring import alerts
+from tests.support.fixtures import require_tool
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = (".", "docs/**", "deploy/*", "plugins/*")
@@ -156,6 +157,7 @@ def test_a_configuration_is_accepted(block: str, tmp_path: Path) -> None:
 
 def test_the_commands_for_certificates_work(tmp_path: Path) -> None:
     """The commands of tls.md make an authority and certificates that it has signed, with private keys."""
+    require_tool("openssl")
     script = "\n".join(find_code_blocks("sh", prefix="docs/deploy/tls.md"))
     subprocess.run(["sh", "-e"], input=script, text=True, check=True, cwd=tmp_path)
     verify = ["openssl", "verify", "-CAfile", "ca.crt", "-verify_hostname", "kv-1", "-verify_ip", "10.0.0.11"]

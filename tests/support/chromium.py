@@ -32,7 +32,7 @@ def running_chromium() -> Iterator[Browser]:
     """Run Chromium, or skip the test. The sandbox is off for root."""
     executable = next(filter(None, map(shutil.which, _EXECUTABLES)), None)
     if executable is None:
-        skip_or_fail("Chromium is not installed (Debian: apt install chromium)")
+        skip_or_fail("Chromium is not installed (Debian: sudo apt install chromium)")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(
             executable_path=executable, args=_FLAGS, chromium_sandbox=os.geteuid() != 0, timeout=TIMEOUT_MS

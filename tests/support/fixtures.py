@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 from collections.abc import Callable, Generator
 from typing import Final, NoReturn, TypeVar, cast
 
@@ -53,21 +54,24 @@ _DEBIAN_PACKAGES: Final = {
     "docker": "docker.io",
     "java": "default-jdk-headless",
     "javac": "default-jdk-headless",
-    "kubectl": "kubernetes-client",
     "mvn": "maven",
     "node": "nodejs",
     "promtool": "prometheus",
+    "shasum": "perl",
     "systemd-analyze": "systemd",
 }
 """The packages that do not have the name of their program."""
-_CONDA_PACKAGES: Final = {
-    "actionlint": "actionlint",
-    "etcd": "etcd",
-    "kube-apiserver": "kubernetes-server",
-    "kube-controller-manager": "kubernetes-server",
-    "tofu": "opentofu terraform-provider-aws terraform-provider-random",
+_SLOW_TOOLS: Final = {
+    "actionlint",
+    "deno",
+    "etcd",
+    "hadolint",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kubectl",
+    "tofu",
 }
-"""The packages of the programs that test.sh takes from conda-forge."""
+"""The programs of deploy/downloads.toml and requirements-slow.txt."""
 _LOG_LINES: Final = 8
 _LOG_COLUMNS: Final = 240
 
@@ -94,9 +98,9 @@ def require_tool(name: str) -> str:
     """Return the path of a program. If it is missing, skip the test, or fail it if `CI` is set."""
     path = shutil.which(name)
     if path is None:
-        if name in _CONDA_PACKAGES:
-            skip_or_fail(f"{name} is not installed (micromamba install -c conda-forge {_CONDA_PACKAGES[name]})")
-        skip_or_fail(f"{name} is not installed (Debian: apt install {_DEBIAN_PACKAGES.get(name, name)})")
+        if name in _SLOW_TOOLS:
+            skip_or_fail(f"{name} is not installed (`./test.sh all` downloads it)")
+        skip_or_fail(f"{name} is not installed (Debian: sudo apt install {_DEBIAN_PACKAGES.get(name, name)})")
     return path
 
 
@@ -124,6 +128,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             for name, definitions in item._fixtureinfo.name2fixturedefs.items()
         ):
             item.add_marker(pytest.mark.servers)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip the tests with the marker `linux` on other systems."""
+    if item.get_closest_marker("linux") and sys.platform != "linux":
+        pytest.skip("needs Linux")
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -1,7 +1,8 @@
-"""Selects the short suite, unless pytest runs with `--slow`."""
+"""Selects the short suite, unless pytest runs with `--slow`. A slow test also runs if the user names it."""
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from typing import Final
 
@@ -23,9 +24,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the slow tests."""
     _mark_unsampled_cases(items)
-    if not config.getoption("--slow"):
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("slow")])
-        items[:] = [item for item in items if not item.get_closest_marker("slow")]
+    if config.getoption("--slow"):
+        return
+
+    named_files = {(config.invocation_params.dir / argument.partition("::")[0]).resolve() for argument in config.args}
+    named_words = set(re.findall(r"[^\s()]+", config.option.keyword.lower())) - {"and", "or", "not"}
+
+    def is_left_out(item: pytest.Item) -> bool:
+        if not item.get_closest_marker("slow"):
+            return False
+        is_named = item.path.resolve() in named_files or any(word in item.nodeid.lower() for word in named_words)
+        return not is_named
+
+    left_out = set(filter(is_left_out, items))
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
 
 
 def _mark_unsampled_cases(items: list[pytest.Item]) -> None:

@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from deploy.servers import RedisServers, ServerProcess
+from deploy.servers.group import find_executable
 from deploy.servers.ports import free_port
 from kvcore.system.secret import Secret
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import RedisCache, open_redis
-from tests.support.fixtures import require_tool
+from tests.support.fixtures import required
 
 StartRedis = Callable[..., ServerProcess]
 
@@ -25,7 +26,7 @@ _SERVER_CONF = 'save ""\nmaxmemory 100mb\nmaxmemory-policy volatile-ttl\n'
 @pytest.fixture(scope="session")
 def start_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StartRedis]:
     """Return a function that starts a single server, or a Sentinel, which runs until the session ends."""
-    executable = require_tool("redis-server")
+    executable = required(lambda: find_executable("redis-server", package="redis-server"))
     with ExitStack() as stack:
         root = tmp_path_factory.mktemp("servers")
 

@@ -168,6 +168,7 @@ async def test_a_pooler_cannot_lead_back_to_the_former_primary(
     assert await list_keys(at(settings, pair.standby.address)) == []
 
 
+@pytest.mark.linux  # 127.0.0.2
 async def test_tries_every_address_of_a_name(test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first address accepts connections, and never replies."""
     port = int(test_db.hosts[0].rpartition(":")[2])

@@ -245,7 +245,7 @@ void *mmap(void *address, size_t size, int protection, int flags, int file, off_
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="preloads a library in C")
+@pytest.mark.linux  # LD_PRELOAD
 @pytest.mark.parametrize("exists", [False, True])
 def test_a_file_system_without_shared_memory_is_named(path: Path, tmp_path: Path, exists: bool) -> None:
     """A preloaded library makes this file system act like a network mount."""

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from itertools import product
 from pathlib import Path
 from typing import ClassVar
 
@@ -398,14 +399,14 @@ def truncate(path: Path) -> None:
     os.truncate(path, 5000)
 
 
-@pytest.mark.parametrize("suffix", ["", "-wal", "-shm"])
-@pytest.mark.parametrize("damage", [Path.unlink, replace, truncate])
+# SQLite maps the -shm file into memory. If that file is truncated, the process crashes, and loses nothing.
+@pytest.mark.parametrize(
+    ("suffix", "damage"), [*product(["", "-wal", "-shm"], [Path.unlink, replace]), ("", truncate), ("-wal", truncate)]
+)
 async def test_refuses_writes_that_a_restart_would_lose(
     path: Path, store: SqliteStore, suffix: str, damage: Callable[[Path], None]
 ) -> None:
     """If a file of the database was removed, replaced or truncated, writes and pings fail, and reads go on."""
-    if (suffix, damage) == ("-shm", truncate):
-        pytest.skip("SQLite maps this file into memory: the process would crash, and lose nothing")
     await store.apply([put("key")])
     if (suffix, damage) == ("", truncate):
         # This cuts off a part of the schema. A running node has it in memory, from its first read of the current WAL.

@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -60,6 +61,7 @@ def test_a_tag_of_another_version_is_refused() -> None:
 @pytest.mark.slow
 def test_a_release_has_all_files(tmp_path: Path) -> None:
     """The packages are real. Docker is a fake, because tests/containers builds the image."""
+    require_tool("shasum")
     for folder in ("clients", "kvcore", "plugins", "scripts"):
         copy_sources(folder, tmp_path / folder)
     for file in (".gitignore", "CHANGELOG.md", "LICENSE", "pyproject.toml", "README.md"):
@@ -82,3 +84,10 @@ def test_shellcheck_accepts_the_scripts() -> None:
     patterns = ("*.sh", ".ci/run", "deploy/**/*.sh", "scripts/*.sh")
     scripts = [path for pattern in patterns for path in ROOT.glob(pattern)]
     subprocess.run([shellcheck, "--external-sources", *scripts], cwd=ROOT, check=True, timeout=60)
+
+
+@pytest.mark.slow
+def test_deno_accepts_the_javascript() -> None:
+    """The console and the TypeScript client have no findings."""
+    require_tool("deno")
+    subprocess.run([sys.executable, ROOT / "scripts/lint_javascript.py"], check=True, timeout=60)

@@ -17,17 +17,16 @@ from pathlib import Path
 import httpx
 import pytest
 
+from deploy.downloads import find_downloaded
 from deploy.local.topology import Topology
 from deploy.servers.process import wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 from tests.support.adapters import read_configuration
-from tests.support.fixtures import required
+from tests.support.fixtures import require_tool, required
 from tests.support.readme import read_tour
 
 ROOT = Path(__file__).parents[3]
 PINNED = f"--constraint={ROOT / 'constraints.txt'}"
-# Without settings of kvcore, and without the environment of these tests.
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("KVCORE_", "VIRTUAL_ENV"))}
 USE_ADAPTER = {
     "django": """
 from django.conf import settings
@@ -51,26 +50,20 @@ pytestmark = pytest.mark.timeout(900)
 def checkout(tmp_path: Path) -> Path:
     """A clean copy of the repository, in a folder with a space in its name."""
     folder = tmp_path / "a checkout"
-    generated_files = (
-        ".git",
-        ".venv*",
-        ".tox",
-        ".test",
-        ".*_cache",
-        ".hypothesis",
-        "__pycache__",
-        "*.egg-info",
-        "build",
-        "data",
-    )
-    shutil.copytree(ROOT, folder, ignore=shutil.ignore_patterns(*generated_files))
+    generated = shutil.ignore_patterns(".git", ".venv*", ".tox", ".test", ".*_cache", ".hypothesis", "__pycache__")
+    users_files = {".env", "build", "data", "kvcore.toml", "tokens.toml"}
+
+    def ignore(parent: str, names: list[str]) -> set[str]:
+        return generated(parent, names) | (users_files if Path(parent) == ROOT else {"secrets"})
+
+    shutil.copytree(ROOT, folder, ignore=ignore)
     return folder
 
 
 def run(*command: str, cwd: Path, **variables: str) -> str:
     """Run a command that must succeed, and return what it prints."""
     result = subprocess.run(
-        command, cwd=cwd, env=ENVIRONMENT | variables, capture_output=True, text=True, check=False, timeout=800
+        command, cwd=cwd, env=os.environ | variables, capture_output=True, text=True, check=False, timeout=800
     )
     assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
     return result.stdout
@@ -207,7 +200,7 @@ def test_the_extra_testing_runs_a_conformance_suite(wheel: Path, tmp_path: Path)
 @contextmanager
 def running_node(*command: str) -> Iterator[str]:
     """Run a node until it is ready, yield its URL, and stop it with Ctrl-C."""
-    environment = ENVIRONMENT | {"KVCORE_HTTP__PORT": "0"}
+    environment = os.environ | {"KVCORE_HTTP__PORT": "0"}
     with subprocess.Popen(command, cwd="/", env=environment, stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
         lines: list[str] = []
@@ -227,6 +220,7 @@ def running_node(*command: str) -> Iterator[str]:
 @pytest.mark.slow
 def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
     """It works in a clean checkout, from any folder. The README's tour needs nothing else, and the data stays."""
+    require_tool("curl")
     with running_node(str(checkout / "start.sh")) as url:
         script, programs, plugin = read_tour(url)
         run("sh", "-ec", script, cwd=checkout, KVCORE_URL=url)
@@ -244,8 +238,9 @@ def test_start_sh_local_survives_crashes_and_leaves_nothing(checkout: Path) -> N
     """Requests work after `kill -9` of the Redis master and a node. Ctrl-C ends all servers, and nothing else."""
     required(Topology.check_installed)
     command = [str(checkout / "start.sh"), "local", "--port=0"]
+    environment = {"SERVERS_PATH": str(find_downloaded("servers") or "/usr/bin"), **os.environ}  # no second download
     with subprocess.Popen(
-        command, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True, start_new_session=True
+        command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
     ) as script:
         try:
             assert script.stdout is not None
@@ -310,6 +305,23 @@ def test_an_old_python_is_refused(checkout: Path, tmp_path: Path) -> None:
     assert not (checkout / ".venv").exists()
 
 
+@pytest.mark.parametrize("script", ["start.sh", "test.sh"])
+def test_a_python_without_venv_is_refused(checkout: Path, tmp_path: Path, script: str) -> None:
+    """A user who cannot install packages gets one line with the command."""
+    (tmp_path / "python3").write_text("#!/bin/sh\ncase $* in *ensurepip*) exit 1 ;; esac\n")
+    (tmp_path / "python3").chmod(0o755)
+    for tool in ("dirname", "cat", "cksum", "getconf", "rm"):
+        (tmp_path / tool).symlink_to(require_tool(tool))
+
+    result = subprocess.run(
+        [checkout / script], env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False
+    )
+
+    assert result.returncode == 1
+    (message,) = result.stderr.splitlines()
+    assert message.endswith("sudo apt install python3-venv")
+
+
 @pytest.fixture
 def start_script(tmp_path: Path) -> Path:
     """Return start.sh in a folder that has only what it reads."""
@@ -335,7 +347,7 @@ def test_a_signal_stops_the_installation(start_script: Path, number: int) -> Non
     (folder / "pip.py").write_text(
         "import os\nif __name__ == '__main__':\n    os.system('echo building >&2; sleep 30')\n"
     )
-    with subprocess.Popen([start_script], cwd=folder, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True) as script:
+    with subprocess.Popen([start_script], cwd=folder, stderr=subprocess.PIPE, text=True) as script:
         assert script.stderr is not None
         assert "building\n" in script.stderr
         script.send_signal(number)

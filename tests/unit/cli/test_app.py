@@ -54,6 +54,7 @@ def test_ctrl_c_has_exit_code_130(monkeypatch: pytest.MonkeyPatch) -> None:
     assert raised.value.code == 128 + signal.SIGINT
 
 
+@pytest.mark.linux  # /dev/full
 def test_output_that_cannot_be_written_is_no_traceback() -> None:
     """A full disk is a failure, reported in one line; a reader that has seen enough is not."""
     full = shell("kvctl --version > /dev/full")

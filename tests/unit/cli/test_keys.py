@@ -342,6 +342,7 @@ def test_list_prints_one_key_on_each_line(node: FakeNode) -> None:
         pytest.param("tr '\\n' '\\0'", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.linux  # the rules of GNU xargs
 def test_a_listed_key_arrives_unchanged_or_is_refused(
     node: FakeNode, splitter: str, separator: tuple[str, ...]
 ) -> None:

@@ -14,6 +14,7 @@ from kvcore.cli.transfer.exporter import export, export_file
 from kvcore.cli.transfer.reader import Source
 from kvcore.errors import SettingsError
 from tests.support.fake_node import VERSION, FakeNode, data_response
+from tests.support.fixtures import require_tool
 from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
 
 KEYS = [f"k/{number:05}" for number in range(2200)]
@@ -47,12 +48,13 @@ def test_every_key_with_the_prefix_is_exported_once(node: MemoryNode) -> None:
     assert [parse_item(line.decode()).key for line in export_bytes(node, "k/").splitlines()] == KEYS
 
 
-@pytest.mark.parametrize(("name", "program"), [("out.jsonl", "cat"), ("out.gz", "zcat"), ("out.zst", "zstdcat")])
-def test_other_programs_can_read_the_file(node: MemoryNode, tmp_path: Path, name: str, program: str) -> None:
+@pytest.mark.parametrize(("name", "command"), [("out.jsonl", "cat"), ("out.gz", "gzip -dc"), ("out.zst", "zstd -dc")])
+def test_other_programs_can_read_the_file(node: MemoryNode, tmp_path: Path, name: str, command: str) -> None:
     """This includes an export without keys. Nothing else is left in the folder."""
+    program, *options = command.split()
     for _ in range(2):
         export_to(tmp_path / name, node)
-        process = subprocess.run([program, tmp_path / name], capture_output=True, check=True)
+        process = subprocess.run([require_tool(program), *options, tmp_path / name], capture_output=True, check=True)
         assert process.stdout == export_bytes(node, "k/")
         assert [path.name for path in tmp_path.iterdir()] == [name]
         node.entries.clear()

@@ -1,0 +1,85 @@
+"""Where servers are downloaded to, and what follows a failure. The real download is a part of each ./test.sh."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from deploy import downloads
+from deploy.downloads import download, find_downloaded
+from deploy.servers.group import find_executable
+
+
+@pytest.fixture(autouse=True)
+def clone(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Provide a clone that all users can reach. A download installs one empty program."""
+
+    async def install(group: str, folder: Path) -> None:
+        (folder / "bin").mkdir()
+        (folder / "bin/nginx").touch(mode=0o755)
+
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        parent = Path(name).resolve()
+        (parent / "clone/.test").mkdir(parents=True)
+        for folder in (parent, *parent.rglob("*")):
+            folder.chmod(0o755)
+        monkeypatch.setattr(downloads, "_ROOT", parent / "clone")
+        monkeypatch.setattr(downloads, "_OUTSIDE_CLONE", parent)
+        monkeypatch.setattr(downloads, "_install", install)
+        monkeypatch.delenv("SERVERS_PATH", raising=False)
+        yield parent / "clone"
+
+
+def test_servers_path_wins_over_the_download(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the variable, the download wins over installed servers."""
+    download("servers")
+    (clone / "nginx").touch(mode=0o755)
+    assert find_executable("nginx", package="", first=str(clone)) == str(clone / ".test/servers/bin/nginx")
+
+    monkeypatch.setenv("SERVERS_PATH", str(clone))
+    assert find_executable("nginx", package="") == str(clone / "nginx")
+
+
+@pytest.mark.parametrize("name", ["moved", "with a space"])
+def test_a_moved_clone_downloads_again(clone: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """The programs contain their own path, which must have no space."""
+    download("servers")
+    moved = clone.rename(clone.with_name(name))
+    monkeypatch.setattr(downloads, "_ROOT", moved)
+    assert find_downloaded("servers") is None
+
+    download("servers")
+    assert find_downloaded("servers") == (moved / ".test/servers/bin").resolve()
+    assert " " not in str(find_downloaded("servers"))
+
+
+@pytest.mark.parametrize("missing", ["installed-*", "bin/nginx"], ids=["interrupted", "file deleted"])
+def test_an_incomplete_download_is_repeated(clone: Path, missing: str) -> None:
+    """A complete download is left alone."""
+    folder = clone / ".test/servers"
+    download("servers")
+    (folder / "leftover").touch()
+    download("servers")
+    assert (folder / "leftover").exists()
+
+    next(folder.glob(missing)).unlink()
+    download("servers")
+    assert shutil.which("nginx", path=find_downloaded("servers") or "")
+    assert not (folder / "leftover").exists()
+
+
+def test_a_failed_download_falls_back(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """The message has the reason."""
+
+    async def fail(group: str, folder: Path) -> None:
+        raise OSError("no route to host")
+
+    monkeypatch.setattr(downloads, "_install", fail)
+    download("servers")
+
+    assert find_downloaded("servers") is None
+    assert "no route to host" in capsys.readouterr().err

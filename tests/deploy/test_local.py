@@ -1,0 +1,89 @@
+"""`./start.sh local --data`. tests/project/install runs the script itself."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import takewhile
+from pathlib import Path
+
+import pytest
+
+from deploy.local.data import claim_data_folder
+from deploy.local.topology import Topology
+from deploy.servers import ServerError
+from deploy.servers.process import wait_until
+from kvcore.client import Client
+from tests.support.fixtures import required
+
+
+@pytest.fixture
+def data() -> Iterator[Path]:
+    """Provide the path of a new folder, which PostgreSQL can reach even if it runs as another user."""
+    with tempfile.TemporaryDirectory(prefix="kvcore-data-") as parent:
+        Path(parent).chmod(0o711)
+        yield Path(parent, "my data")
+
+
+@contextmanager
+def running_stack(data: Path, **variables: str) -> Iterator[tuple[Client, str]]:
+    """Yield a client and the output of the start. Then stop the stack with Ctrl-C."""
+    command = [sys.executable, "-m", "deploy.local", "--port=0", "--nodes=1", "--workers=1", f"--data={data}"]
+    with subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, text=True) as stack:
+        try:
+            assert stack.stdout is not None
+            output = "".join(takewhile(lambda line: not line.startswith("Ready"), stack.stdout))
+            (url,) = re.findall(r"console +(\S+)/", output)
+            with Client(url) as client:
+                yield client, output
+        finally:
+            stack.send_signal(signal.SIGINT)
+            stack.communicate()
+    assert stack.returncode == 0
+
+
+def read_cache_limits(output: str) -> list[str]:
+    """Return the limits for memory and keys with which the processes were started."""
+    config = Path(re.findall(r"settings +(.+)", output)[0])
+    text = (config.parents[1] / "redis/redis-1/redis.conf").read_text() + config.read_text()
+    return re.findall(r"(?:maxmemory|cache.redis.max_keys =) (\w+)", text)
+
+
+@pytest.mark.slow
+@pytest.mark.servers
+def test_stored_and_queued_writes_survive_a_restart(data: Path) -> None:
+    """The limits of the cache can change at each start."""
+    required(Topology.check_installed)
+
+    with running_stack(data) as (client, output):
+        assert read_cache_limits(output) == ["100mb", "10000"]
+        client.put("stored", 1, ack="stored")
+        os.kill(int(re.findall(r"worker-1 +\S+ +(\d+)", output)[0]), signal.SIGKILL)
+        client.put("queued", 2)
+        assert [item.key for item in client.keys("")] == ["stored"]
+
+    with running_stack(data, CACHE_MAX_MEMORY="50mb", CACHE_MAX_KEYS="7") as (client, output):
+        assert read_cache_limits(output) == ["50mb", "7"]
+        wait_until(lambda: len(list(client.keys(""))) == 2, timeout_s=60, what="both keys are stored")
+
+
+def test_a_folder_serves_one_stack_at_a_time(data: Path) -> None:
+    """The folder is free again when that stack has ended."""
+    for _ in range(2):
+        with claim_data_folder(data), pytest.raises(ServerError, match="another stack"), claim_data_folder(data):
+            pass
+
+
+def test_a_folder_with_other_files_is_refused(data: Path) -> None:
+    """With `--data /var/lib`, the servers would write into the folders of installed servers."""
+    (data / "rabbitmq").mkdir(parents=True)
+
+    with pytest.raises(ServerError, match="other files"), claim_data_folder(data):
+        pass
+    assert [path.name for path in data.iterdir()] == ["rabbitmq"]

@@ -1,0 +1,87 @@
+"""Keeps the tests away from everything that belongs to the user.
+
+The tests and the processes that they start get:
+
+* an empty current folder, so they find no kvcore.toml, tokens.toml or data/kvcore.db;
+* another home folder, so they find no .pgpass or .curlrc;
+* only the environment variables that are listed here, so no KVCORE_URL, PGHOST or COMPOSE_PROJECT_NAME.
+
+A test also fails if one of its Python sockets uses the default port of a server, where the user's own may listen.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import tempfile
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+_KEPT_VARIABLES: Final = (
+    # Options of the tests and of their tools
+    "CI COMPOSE_TEST_DATABASE FAULTS_SEED FUZZ_* SCHEMA_EXAMPLES SERVERS_PATH STORE_TEST_URL COVERAGE_* PYTEST_* TOX_* "
+    # What programs need to start
+    "PATH TMPDIR LANG USER LOGNAME LD_LIBRARY_PATH PYTHONPATH PYTHONHASHSEED PYENV_* JAVA_HOME DOCKER_* "
+    # How package managers reach their registries
+    "PIP_* UV_* NPM_CONFIG_* TF_CLI_CONFIG_FILE HTTPS_PROXY NO_PROXY SSL_CERT_* *_CA_BUNDLE NODE_EXTRA_CA_CERTS"
+)
+_KEPT_IN_HOME: Final = ".cache/pip .cache/uv .config/pip .config/uv .docker .npm .npmrc .pip"
+"""The settings and caches of the package managers that some tests run."""
+
+_DEFAULT_PORTS: Final = {80, 443, 4318, 5432, 5671, 5672, 6379, 8000, 8001, 8080, 15672, 26257, 26379}
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Isolate this process before it imports the tests."""
+    folder = tempfile.TemporaryDirectory(prefix="kvcore-tests-")
+    patch = pytest.MonkeyPatch()
+    session.config.add_cleanup(folder.cleanup)
+    session.config.add_cleanup(patch.undo)
+
+    home = Path(folder.name, "home")
+    _create_home(home)
+    _remove_variables(patch)
+    patch.setenv("HOME", str(home))
+    patch.chdir(folder.name)
+
+    for method in ("bind", "connect", "connect_ex"):
+        patch.setattr(socket.socket, method, _refuse_default_ports(getattr(socket.socket, method)))
+
+
+def _create_home(home: Path) -> None:
+    home.mkdir()
+    for name in _KEPT_IN_HOME.split():
+        original = Path.home() / name
+        if os.access(original, os.R_OK):
+            (home / name).parent.mkdir(exist_ok=True)
+            (home / name).symlink_to(original)
+
+
+def _remove_variables(patch: pytest.MonkeyPatch) -> None:
+    for name in list(os.environ):
+        if not any(fnmatchcase(name.upper(), pattern) for pattern in _KEPT_VARIABLES.split()):
+            patch.delenv(name)
+
+    # The user's proxy is only for downloads.
+    exceptions = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
+    patch.delenv("no_proxy", raising=False)
+    patch.delenv("NO_PROXY", raising=False)
+    if os.environ.keys() & {"https_proxy", "HTTPS_PROXY"}:
+        patch.setenv("NO_PROXY", f"127.0.0.1,localhost,{exceptions}")
+
+    if folders := os.environ.get("SERVERS_PATH"):  # may be relative to the folder that this process leaves
+        patch.setenv("SERVERS_PATH", os.pathsep.join(map(os.path.abspath, folders.split(os.pathsep))))
+
+
+def _refuse_default_ports(method: Callable[[socket.socket, Any], Any]) -> Callable[[socket.socket, Any], Any]:
+    def checked(connection: socket.socket, address: Any) -> Any:
+        if isinstance(address, tuple) and address[1] in _DEFAULT_PORTS:
+            pytest.fail(f"a server of the user may have the port {address[1]}: use deploy.servers.ports.free_port()")
+        return method(connection, address)
+
+    return checked
