@@ -14,7 +14,7 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from tests.api.calls import JSON, make_client, metric, parse_problem, send
-from tests.support.fake_node import kvctl
+from tests.support.kvctl import kvctl
 from tests.support.tokens import hash_token, new_token
 
 TOKENS = {

@@ -6,7 +6,6 @@ import json
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +22,7 @@ from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
 from tests.api.calls import JSON, make_client, metric
 from tests.api.test_auth import format_token_entry
+from tests.support.kvctl import KVCTL
 from tests.support.tokens import new_token
 
 SMALL_BUDGET = {"profile": "memory", "limits.buffered_bytes": str(32 << 20), "http.send_timeout_s": "3"}
@@ -242,9 +242,7 @@ def test_cursors_expire_after_a_restore_and_after_the_retention(tmp_path: Path) 
         client.put("/kv/a", content="1")
         cursor = client.get("/changes").json()["cursor"]
     for command in ("backup", "restore"):
-        subprocess.run(
-            [sys.executable, "-m", "kvcore.cli", "sqlite", command, f"{path}.copy", "--path", path], check=True
-        )
+        subprocess.run([*KVCTL, "sqlite", command, f"{path}.copy", "--path", path], check=True)
     with (
         running_node({"store.sqlite.path": path, "store.retention_s": "0.2"}) as node,
         make_client(node) as client,

@@ -7,27 +7,24 @@ from pathlib import Path
 
 import httpx
 import pytest
-from typer.testing import CliRunner
 
 from deploy.servers.nodes import NodeProcess, running_node
-from kvcore.cli._app import app
 from kvcore.client import Client
+from tests.support.kvctl import kvctl
 
 
 def test_addresses_need_the_scope_admin_and_figures_do_not(tmp_path: Path) -> None:
     """`kvctl status` prints the node and its tiers."""
-    runner, tokens = CliRunner(), str(tmp_path / "tokens.toml")
+    tokens = str(tmp_path / "tokens.toml")
     admin, reader = (
-        json.loads(runner.invoke(app, ["token", "create", scope, "--scope", scope, "--file", tokens, "--json"]).stdout)[
-            "token"
-        ]
+        json.loads(kvctl("token", "create", scope, "--scope", scope, "--file", tokens, "--json").stdout)["token"]
         for scope in ("admin", "read")
     )
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db"), "auth.file": tokens}) as node:
         assert httpx.get(f"{node.url}/admin/cluster").status_code == 401
         assert httpx.get(f"{node.url}/admin/cluster", headers={"authorization": f"Bearer {reader}"}).status_code == 403
         figures = httpx.get(f"{node.url}/metrics/cluster")
-        result = runner.invoke(app, ["status", "--url", node.url], env={"KVCORE_TOKEN": admin})
+        result = kvctl("status", "--url", node.url, KVCORE_TOKEN=admin)
     assert figures.json()["nodes"] == 1
     assert "127.0.0.1" not in figures.text
     assert result.exit_code == 0

@@ -8,12 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from typer.testing import CliRunner, Result
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
-from kvcore.cli._app import app
 from kvcore.client import Client, Delete
+from tests.support.kvctl import kvctl
 from tests.support.poison_node import PoisonNode
 
 
@@ -25,11 +24,6 @@ def dead_letter_node(queue_node: PoisonNode) -> Iterator[PoisonNode]:
     yield queue_node
     with Client(queue_node.url) as client:
         client.admin.discard(letter.id for letter in client.admin.dead_letters(1000))
-
-
-def kvctl(*arguments: str, stdin: bytes = b"") -> Result:
-    """Run kvctl in this process, without a terminal."""
-    return CliRunner().invoke(app, arguments, stdin, env=dict.fromkeys(("KVCORE_URL", "KVCORE_TOKEN")))
 
 
 def kvctl_json(*arguments: str) -> Any:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -24,9 +23,8 @@ def shell(embedded: NodeProcess, key: str, tmp_path: Path) -> Shell:
     """Return a function that runs a script, all of whose commands must succeed. The key $KEY has the value "tea"."""
     with Client(embedded.url) as client:
         client.put(key, "tea", ack="stored")
-    start = f"""set -exo pipefail
-        kvctl() {{ "{sys.executable}" -m kvcore.cli "$@"; }}
-        fails() {{ "$@" 2>error && return 1; test $? = 1 && ! grep Traceback error; }}
+    start = """set -exo pipefail
+        fails() { "$@" 2>error && return 1; test $? = 1 && ! grep Traceback error; }
     """
 
     def run(script: str) -> None:
@@ -97,7 +95,6 @@ def test_a_read_only_mount_can_be_imported(shell: Shell) -> None:
         pytest.skip("this user cannot create a mount namespace (sudo ./test.sh all)")
     shell("""
         mkdir backups; kvctl export --prefix "$KEY" >backups/good; cat backups/good <(echo broken) >backups/bad
-        export -f kvctl
         unshare -rm bash -ec 'mount --bind backups backups; mount -o remount,bind,ro backups
             kvctl import backups/good --dry-run; kvctl import backups/good; ! kvctl import backups/bad
             cd backups; kvctl import good; kvctl import bad 2>&1 | grep failed_line'

@@ -6,7 +6,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import threading
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,6 +17,7 @@ from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
 from tests.api.calls import delete, get, make_client, metric, parse_problem, put
 from tests.api.writers import run_writers
+from tests.support.kvctl import KVCTL
 
 IN_PROGRESS = "kvcore_http_requests_in_progress"
 
@@ -126,7 +126,7 @@ def test_sigterm_ends_a_node_that_is_starting(waits_for: str, tmp_path: Path) ->
     os.mkfifo(config := tmp_path / "kvcore.toml")
     with socket.create_server(("127.0.0.1", 0)) as database:
         url = f"postgres://127.0.0.1:{database.getsockname()[1]}/kvcore?connect_timeout=60"
-        command = [sys.executable, "-m", "kvcore.cli", "serve", "--port=0", f"--store={url}", f"--config={config}"]
+        command = [*KVCTL, "serve", "--port=0", f"--store={url}", f"--config={config}"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process, ExitStack() as stack:
             stack.callback(process.kill)
             pipe = stack.enter_context(config.open("w"))  # returns when the node reads it

@@ -6,7 +6,6 @@ import asyncio
 import select
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,7 +21,8 @@ from deploy.servers.nodes import NodeProcess
 from deploy.servers.process import wait_until
 from kvcore.client import AsyncClient, Client, Increment, Retries
 from kvcore.errors import ConditionFailedError, LockLostError, LockTimeoutError, UnavailableError
-from tests.support.fake_node import AsyncFakeTransport, FakeTransport, Handler, kvctl, problem
+from tests.support.fake_node import AsyncFakeTransport, FakeTransport, Handler, problem
+from tests.support.kvctl import KVCTL, kvctl
 
 OpenLock = Callable[..., Any]
 
@@ -234,19 +234,7 @@ async def test_a_cancelled_acquisition_leaves_no_lock(
 @contextmanager
 def locked_shell(node: NodeProcess, key: str, script: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a script under `kvctl lock`, and yield after it has printed an empty line."""
-    command = [
-        sys.executable,
-        "-m",
-        "kvcore.cli",
-        "lock",
-        key,
-        "--ttl=5",
-        f"--url={node.url}",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ]
+    command = [*KVCTL, "lock", key, "--ttl=5", f"--url={node.url}", "--", "sh", "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
         try:
             assert process.stdout

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 
 import httpx
@@ -11,6 +10,7 @@ import pytest
 
 from deploy.servers.nodes import running_node, running_worker
 from deploy.servers.production import production_settings
+from tests.support.kvctl import KVCTL
 from tests.support.tokens import hash_token, new_token
 from tests.support.topology import Topology
 
@@ -38,9 +38,7 @@ def test_no_password_is_shown(topology: Topology, tmp_path: Path, is_valid: bool
         outputs += [*node.lines, *worker.lines]
     flags = [text for path, value in settings.items() for text in ("--set", f"{path}={value}")]
     for command in (["config", "show"], ["doctor"]):
-        result = subprocess.run(
-            [sys.executable, "-m", "kvcore.cli", *command, *flags], capture_output=True, text=True, check=False
-        )
+        result = subprocess.run([*KVCTL, *command, *flags], capture_output=True, text=True, check=False)
         outputs.append(result.stdout + result.stderr)
     text = "\n".join(outputs)
     assert token not in text

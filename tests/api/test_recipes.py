@@ -19,8 +19,9 @@ from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from kvcore.client import Client, Lock, Put
 from kvcore.contrib.django import KvcoreCache
-from tests.support.fake_node import FakeTransport, kvctl
+from tests.support.fake_node import FakeTransport
 from tests.support.intercepting_proxy import Forward, intercepting_proxy
+from tests.support.kvctl import kvctl
 
 pytestmark = pytest.mark.slow
 

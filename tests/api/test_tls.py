@@ -21,12 +21,10 @@ from typing import Any, Final
 import httpx
 import pytest
 from cryptography.hazmat.primitives import serialization
-from typer.testing import CliRunner, Result
 
 from deploy.servers.nodes import NodeProcess, running_node, running_worker
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import wait_until
-from kvcore.cli._app import app
 from kvcore.client import AsyncClient, Client, Retries, TlsContext
 from kvcore.contrib.django import KvcoreCache
 from kvcore.contrib.litestar import KvcoreStore
@@ -34,6 +32,7 @@ from kvcore.errors import RequestError, SettingsError, UnavailableError
 from tests.support.adapters import get_client_ports
 from tests.support.certificates import Authority, node_settings, replace_file
 from tests.support.fixtures import require_tool
+from tests.support.kvctl import kvctl
 
 ONCE: Final = Retries(tries=1)
 LIVE: Final = b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -125,11 +124,6 @@ def read_metric(node: NodeProcess, context: ssl.SSLContext, name: str) -> float:
 def count_limit_hits(node: NodeProcess, context: ssl.SSLContext, limit: str) -> float:
     """Return how often a limit was hit."""
     return read_metric(node, context, f'kvcore_http_limited_total{{limit="{limit}"}}')
-
-
-def kvctl(*arguments: object, **variables: str) -> Result:
-    """Run kvctl in this process."""
-    return CliRunner().invoke(app, list(map(str, arguments)), env=variables)
 
 
 # --- clients ----------------------------------------------------------------------------------------------------------

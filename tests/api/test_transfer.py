@@ -6,7 +6,6 @@ import json
 import os
 import pty
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ import pytest
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import Client, Put
 from tests.api.calls import Endpoint
+from tests.support.kvctl import KVCTL, kvctl
 from tests.support.poison_node import PoisonNode
 
 UNUSUAL_VALUES = {
@@ -26,23 +26,11 @@ UNUSUAL_VALUES = {
 }
 
 
-def start_kvctl(node: Endpoint | PoisonNode, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
-    """Start kvctl."""
-    environment = {**os.environ, "KVCORE_URL": node.url}
-    return subprocess.Popen([sys.executable, "-m", "kvcore.cli", *arguments], env=environment, **options)
-
-
-def kvctl(node: Endpoint | PoisonNode, *arguments: str, code: int = 0) -> bytes:
-    """Run kvctl to its end, and return what it printed."""
-    with start_kvctl(node, *arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
-        output, stderr = process.communicate(timeout=250)
-    assert process.returncode == code, stderr.decode()
-    return output
-
-
 def run_import(node: Endpoint | PoisonNode, *arguments: str, code: int = 0) -> Any:
     """Run an import and return its summary."""
-    return json.loads(kvctl(node, "import", *arguments, "--json", code=code))["summary"]
+    result = kvctl("import", *arguments, "--json", KVCORE_URL=node.url)
+    assert result.exit_code == code, result.stderr
+    return json.loads(result.stdout)["summary"]
 
 
 @pytest.fixture
@@ -61,10 +49,10 @@ def test_an_export_can_be_imported_elsewhere(
 ) -> None:
     """With versions kept, the other node exports the same bytes, and a newer value there is not replaced."""
     first, second = tmp_path / "first.jsonl.zst", tmp_path / "second.jsonl.zst"
-    kvctl(embedded, "export", "--prefix", populated_prefix, "--output", str(first))
+    assert kvctl("export", "--prefix", populated_prefix, "--output", first, "--url", embedded.url).exit_code == 0
     summary = run_import(queue_node, str(first), "--keep-versions")
     assert (summary["written"], summary["failed"]) == (1500 + len(UNUSUAL_VALUES), 0)
-    kvctl(queue_node, "export", "--prefix", populated_prefix, "--output", str(second))
+    assert kvctl("export", "--prefix", populated_prefix, "--output", second, "--url", queue_node.url).exit_code == 0
     assert second.read_bytes() == first.read_bytes()
     with Client(queue_node.url) as client:
         client.put(f"{populated_prefix}many/0003", "newer", ack="stored")
@@ -80,7 +68,8 @@ def test_the_progress_is_shown_on_a_terminal(queue_node: PoisonNode, tmp_path: P
     path = tmp_path / "in.jsonl"
     path.write_text('{"key":"shown","value":1}')
     terminal, stderr = pty.openpty()
-    with start_kvctl(queue_node, "import", str(path), stdout=subprocess.PIPE, stderr=stderr) as process:
+    command = [*KVCTL, "import", str(path), "--url", queue_node.url]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=stderr) as process:
         output, _ = process.communicate(timeout=250)
     os.close(stderr)
     progress = os.read(terminal, 65_536)
@@ -97,7 +86,8 @@ def test_an_import_that_is_killed_can_be_resumed(queue_node: PoisonNode, tmp_pat
     path.write_text("\n".join(lines))
     with Client(queue_node.url) as client:
         for kill_at in (500, 3000, 5500):
-            with start_kvctl(queue_node, "import", str(path), "--resume", stderr=subprocess.DEVNULL) as process:
+            command = [*KVCTL, "import", str(path), "--resume", "--url", queue_node.url]
+            with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
                 while client.get(f"resumed/{kill_at:05}") is None:
                     assert process.poll() is None
                 process.kill()

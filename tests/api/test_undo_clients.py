@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from typer.testing import Result
 
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.cli import _options
@@ -16,9 +15,8 @@ from kvcore.client import AsyncClient, Client
 from kvcore.client._urllib3 import Urllib3Transport
 from kvcore.errors import ConditionFailedError, HistoryFullError, NotInHistoryError, UnavailableError
 from kvcore.http.problems import problem_response
-from tests.support import fake_node
+from tests.support.kvctl import kvctl
 
-Kvctl = Callable[..., Result]
 SETTINGS = {"history.prefixes": '["config/"]', "history.max_bytes": "2000000"}
 
 
@@ -36,12 +34,11 @@ def client(history_node: NodeProcess) -> Iterator[Client]:
         yield client
 
 
-@pytest.fixture
-def kvctl(history_node: NodeProcess, monkeypatch: pytest.MonkeyPatch) -> Kvctl:
-    """Provide kvctl for that node, as if it had a terminal."""
+@pytest.fixture(autouse=True)
+def _connect_kvctl(history_node: NodeProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let kvctl use that node, as if it had a terminal."""
     monkeypatch.setenv("KVCORE_URL", history_node.url)
     monkeypatch.setattr(_options, "_has_terminal", lambda: True)
-    return fake_node.kvctl
 
 
 def read(client: Client, prefix: str) -> dict[str, Any]:
@@ -86,7 +83,7 @@ async def test_the_async_client_undoes_and_reverts(history_node: NodeProcess, ke
             await client.get_version(key, first.version)
 
 
-def test_a_deletion_is_confirmed_and_undone(kvctl: Kvctl, client: Client) -> None:
+def test_a_deletion_is_confirmed_and_undone(client: Client) -> None:
     """The question has the count, keys and a warning. The undo skips a later write, and can be repeated."""
     values = {"/a": 1, "/b\x1b[2J": 2, "/c": 3, "ping/list": 4}
     client.put_many({f"shop{name}": value for name, value in values.items()})
@@ -114,9 +111,7 @@ def test_a_deletion_is_confirmed_and_undone(kvctl: Kvctl, client: Client) -> Non
 
 
 @pytest.mark.slow
-def test_an_interrupted_deletion_says_how_to_undo_it(
-    kvctl: Kvctl, client: Client, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_interrupted_deletion_says_how_to_undo_it(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The undo is interrupted too, and then completed."""
     values = {f"{number:04}": number for number in range(1100)}
     client.put_many({key + name: value for name, value in values.items()})
@@ -132,9 +127,7 @@ def test_an_interrupted_deletion_says_how_to_undo_it(
 
 
 @pytest.mark.slow
-def test_a_lost_response_starts_no_second_deletion(
-    kvctl: Kvctl, client: Client, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_lost_response_starts_no_second_deletion(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The id of the retry restores what the first attempt has deleted."""
     client.put(key, 1)
     fail_once(monkeypatch, "/keys", UnavailableError("the connection was lost"))
@@ -142,7 +135,7 @@ def test_a_lost_response_starts_no_second_deletion(
     assert (result["deleted"], client.undo(result["deletion_id"]).restored) == (1, 1)
 
 
-def test_a_deletion_that_does_not_fit_names_the_way_out(kvctl: Kvctl, client: Client, key: str) -> None:
+def test_a_deletion_that_does_not_fit_names_the_way_out(client: Client, key: str) -> None:
     """Without undo it succeeds, and has no id."""
     client.put_many({f"{key}/{number}": bytes(60_000) for number in range(40)})
     with pytest.raises(HistoryFullError, match=r"history\.max_bytes.*undo=False") as caught:
@@ -155,7 +148,7 @@ def test_a_deletion_that_does_not_fit_names_the_way_out(kvctl: Kvctl, client: Cl
 
 
 def test_a_refusal_after_the_deletion_has_begun_has_an_unknown_outcome(
-    kvctl: Kvctl, client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+    client: Client, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client and kvctl pass on what the node says."""
     response = problem_response(HistoryFullError("no space").with_outcome("unknown"))
@@ -174,7 +167,7 @@ def test_a_refusal_after_the_deletion_has_begun_has_an_unknown_outcome(
     assert all(text in result.stderr for text in ("may have been applied", "kvctl undo", "--no-undo"))
 
 
-def test_versions_are_listed_read_reverted_and_erased(kvctl: Kvctl, client: Client, key: str) -> None:
+def test_versions_are_listed_read_reverted_and_erased(client: Client, key: str) -> None:
     """What is not kept has the exit code 3."""
     assert "history.prefixes" in kvctl("history", key).stderr
     key = f"config/{key}"
@@ -196,7 +189,7 @@ def test_versions_are_listed_read_reverted_and_erased(kvctl: Kvctl, client: Clie
 
 @pytest.mark.slow
 def test_a_revert_to_the_oldest_version_survives_a_lost_response(
-    kvctl: Kvctl, client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+    client: Client, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first attempt pushes that version out of the history."""
     key = f"config/{key}"
@@ -205,7 +198,7 @@ def test_a_revert_to_the_oldest_version_survives_a_lost_response(
     assert (kvctl("revert", key, versions[0]).exit_code, read(client, key)) == (0, {"": 0})
 
 
-def test_du_adds_up_folders(kvctl: Kvctl, client: Client) -> None:
+def test_du_adds_up_folders(client: Client) -> None:
     """Folders end with / or :, and the largest comes first."""
     client.put_many({"du/a/1": bytes(1), "du/a/b/2": bytes(2), "du/b:1": bytes(2000), "du/c": bytes(4)})
     assert kvctl("du", "du/").stdout.splitlines() == [

@@ -6,7 +6,6 @@ import asyncio
 import json
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import AsyncClient, Client, Retries
+from tests.support.kvctl import KVCTL
 
 
 @contextmanager
@@ -23,7 +23,7 @@ def run_watch(node: NodeProcess, key: str, *options: str) -> Iterator[Any]:
     """Write a key, and yield a process of `kvctl watch` that has printed it."""
     with Client(node.url) as client:
         client.put(key, 1)
-    command = [sys.executable, "-m", "kvcore.cli", "watch", key, "--url", node.url, "--after", "beginning", *options]
+    command = [*KVCTL, "watch", key, "--url", node.url, "--after", "beginning", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

@@ -8,11 +8,10 @@ from collections.abc import Callable, Iterator
 
 import httpx
 import pytest
-from typer.testing import CliRunner
 
 from deploy.servers.process import wait_until
-from kvcore.cli._app import app
 from kvcore.client import Client, Cluster
+from tests.support.kvctl import kvctl
 from tests.support.topology import Topology
 
 pytestmark = pytest.mark.slow
@@ -128,7 +127,7 @@ def test_the_lag_is_not_blank_while_no_worker_runs(topology: Topology, wait_for:
         client.put("cluster-view", 1, ack="accepted")
 
     def says_so() -> bool:
-        lines = CliRunner().invoke(app, ["status", "--url", topology.proxy.url]).stdout.splitlines()
+        lines = kvctl("status", "--url", topology.proxy.url).stdout.splitlines()
         return ["queue", "lag", "no", "worker"] in map(str.split, lines)
 
     wait_until(says_so, timeout_s=30, what="kvctl status shows that no worker runs")

@@ -7,9 +7,8 @@ import time
 from collections.abc import Sequence
 
 import pytest
-from typer.testing import CliRunner
 
-from kvcore.cli._app import app
+from tests.support.kvctl import kvctl
 from tests.support.topology import Topology
 
 NOWHERE = '["127.0.0.1:1"]'
@@ -18,7 +17,7 @@ NOWHERE = '["127.0.0.1:1"]'
 def doctor(topology: Topology, *changes: str) -> tuple[int, set[str]]:
     """Run it with changed settings; return the exit code, and the tiers with an error."""
     flags = [argument for change in changes for argument in ("--set", change)]
-    result = CliRunner().invoke(app, ["doctor", "--json", f"--config={topology.service.config}", *flags])
+    result = kvctl("doctor", "--json", f"--config={topology.service.config}", *flags)
     errors = set()
     for part in json.loads(result.stdout):
         for finding in part["findings"]:

@@ -14,8 +14,8 @@ from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
 from deploy.servers.production import production_settings
 from tests.api.calls import get, make_client, metric
-from tests.support.fake_node import kvctl
 from tests.support.fixtures import required
+from tests.support.kvctl import kvctl
 
 pytestmark = pytest.mark.slow
 

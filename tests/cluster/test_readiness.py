@@ -9,8 +9,8 @@ import pytest
 from deploy.servers import Database, PostgresServer
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
-from tests.support.fake_node import kvctl
 from tests.support.fixtures import required
+from tests.support.kvctl import kvctl
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from deploy.servers.process import run_tool
 from tests.cluster.availability import is_served
 from tests.cluster.history import check
 from tests.cluster.test_restarts import record_history
+from tests.support.kvctl import KVCTL
 from tests.support.topology import Topology
 
 pytestmark = pytest.mark.slow
@@ -55,7 +55,7 @@ async def test_no_request_fails_during_an_upgrade_and_back(topology: Topology, t
     service = topology.service
 
     def roll(path: str, version: str) -> None:
-        command = [sys.executable, "-P", "-m", "kvcore.cli", "store", "migrate", f"--config={service.config}"]
+        command = [*KVCTL, "store", "migrate", f"--config={service.config}"]
         run_tool(command, environment={"PYTHONPATH": path}, folder=tmp_path)
         for process in (service.nodes[0], *service.workers, *service.nodes[1:]):  # this order mixes them both ways
             process._environment["PYTHONPATH"] = path

@@ -8,7 +8,7 @@ from kvcore.system.secret import Secret
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.connection import Connector
 from kvcore_cache_redis.settings import Address
-from tests.support.fake_node import kvctl
+from tests.support.kvctl import kvctl
 
 
 @pytest.mark.parametrize("url", ["valkeys://word@h?", "redis://word@h?ssl=true&"])

@@ -19,8 +19,8 @@ from deploy.servers.ports import free_port
 from kvcore.config import resolve
 from kvcore.http.server.system import notify_ready
 from kvcore.registry import load_plugins
-from tests.support.fake_node import kvctl
 from tests.support.fixtures import require_tool
+from tests.support.kvctl import kvctl
 
 pytestmark = pytest.mark.slow
 

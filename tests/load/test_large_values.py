@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +23,7 @@ from kvcore.client import AsyncClient, Client, Get, Put, Retries, Value, Written
 from kvcore.errors import ValueTooLargeError
 from kvcore.model import JSON
 from tests.support.fixtures import require_tool, required
+from tests.support.kvctl import kvctl
 from tests.support.typescript import install_client, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -52,14 +52,6 @@ def build_json(unit: str) -> bytes:
     item = f"{unit},".encode()
     start = b'{"n":1,"items":[' + item * ((SIZE - 100) // len(item)) + b'"'
     return start.ljust(SIZE - 3, b"x") + b'"]}'
-
-
-def kvctl(url: str, *arguments: str | Path) -> bytes:
-    """Run a command that must succeed, and return its output."""
-    command = [sys.executable, "-m", "kvcore.cli", *map(str, arguments), "--url", url]
-    result = subprocess.run(command, capture_output=True, check=False)
-    assert result.returncode == 0, result.stderr[-1000:]
-    return result.stdout
 
 
 def has(value: object, data: bytes) -> bool:
@@ -150,11 +142,11 @@ def check_programs(url: str, values: dict[str, tuple[bytes, str]], folder: Path)
     binary, file, export = values["large/binary"][0], folder / "value", folder / "export.jsonl"
     file.write_bytes(binary)
     subprocess.run([require_tool("curl"), "-fsS", "--noproxy", "*", "-T", file, f"{url}/raw?key=curl"], check=True)
-    kvctl(url, "put", "kvctl", "--file", file)
-    assert all(kvctl(url, "get", key) == binary for key in ("curl", "kvctl"))
-    kvctl(url, "export", "--prefix", "large/", "--output", export)
-    kvctl(url, "import", export, "--prefix", "new/")
-    kvctl(url, "import", export, "--prefix", "restored/", "--keep-versions")
+    assert kvctl("put", "kvctl", "--file", file, "--url", url).exit_code == 0
+    assert all(kvctl("get", key, "--url", url).stdout_bytes == binary for key in ("curl", "kvctl"))
+    assert kvctl("export", "--prefix", "large/", "--output", export, "--url", url).exit_code == 0
+    assert kvctl("import", export, "--prefix", "new/", "--url", url).exit_code == 0
+    assert kvctl("import", export, "--prefix", "restored/", "--keep-versions", "--url", url).exit_code == 0
     with Client(url) as client:
         for prefix in ("new/", "restored/"):
             assert all(has(client.get(prefix + key), data) for key, (data, _) in values.items())

@@ -10,9 +10,7 @@ from typing import Any
 
 import httpx
 import pytest
-from typer.testing import CliRunner, Result
 
-from kvcore.cli._app import app
 from kvcore.client._aiohttp import AiohttpTransport
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._responses import ReceivedResponse
@@ -164,10 +162,3 @@ def connect_kvctl(monkeypatch: pytest.MonkeyPatch, handler: Handler) -> None:
     monkeypatch.setattr(
         Urllib3Transport, "send", lambda self, *arguments: FakeTransport(handler, self._endpoint).send(*arguments)
     )
-    for name in ("KVCORE_URL", "KVCORE_TOKEN"):
-        monkeypatch.delenv(name, raising=False)
-
-
-def kvctl(*arguments: object, stdin: bytes | None = None) -> Result:
-    """Run kvctl in this process."""
-    return CliRunner().invoke(app, [str(argument) for argument in arguments], input=stdin)

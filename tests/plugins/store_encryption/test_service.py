@@ -9,13 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner, Result
 
 from deploy.servers import Database, Service
 from deploy.servers.nodes import running_node
 from deploy.servers.postgresql import PostgresServer
 from deploy.servers.process import wait_until
-from kvcore.cli._app import app
 from kvcore.client import Check, Client, Get, Increment, Put, Retries
 from kvcore.errors import UnavailableError, UnreadableValueError
 from kvcore.model import ZERO, Entry
@@ -25,6 +23,7 @@ from kvcore.node.writes.requests import Write
 from kvcore_store_encryption.settings import parse_keys
 from tests.api.calls import make_client
 from tests.support.encrypted_nodes import new_key
+from tests.support.kvctl import kvctl
 from tests.support.topology import SETTINGS
 
 pytestmark = pytest.mark.slow
@@ -32,11 +31,6 @@ pytestmark = pytest.mark.slow
 KEYS = "plugins.store_encryption.keys"
 OLD, NEW = new_key(), new_key()
 (OLD_ID,), (NEW_ID,) = parse_keys(OLD), parse_keys(NEW)
-
-
-def kvctl(*arguments: str) -> Result:
-    """Run kvctl in this process."""
-    return CliRunner().invoke(app, arguments)
 
 
 def write_secrets(client: Client) -> dict[str, bytes]:

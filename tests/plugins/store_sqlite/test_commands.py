@@ -13,19 +13,19 @@ from pathlib import Path
 
 import apsw
 import pytest
-from typer.testing import CliRunner, Result
+from typer.testing import Result
 
-from kvcore.cli._app import app
 from kvcore.model import Entry, Mutation, Version
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
+from tests.support.kvctl import kvctl
 
 ENTRY = Entry(Version("1" * 24), b"value" * 1000)
 
 
 def run(*arguments: object) -> Result:
     """Run `kvctl sqlite`."""
-    return CliRunner().invoke(app, ["sqlite", *map(str, arguments)])
+    return kvctl("sqlite", *map(str, arguments))
 
 
 async def fill(path: Path, count: int = 1) -> None:

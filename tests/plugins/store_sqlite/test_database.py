@@ -23,6 +23,7 @@ from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.store import open_sqlite
 from tests.support.fixtures import require_tool
+from tests.support.kvctl import KVCTL
 
 
 def test_purges_and_listings_use_an_index(database: DatabaseFile) -> None:
@@ -255,7 +256,7 @@ def test_a_file_system_without_shared_memory_is_named(path: Path, tmp_path: Path
     subprocess.run(
         [require_tool("cc"), "-shared", "-fPIC", "-xc", "-o", library, "-"], input=NO_SHARED_MEMORY.encode(), check=True
     )
-    command = [sys.executable, "-m", "kvcore.cli", "serve", "--port=0", f"--set=store.sqlite.path={path}"]
+    command = [*KVCTL, "serve", "--port=0", f"--set=store.sqlite.path={path}"]
     environment = os.environ | {"LD_PRELOAD": str(library)}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 1

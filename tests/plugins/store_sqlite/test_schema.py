@@ -6,10 +6,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
 from kvcore import __version__
-from kvcore.cli._app import app
 from kvcore.errors import SettingsError
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.database import DatabaseFile
@@ -18,6 +16,7 @@ from kvcore_store_sqlite.locking import InUseError
 from kvcore_store_sqlite.migrate import migrate
 from kvcore_store_sqlite.sql import migrations
 from tests.plugins.store_sqlite.test_commands import fill
+from tests.support.kvctl import kvctl
 
 LATER = max(migrations()) + 1
 ADD_TABLE = "CREATE TABLE kvcore_later (id INTEGER PRIMARY KEY)"
@@ -42,7 +41,7 @@ async def test_migrate_applies_a_later_migration_once(path: Path, monkeypatch: p
         assert [finding.level for finding in (await diagnose(settings)).findings] == ["ok"]
         assert path.read_bytes() == before
         assert [await migrate(settings), await migrate(settings)] == [[f"{LATER:04}"], []]
-        assert "3 keys" in CliRunner().invoke(app, ["sqlite", "check", "--path", str(path)]).stdout
+        assert "3 keys" in kvctl("sqlite", "check", "--path", str(path)).stdout
     with pytest.raises(SettingsError, match="a newer version of kvcore"):
         DatabaseFile(path)
 
@@ -59,7 +58,7 @@ async def test_a_release_can_be_taken_back_if_the_migration_allows_it(
         DatabaseFile(path).close()
     await fill(path, 5)
     assert await migrate(SqliteSettings(path=str(path))) == []
-    assert "5 keys" in CliRunner().invoke(app, ["sqlite", "check", "--path", str(path)]).stdout
+    assert "5 keys" in kvctl("sqlite", "check", "--path", str(path)).stdout
 
 
 def test_a_failed_migration_leaves_nothing(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

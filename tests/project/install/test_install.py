@@ -23,6 +23,7 @@ from deploy.servers.process import wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 from tests.support.adapters import read_configuration
 from tests.support.fixtures import require_tool, required
+from tests.support.kvctl import KVCTL
 from tests.support.readme import read_tour
 
 ROOT = Path(__file__).parents[3]
@@ -147,7 +148,7 @@ def test_the_pinned_versions_fit_the_python_of_debian_12() -> None:
 def test_the_client_and_kvctl_work_without_the_server(wheel: Path, tmp_path: Path, versions: list[str]) -> None:
     """Remote commands work, and server commands say what to install."""
     python = str(install(tmp_path, *versions, f"{wheel}[cli]") / "python")
-    with running_node(sys.executable, "-m", "kvcore.cli", "serve", "--profile", "memory") as url:
+    with running_node(*KVCTL, "serve", "--profile", "memory") as url:
         run(python, str(Path(__file__).with_name("use_client.py")), cwd=tmp_path, KVCORE_URL=url)
 
 
@@ -157,7 +158,7 @@ def test_an_adapter_works_without_extras(wheel: Path, tmp_path: Path, framework:
     """The documented configuration works with an old and the newest version of its framework, without the other."""
     python = str(install(tmp_path, str(wheel), *framework.split()) / "python")
     name = framework.partition("=")[0]
-    with running_node(sys.executable, "-m", "kvcore.cli", "serve", "--profile", "memory") as url:
+    with running_node(*KVCTL, "serve", "--profile", "memory") as url:
         run(python, "-c", read_configuration(name, url) + USE_ADAPTER[name], cwd=tmp_path)
 
 

@@ -11,7 +11,8 @@ import msgspec
 import pytest
 
 from tests.support.cluster_views import RATES, make_process, make_view
-from tests.support.fake_node import FakeNode, connect_kvctl, data_response, failed_result, kvctl, problem, stored_result
+from tests.support.fake_node import FakeNode, connect_kvctl, data_response, failed_result, problem, stored_result
+from tests.support.kvctl import kvctl
 from tests.unit.cli.transfer.memory_node import MemoryNode
 
 QUEUE = {"channels": {"writes": {"waiting": 9, "unacked": None, "consumers": 0}}, "dead_letters": None}

@@ -16,7 +16,7 @@ from typer.main import get_command
 from kvcore import __version__, registry
 from kvcore.cli._app import RootGroup, app
 from kvcore.hookspecs import hookimpl
-from tests.support.fake_node import kvctl
+from tests.support.kvctl import kvctl
 
 
 def shell(command: str) -> subprocess.CompletedProcess[str]:

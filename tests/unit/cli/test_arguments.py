@@ -7,7 +7,8 @@ import shlex
 import pytest
 
 from kvcore.system.environment import complete_url
-from tests.support.fake_node import FakeNode, data_response, kvctl, problem
+from tests.support.fake_node import FakeNode, data_response, problem
+from tests.support.kvctl import kvctl
 
 
 def record(node: FakeNode, line: str) -> list[tuple[object, ...]]:

@@ -19,7 +19,7 @@ from kvcore.config import describe
 from kvcore.config.settings import Token
 from kvcore.node.auth.tokens import hash_token, parse_tokens
 from kvcore.registry import load_plugins
-from tests.support.fake_node import kvctl
+from tests.support.kvctl import kvctl
 
 
 @pytest.fixture(autouse=True)

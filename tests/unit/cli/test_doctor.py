@@ -15,7 +15,8 @@ from kvcore.config import describe
 from kvcore.errors import RequestError, UnauthenticatedError, UnavailableError, UnsupportedError
 from kvcore.registry import load_plugins
 from tests.support.cluster_views import make_process, make_view
-from tests.support.fake_node import FakeNode, kvctl
+from tests.support.fake_node import FakeNode
+from tests.support.kvctl import kvctl
 
 A, B, C = "http://a:8000", "http://b:8000", "http://c:8001"
 BACKENDS = {"cache": "redis", "queue": "rabbitmq", "store": "cockroach"}

@@ -18,12 +18,12 @@ from tests.support.fake_node import (
     FakeNode,
     data_response,
     failed_result,
-    kvctl,
     problem,
     stored_result,
     value_response,
     write_response,
 )
+from tests.support.kvctl import kvctl
 
 UNKNOWN = problem(503, "unavailable", outcome="unknown")
 KEY_METADATA = {"version": VERSION, "size": 3, "media_type": "application/json", "expires_at": None}

@@ -13,7 +13,7 @@ import pytest
 
 from kvcore.config import ResolvedSettings
 from kvcore.http.server import run as server
-from tests.support.fake_node import kvctl
+from tests.support.kvctl import kvctl
 
 # The queue in memory claims to be shared, so that a worker in its own process accepts it.
 WORKER = """

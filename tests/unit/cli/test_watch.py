@@ -9,7 +9,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.support.fake_node import VERSION, FakeNode, changes_response, connect_kvctl, kvctl, problem
+from tests.support.fake_node import VERSION, FakeNode, changes_response, connect_kvctl, problem
+from tests.support.kvctl import kvctl
 
 CURSOR_EXPIRED = problem(410, "cursor-expired")
 

@@ -31,6 +31,7 @@ from kvcore.node.logs import (
     log_fields,
     set_node_name,
 )
+from tests.support.kvctl import KVCTL
 
 TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
 OTHER = f"00-{'c3' * 16}-{'d4' * 8}-01"
@@ -267,7 +268,7 @@ def test_a_closed_pipe_is_no_error(pipe: Pipe) -> None:
 def test_a_node_that_cannot_start_says_why_in_json() -> None:
     """Where the log is JSON, the final error of the process is JSON too."""
     settings = ["--port=0", "--profile=memory", "--set", "log.format=json", "--set", "auth.mode=tokens"]
-    command = [sys.executable, "-m", "kvcore.cli", "serve", *settings]
+    command = [*KVCTL, "serve", *settings]
     process = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
     assert process.returncode == 1
     (line,) = map(json.loads, process.stderr.splitlines())

@@ -12,7 +12,7 @@ import pytest
 from kvcore import cli
 from kvcore.node.logs import LineHandler
 from kvcore.system.secret import Secret, has_password, redact, register_secrets
-from tests.support.fake_node import kvctl
+from tests.support.kvctl import kvctl
 
 TEXTS = (
     "postgres://shop:sword-fish@127.0.0.1:1/shop?sslmode=require",
