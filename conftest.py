@@ -36,8 +36,8 @@ hypothesis.settings.load_profile("kvcore")
 
 def pytest_configure() -> None:
     """Prepare what the processes that tests start inherit."""
-    # As if the environment were activated. The servers come with programs such as openssl and zstd.
-    folders = (sysconfig.get_path("scripts"), os.environ["PATH"], find_downloaded("tools"), find_downloaded("servers"))
+    # As if the environment were activated, and with the tools of the slow tests.
+    folders = (sysconfig.get_path("scripts"), os.environ["PATH"], find_downloaded("tools"))
     os.environ["PATH"] = os.pathsep.join(str(folder) for folder in folders if folder)
 
     # A shell ignores SIGINT in background jobs, but tests stop processes with it.

@@ -24,7 +24,7 @@ It installs libraries into .venv-test and servers into .test. See CONTRIBUTING.m
 END
     exit
     ;;
-"") set -- run-parallel --parallel "$parallel" ;;
+"" | tests | tests/) set -- run-parallel --parallel "$parallel" ;;
 all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow -m "not nightly" ;;
 tests/* | ./tests/* | examples* | "-- tests/"* | "-- examples"*)
     [ "$1" != -- ] || shift
@@ -37,13 +37,14 @@ esac
 
 # Choose what this run needs: groups of deploy/downloads.toml, and EXECUTABLE:DEBIAN_PACKAGE.
 downloads=servers
-programs="chromium:chromium curl:curl wget:wget shasum:perl openssl:openssl"
+programs="chromium:chromium curl:curl wget:wget shasum:perl openssl:openssl zstd:zstd"
 case "$* " in
 "run -e lint " | "run -e types " | "run -e audit ") downloads='' programs='' ;;
-"run -e unit "*) programs='' ;;
+"run -e unit "*) programs=zstd:zstd ;;
 "run -e speed ") programs="valgrind:valgrind cc:gcc" ;;
-*py314* | *"-m matrix"*) downloads="servers python" ;;
-*--slow* | *.py* | *" -k"*) # a test that is named can be slow too
+*py314* | *"-m matrix"*) downloads=python ;;
+"run -e py3"??" " | "run -e lowest " | "run -e newest ") downloads='' ;;
+*--slow*)
     programs="$programs promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
     programs="$programs pgbouncer:pgbouncer wrk:wrk ccache:ccache cc:gcc mvn:maven"
     programs="$programs /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
@@ -53,6 +54,7 @@ case "$* " in
     ;;
 esac
 
+[ "$(uname)" = Linux ] || downloads=${downloads#servers} # the tests with servers need Linux
 prepare_environment "$downloads" "$programs"
 case $downloads in
 *tools) install_requirements requirements-slow.txt || echo "test.sh: going on without requirements-slow.txt" >&2 ;;

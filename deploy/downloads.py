@@ -26,6 +26,7 @@ _GROUPS: Final[dict[str, dict[str, str]]] = tomllib.loads(Path(__file__).with_su
 _OUTSIDE_CLONE: Final = Path("/var/tmp")  # noqa: S108 - `_is_own` refuses a folder that another user has put there
 _PLAIN_PATH: Final = re.compile(r"[A-Za-z0-9_./-]{1,100}")
 _INDEX_TIMEOUT_S: Final = 90
+_DOWNLOAD_TIMEOUT_S: Final = 1800
 
 
 def find_downloaded(group: str) -> Path | None:
@@ -55,7 +56,7 @@ def main() -> None:
 def download(group: str) -> None:
     """Install a group if necessary. A failure only prints a warning, because installed programs are the fallback."""
     if group == "servers" and os.environ.get("SERVERS_PATH"):
-        _say(f"Using the servers in SERVERS_PATH ({os.environ['SERVERS_PATH']}), and otherwise the installed servers")
+        _say(f"Downloading no servers, because SERVERS_PATH is {os.environ['SERVERS_PATH']}")
         return
 
     try:
@@ -100,22 +101,29 @@ def _provide(group: str) -> None:
     folder = _choose_folder(group)
     link = _ROOT / ".test" / group
     link.parent.mkdir(exist_ok=True)
-    if link.is_symlink():
-        link.unlink()
+    if link.is_symlink() and link.readlink() != folder:
+        link.unlink(missing_ok=True)
 
     folder.mkdir(exist_ok=True)
     if not _is_own(folder):
         raise PermissionError(f"{folder} belongs to another user")
-    if folder != link:
-        shutil.rmtree(link, ignore_errors=True)  # left from before the clone was moved
-        link.symlink_to(folder)
 
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)  # ./test.sh and ./start.sh local can start at the same time
         _install_unless_complete(group, folder)
+        if folder != link and not link.is_symlink():
+            _create_link(link, folder)
     finally:
         os.close(descriptor)
+
+
+def _create_link(link: Path, folder: Path) -> None:
+    if link.exists():
+        if link.stat().st_uid != os.geteuid():  # under sudo: the owner of the clone still needs these programs
+            return
+        shutil.rmtree(link)  # left from before the clone was moved
+    link.symlink_to(folder)
 
 
 def _install_unless_complete(group: str, folder: Path) -> None:
@@ -156,7 +164,8 @@ async def _install(group: str, folder: Path) -> None:
     megabytes = sum(package.size or 0 for package in packages) / 1e6
     names = ", ".join(specs).replace("=", " ")
     _say(f"Downloading {names} ({megabytes:.0f} MB with libraries) into {folder}. You can delete that folder later.")
-    await rattler.install(packages, target_prefix=folder, cache_dir=cache, show_progress=sys.stderr.isatty())
+    async with asyncio.timeout(_DOWNLOAD_TIMEOUT_S):
+        await rattler.install(packages, target_prefix=folder, cache_dir=cache, show_progress=sys.stderr.isatty())
 
     shutil.rmtree(cache)
 

@@ -32,6 +32,7 @@ class Results:
 
     selected: int = 0
     deselected: int = 0
+    last_started: str = ""
     outcomes: dict[str, str] = field(default_factory=dict)
     skip_reasons: dict[str, str] = field(default_factory=dict)
 
@@ -113,6 +114,7 @@ def read_results(folder: Path) -> dict[str, Results]:
         for record in map(json.loads, complete_lines):
             results.selected += record.get("selected", 0)
             results.deselected += record.get("deselected", 0)
+            results.last_started = record.get("started", results.last_started)
             if "outcome" in record:
                 results.outcomes[record["test"]] = record["outcome"]
             if "reason" in record:
@@ -147,7 +149,11 @@ def describe_environment(verdict: str, results: Results | None) -> str:
     """Say what happened in an environment. Those without pytest, such as `lint`, have no results."""
     if results is None:
         return {"OK": "passed", "FAIL": "FAILED, see above"}.get(verdict, "did not run, see above")
-    return ("" if verdict == "OK" else "FAILED: ") + describe(results.count())
+
+    text = describe(results.count())
+    if results.last_started and results.last_started not in results.outcomes:
+        text += f". It ended during {results.last_started}"
+    return text if verdict == "OK" else f"FAILED: {text}"
 
 
 def describe(counts: Counter[str]) -> str:

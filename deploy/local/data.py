@@ -22,6 +22,7 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
         ServerError: the folder is in use, has other files, or does not suit the database.
         OSError: the folder cannot be written.
     """
+    folder.parent.mkdir(parents=True, exist_ok=True)
     is_root = os.geteuid() == 0
     if is_root and not is_reachable_by_all(folder):
         raise ServerError(
@@ -29,7 +30,7 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
             " Choose another folder, such as --data /var/lib/kvcore-local"
         )
 
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    folder.mkdir(mode=0o700, exist_ok=True)
     marker = folder / "kvcore-local"
     database = database_class().kind
     if not marker.exists():

@@ -114,6 +114,10 @@ class Topology(ServerGroup):
 
     def _start_processes(self) -> None:
         self._on_progress("Starting Redis with Sentinel, RabbitMQ and the database")
+        if self._keeps_data:
+            # PostgreSQL refuses the data of another major version, but RabbitMQ may try to convert it. So if this start
+            # has other servers than the last one, for example without a network, let the database end it first.
+            self.database.start()
         for group in (self.rabbit, self.redis, self.database):  # RabbitMQ is first, because it takes longest
             group.launch()
         self.redis.start()

@@ -45,7 +45,12 @@ class PostgresServer(Database):
     def __init__(self, folder: Path | None = None) -> None:
         super().__init__(folder)
         self.password: str = read_or_create_secret(self.folder / "password")
+
         self._owner = server_user()
+        kept_data = self.folder / self._names[0] / "data"
+        if self._owner is not None and kept_data.exists():
+            self._owner = kept_data.owner()  # the user "postgres" may not have existed at the first start
+
         self.processes = self.nodes = tuple(map(self._node, self._names))
         self.primary = self.nodes[0]
 

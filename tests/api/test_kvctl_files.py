@@ -92,7 +92,7 @@ def test_an_incomplete_input_is_a_failure(shell: Shell) -> None:
 def test_a_read_only_mount_can_be_imported(shell: Shell) -> None:
     """Failed entries go to the current folder, or to stderr if that is read-only too."""
     if subprocess.run(["sh", "-c", "unshare -rm true"], capture_output=True, check=False).returncode:
-        pytest.skip("this user cannot create a mount namespace (sudo ./test.sh all)")
+        pytest.skip("this user cannot create a mount namespace (as root, in another clone: ./test.sh all)")
     shell("""
         mkdir backups; kvctl export --prefix "$KEY" >backups/good; cat backups/good <(echo broken) >backups/bad
         unshare -rm bash -ec 'mount --bind backups backups; mount -o remount,bind,ro backups

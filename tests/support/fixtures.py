@@ -99,7 +99,7 @@ def require_tool(name: str) -> str:
     path = shutil.which(name)
     if path is None:
         if name in _SLOW_TOOLS:
-            skip_or_fail(f"{name} is not installed (`./test.sh all` downloads it)")
+            skip_or_fail(f"{name} is not installed (to download it: ./test.sh -e deploy,project -- --slow)")
         skip_or_fail(f"{name} is not installed (Debian: sudo apt install {_DEBIAN_PACKAGES.get(name, name)})")
     return path
 
@@ -131,14 +131,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip the tests with the marker `linux` on other systems."""
-    if item.get_closest_marker("linux") and sys.platform != "linux":
+    """Skip the tests with the marker `linux` or `servers` on other systems."""
+    needs_linux = item.get_closest_marker("linux") or item.get_closest_marker("servers")
+    if needs_linux and sys.platform != "linux":
         pytest.skip("needs Linux")
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Launch the servers that the selected tests ask for, without waiting for any of them."""
-    if session.config.option.collectonly:
+    if session.config.option.collectonly or sys.platform != "linux":
         return
     used_fixtures = {
         name

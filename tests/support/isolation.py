@@ -6,7 +6,8 @@ The tests and the processes that they start get:
 * another home folder, so they find no .pgpass or .curlrc;
 * only the environment variables that are listed here, so no KVCORE_URL, PGHOST or COMPOSE_PROJECT_NAME.
 
-A test also fails if one of its Python sockets uses the default port of a server, where the user's own may listen.
+A test also fails if it uses the default port of a server, where the user's own server may listen. That check does not
+reach libpq and other processes, so always give them an address.
 """
 
 from __future__ import annotations
@@ -20,17 +21,22 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
+import uvloop
 
 _KEPT_VARIABLES: Final = (
     # Options of the tests and of their tools
     "CI COMPOSE_TEST_DATABASE FAULTS_SEED FUZZ_* SCHEMA_EXAMPLES SERVERS_PATH STORE_TEST_URL COVERAGE_* PYTEST_* TOX_* "
     # What programs need to start
-    "PATH TMPDIR LANG USER LOGNAME LD_LIBRARY_PATH PYTHONPATH PYTHONHASHSEED PYENV_* JAVA_HOME DOCKER_* "
+    "PATH TMPDIR LANG USER LOGNAME LD_LIBRARY_PATH PYTHONPATH PYTHONHASHSEED PYENV_* JAVA_HOME DOCKER_* XDG_RUNTIME_DIR "
+    "ASDF_* MISE_* VOLTA_* "
     # How package managers reach their registries
     "PIP_* UV_* NPM_CONFIG_* TF_CLI_CONFIG_FILE HTTPS_PROXY NO_PROXY SSL_CERT_* *_CA_BUNDLE NODE_EXTRA_CA_CERTS"
 )
-_KEPT_IN_HOME: Final = ".cache/pip .cache/uv .config/pip .config/uv .docker .npm .npmrc .pip"
-"""The settings and caches of the package managers that some tests run."""
+_KEPT_IN_HOME: Final = (
+    ".cache/pip .cache/uv .config/pip .config/uv .docker .npm .npmrc .pip "
+    ".asdf .config/mise .local/share/mise .tool-versions"
+)
+"""The settings and caches of the package managers that some tests run, and of the programs that provide them."""
 
 _DEFAULT_PORTS: Final = {80, 443, 4318, 5432, 5671, 5672, 6379, 8000, 8001, 8080, 15672, 26257, 26379}
 
@@ -48,9 +54,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     _remove_variables(patch)
     patch.setenv("HOME", str(home))
     patch.chdir(folder.name)
-
-    for method in ("bind", "connect", "connect_ex"):
-        patch.setattr(socket.socket, method, _refuse_default_ports(getattr(socket.socket, method)))
+    _refuse_default_ports(patch)
 
 
 def _create_home(home: Path) -> None:
@@ -58,7 +62,7 @@ def _create_home(home: Path) -> None:
     for name in _KEPT_IN_HOME.split():
         original = Path.home() / name
         if os.access(original, os.R_OK):
-            (home / name).parent.mkdir(exist_ok=True)
+            (home / name).parent.mkdir(parents=True, exist_ok=True)
             (home / name).symlink_to(original)
 
 
@@ -72,16 +76,35 @@ def _remove_variables(patch: pytest.MonkeyPatch) -> None:
     patch.delenv("no_proxy", raising=False)
     patch.delenv("NO_PROXY", raising=False)
     if os.environ.keys() & {"https_proxy", "HTTPS_PROXY"}:
-        patch.setenv("NO_PROXY", f"127.0.0.1,localhost,{exceptions}")
+        patch.setenv("NO_PROXY", "*" if exceptions == "*" else f"127.0.0.1,localhost,{exceptions}")
 
     if folders := os.environ.get("SERVERS_PATH"):  # may be relative to the folder that this process leaves
         patch.setenv("SERVERS_PATH", os.pathsep.join(map(os.path.abspath, folders.split(os.pathsep))))
 
 
-def _refuse_default_ports(method: Callable[[socket.socket, Any], Any]) -> Callable[[socket.socket, Any], Any]:
-    def checked(connection: socket.socket, address: Any) -> Any:
-        if isinstance(address, tuple) and address[1] in _DEFAULT_PORTS:
-            pytest.fail(f"a server of the user may have the port {address[1]}: use deploy.servers.ports.free_port()")
-        return method(connection, address)
+def _refuse_default_ports(patch: pytest.MonkeyPatch) -> None:
+    def check(port: object) -> None:
+        if port in _DEFAULT_PORTS:
+            pytest.fail(f"a server of the user may have the port {port}: use deploy.servers.ports.free_port()")
 
-    return checked
+    def guard_socket(method: Callable[..., Any]) -> Callable[..., Any]:
+        def guarded(self: object, address: object) -> Any:
+            if isinstance(address, tuple):
+                check(address[1])
+            return method(self, address)
+
+        return guarded
+
+    def guard_loop(method: Callable[..., Any]) -> Callable[..., Any]:
+        def guarded(
+            self: object, protocol_factory: object, host: object = None, port: object = None, **options: Any
+        ) -> Any:
+            check(port)
+            return method(self, protocol_factory, host, port, **options)
+
+        return guarded
+
+    for name in ("bind", "connect", "connect_ex"):
+        patch.setattr(socket.socket, name, guard_socket(getattr(socket.socket, name)))
+    for name in ("create_connection", "create_server"):  # uvloop has sockets of its own
+        patch.setattr(uvloop.Loop, name, guard_loop(getattr(uvloop.Loop, name)))

@@ -30,6 +30,9 @@ class _Recorder:
         if report.failed:
             self._write(test=report.nodeid, outcome="failed")
 
+    def pytest_runtest_logstart(self, nodeid: str) -> None:
+        self._write(started=nodeid)  # a timeout ends pytest without a report
+
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.skipped and isinstance(report.longrepr, tuple):
             _, _, reason = report.longrepr

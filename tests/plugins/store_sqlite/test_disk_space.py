@@ -34,7 +34,7 @@ def path(tmp_path: Path) -> Iterator[Path]:
     """Yield the path of a database on a disk of 12 MiB."""
     mount, unmount = ["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs"], ["umount", "--lazy"]
     if subprocess.run([*mount, tmp_path], capture_output=True, check=False).returncode:
-        pytest.skip("this user cannot mount a tmpfs (sudo ./test.sh all)")
+        pytest.skip("this user cannot mount a tmpfs (as root, in another clone: ./test.sh all)")
     yield tmp_path / "kv.db"
     subprocess.run([*unmount, tmp_path], check=True)
 

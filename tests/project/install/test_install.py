@@ -55,6 +55,8 @@ def checkout(tmp_path: Path) -> Path:
     users_files = {".env", "build", "data", "kvcore.toml", "tokens.toml"}
 
     def ignore(parent: str, names: list[str]) -> set[str]:
+        if "kvcore-local" in names:  # a folder of `./start.sh local --data`
+            return set(names)
         return generated(parent, names) | (users_files if Path(parent) == ROOT else {"secrets"})
 
     shutil.copytree(ROOT, folder, ignore=ignore)
@@ -311,7 +313,7 @@ def test_a_python_without_venv_is_refused(checkout: Path, tmp_path: Path, script
     """A user who cannot install packages gets one line with the command."""
     (tmp_path / "python3").write_text("#!/bin/sh\ncase $* in *ensurepip*) exit 1 ;; esac\n")
     (tmp_path / "python3").chmod(0o755)
-    for tool in ("dirname", "cat", "cksum", "getconf", "rm"):
+    for tool in ("dirname", "cat", "cksum", "getconf", "rm", "uname"):
         (tmp_path / tool).symlink_to(require_tool(tool))
 
     result = subprocess.run(
