@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
@@ -62,9 +61,8 @@ def test_a_worker_without_a_shared_queue_is_refused(command: str, setting: str) 
 @pytest.mark.slow
 def test_a_worker_reports_its_health_until_a_signal_ends_it(signum: signal.Signals) -> None:
     """It serves health and metrics but no keys, and exits with 0 and without a traceback."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("KVCORE_")}
     command = [sys.executable, "-c", WORKER, "worker", "--port", "0", "--profile", "memory"]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as process:
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         try:
             url = ""
