@@ -93,7 +93,10 @@ def test_a_counter_has_64_bits(client: httpx.Client) -> None:
         (b"[1,true]", b"[true,1]", False),
         (b"[0]", b"[false]", False),
         (b'"[{,:"', rb'"\u005b\u007b\u002c\u003a"', True),
-        (rb'"\u005b\u007b\u002c\u003a"', b'"[{,:"', True),
+        (b"1", b"true", False),
+        (b'{"a":true,"b":-1.0}', b'{"b":-1,"a":true}', True),
+        (b'{"a":null}', b"{}", False),
+        (b"[1,2]", b"[2,1]", False),
         (b"1.5", b'"1.5"', False),
         (b"0.1", b"0.10000000000000000001", False),
         (b"123456789012345678901234567890", b"123456789012345678901234567891", False),
@@ -101,6 +104,7 @@ def test_a_counter_has_64_bits(client: httpx.Client) -> None:
 )
 def test_json_compares_by_content(client: httpx.Client, left: bytes, right: bytes, is_same: bool) -> None:
     """Spelling does not matter, but types and every digit do."""
-    store(client, "compared", left)
-    body = b'{"atomic": true, "operations": [{"op": "check", "key": "compared", "value": %s}]}' % right
-    assert client.post("/batch", content=body, headers=JSON).status_code == (200 if is_same else 412)
+    for stored, expected in ((left, right), (right, left)):
+        store(client, "compared", stored)
+        body = b'{"atomic": true, "operations": [{"op": "check", "key": "compared", "value": %s}]}' % expected
+        assert client.post("/batch", content=body, headers=JSON).status_code == (200 if is_same else 412)

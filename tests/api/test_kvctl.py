@@ -229,8 +229,8 @@ def test_an_atomic_batch_is_all_or_nothing(embedded: NodeProcess, key: str) -> N
         {"op": "check", "value": 2},
         {"op": "patch", "ttl": 60},
     ]
-    lines = "\n".join(json.dumps(operation | {"key": key}) for operation in operations).encode()
+    lines = "\n\n".join(json.dumps(operation | {"key": key}) for operation in operations).encode()
     first, second = (kvctl("batch", "-", "--atomic", "--url", embedded.url, stdin=lines) for _ in range(2))
     assert [json.loads(line).get("value") for line in first.stdout.splitlines()] == [2, None, 2]
-    assert (second.exit_code, second.stdout, "line 2" in second.stderr) == (4, "", True)
+    assert (second.exit_code, second.stdout, "line 3" in second.stderr) == (4, "", True)
     assert kvctl("get", key, "--url", embedded.url).stdout == "2\n"

@@ -9,8 +9,10 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -19,8 +21,9 @@ from anyio.from_thread import start_blocking_portal
 
 from deploy.servers.nodes import NodeProcess
 from deploy.servers.process import wait_until
-from kvcore.client import AsyncClient, Client, Increment, Retries
+from kvcore.client import AsyncClient, Client, Increment, Retries, Value
 from kvcore.errors import ConditionFailedError, LockLostError, LockTimeoutError, UnavailableError
+from kvcore.model import is_version
 from tests.support.fake_node import AsyncFakeTransport, FakeTransport, Handler, problem
 from tests.support.kvctl import KVCTL, kvctl
 
@@ -250,6 +253,42 @@ def test_kvctl_reports_a_command_that_does_not_run(embedded: NodeProcess, other:
     assert kvctl(*arguments).exit_code == 127
     with other.lock(key, timeout_s=0):
         assert kvctl(*arguments).exit_code == 4
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [(["true"], 0), (["sh", "-c", "exit 7"], 7), (["sh", "-c", "kill -TERM $$"], 143), (["/dev/null"], 126)],
+)
+def test_kvctl_exits_with_the_code_of_the_command(
+    embedded: NodeProcess, other: Client, key: str, command: list[str], code: int
+) -> None:
+    """It reports a signal or a file that cannot run as a shell does, and releases the lock."""
+    assert kvctl("lock", key, "--url", embedded.url, "--", *command).exit_code == code
+    assert other.get(key) is None
+
+
+def test_kvctl_exits_with_5_after_a_loss(embedded: NodeProcess, other: Client, key: str, tmp_path: Path) -> None:
+    """The command gets the lock's variables, then SIGTERM, and SIGKILL if it goes on."""
+    log = tmp_path / "log"
+    script = """trap 'echo term >>"$LOG"' TERM; echo $KV_LOCK_FENCING_TOKEN $KV_LOCK_HOLDER >"$LOG"
+        sleep 10 & wait; sleep 10; echo survived >>"$LOG"
+    """
+
+    def take_lock() -> Value:
+        wait_until(log.exists, timeout_s=20, what="the command runs")
+        value = other.get_many([key])[key]
+        other.delete(key)
+        return value
+
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
+        patch.setattr("kvcore.client._lock_state._RENEW_AFTER", 0.005)  # a short TTL would fail on a busy machine
+        taken = pool.submit(take_lock)
+        result = kvctl("lock", key, "--url", embedded.url, "--kill-after=0.5", "--", "sh", "-c", script, LOG=str(log))
+
+    token, *words = log.read_text().split()
+    assert (result.exit_code, words) == (5, [taken.result().json(), "term"])
+    assert is_version(token)
+    assert token <= taken.result().version
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ PARTS = {
     "bytes=0-": (206, "bytes 0-9/10", DIGITS),
     "bytes=9-": (206, "bytes 9-9/10", b"9"),
     f"bytes=8-{HUGE}": (206, "bytes 8-9/10", b"89"),
+    **dict.fromkeys(("bytes=0-9", "bytes=0-10", "bytes=-10", "bytes=-11", "bytes=-15"), (206, "bytes 0-9/10", DIGITS)),
     "bytes=-3": (206, "bytes 7-9/10", b"789"),
     f"bytes=-{HUGE}": (206, "bytes 0-9/10", DIGITS),
     **dict.fromkeys(

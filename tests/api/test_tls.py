@@ -29,6 +29,7 @@ from kvcore.client import AsyncClient, Client, Retries, TlsContext
 from kvcore.contrib.django import KvcoreCache
 from kvcore.contrib.litestar import KvcoreStore
 from kvcore.errors import RequestError, SettingsError, UnavailableError
+from kvcore.system.reloading import reload_all
 from tests.support.adapters import get_client_ports
 from tests.support.certificates import Authority, node_settings, replace_file
 from tests.support.fixtures import require_tool
@@ -176,6 +177,54 @@ def test_errors_say_what_to_do(
     assert tls_node.lines == lines
 
 
+def test_a_plain_context_decides_what_is_verified(
+    tls_node: NodeProcess, authority: Authority, client_files: tuple[Path, Path], put: Put
+) -> None:
+    """The authority and the host name are checked, unless the context itself says otherwise."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_cert_chain(*client_files)
+    with pytest.raises(UnavailableError, match="cannot be trusted"):
+        put(https(tls_node), context)
+
+    context.load_verify_locations(authority.file)
+    with pytest.raises(UnavailableError, match="use a name"):
+        put(f"https://localhost:{tls_node.port}", context)
+
+    context.check_hostname = False
+    put(f"https://localhost:{tls_node.port}", context)
+
+
+def test_the_default_authorities_vouch_only_for_their_names(
+    tls_node: NodeProcess, authority: Authority, put: Put, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SSL_CERT_FILE comes before SSL_CERT_DIR. A `ca_file` replaces both."""
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    for context in (None, TlsContext()):
+        with pytest.raises(UnavailableError, match="use a name"):
+            put(f"https://localhost:{tls_node.port}", context)
+
+    with pytest.raises(UnavailableError, match="cannot be trusted"):
+        put(https(tls_node), TlsContext(ca_file=Authority(tmp_path / "other.crt").file))
+
+
+def test_a_client_uses_a_replaced_file(tls_node: NodeProcess, authority: Authority, put: Put, tmp_path: Path) -> None:
+    """It takes a new certificate, and stops trusting a removed authority."""
+    other, ca_file = Authority(tmp_path / "other.crt"), tmp_path / "trusted.crt"
+    replace_file(ca_file, authority.pem)
+    cert_file, key_file = other.issue(tmp_path / "client")
+    context = TlsContext(ca_file=ca_file, cert_file=cert_file, key_file=key_file)
+
+    authority.issue(tmp_path / "client")
+    reload_all()
+    put(https(tls_node), context)
+
+    replace_file(ca_file, other.pem)
+    reload_all()
+    with pytest.raises(UnavailableError, match="cannot be trusted"):
+        put(https(tls_node), context)
+
+
 async def test_the_adapters_take_a_context(tls_node: NodeProcess, context: TlsContext) -> None:
     """Both reach a node that requires a client certificate."""
     cache = KvcoreCache(https(tls_node), {"OPTIONS": {"ssl_context": context}})
@@ -200,7 +249,7 @@ def test_kvctl_takes_options_and_variables(
     assert kvctl("doctor", *url, *options).exit_code == 0
     refused = kvctl("get", "greeting", *url, *options[:2])
     assert (refused.exit_code, "--client-cert-file" in refused.stderr) == (1, True)
-    variables = {"KVCORE_CLIENT_CERT_FILE": cert_file, "KVCORE_CLIENT_KEY_FILE": key_file}
+    variables: dict[str, Any] = {"KVCORE_CLIENT_CERT_FILE": cert_file, "KVCORE_CLIENT_KEY_FILE": key_file}
     assert kvctl("get", "greeting", *url, SSL_CERT_FILE=str(authority.file), **variables).stdout.strip() == "hello"
 
 

@@ -110,7 +110,6 @@ def test_a_deletion_is_confirmed_and_undone(client: Client) -> None:
     assert [kvctl("undo", *words).exit_code for words in (["0" * 24], ["--yes"], [deletion_id, "--last"])] == [3, 2, 2]
 
 
-@pytest.mark.slow
 def test_an_interrupted_deletion_says_how_to_undo_it(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The undo is interrupted too, and then completed."""
     values = {f"{number:04}": number for number in range(1100)}
@@ -126,11 +125,10 @@ def test_an_interrupted_deletion_says_how_to_undo_it(client: Client, key: str, m
     assert "`kvctl undo" in kvctl("delete", "--prefix", f"{key}000", "--yes").stderr
 
 
-@pytest.mark.slow
 def test_a_lost_response_starts_no_second_deletion(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The id of the retry restores what the first attempt has deleted."""
     client.put(key, 1)
-    fail_once(monkeypatch, "/keys", UnavailableError("the connection was lost"))
+    fail_once(monkeypatch, "/keys", UnavailableError("the connection was lost", retry_after_s=0))
     result = json.loads(kvctl("delete", "--prefix", key, "--yes", "--json").stdout)
     assert (result["deleted"], client.undo(result["deletion_id"]).restored) == (1, 1)
 
@@ -169,7 +167,8 @@ def test_a_refusal_after_the_deletion_has_begun_has_an_unknown_outcome(
 
 def test_versions_are_listed_read_reverted_and_erased(client: Client, key: str) -> None:
     """What is not kept has the exit code 3."""
-    assert "history.prefixes" in kvctl("history", key).stderr
+    result = kvctl("history", key)
+    assert (result.exit_code, "history.prefixes" in result.stderr) == (3, True)
     key = f"config/{key}"
     first, deleted = client.put(key, "one").version, client.delete(key).version
     assert [line.split()[0] for line in kvctl("history", key).stdout.splitlines()] == ["VERSION", deleted, first]

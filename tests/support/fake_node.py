@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from kvcore.client._endpoint import Endpoint
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.client._urllib3 import Urllib3Transport
+from kvcore.wire.idempotency import is_short_lived
 
 VERSION = "0198f3a7c2d10000a1b2c3d4"
 
@@ -70,6 +72,30 @@ def stored_result(key: str = "k", version: str = VERSION) -> dict[str, Any]:
 def failed_result(key: str, status: int, name: str, **members: object) -> dict[str, Any]:
     """Return the result of an operation that failed in a batch."""
     return {"status": status, "key": key, "problem": problem_document(status, name, **members)}
+
+
+def describe_request(request: httpx.Request) -> set[str]:
+    """Return what a request asks for, as words such as {"PUT", "/raw", "key=k", "ttl=60", "if-match=*", "body=1"}.
+
+    The words cover the query, the conditions, and the members of a JSON body at any depth. `VERSION` is written as "V",
+    and an idempotency key that the client has generated as "random".
+    """
+    headers = ("if-match", "if-none-match", "idempotency-key", "cache-control")
+    pairs = request.url.params.multi_items()
+    pairs += [(name, request.headers[name].strip('"')) for name in headers if name in request.headers]
+    if request.headers.get("content-type") == "application/json":
+        pairs += _flatten("body", json.loads(request.content))
+
+    words = {f"{name}={'random' if is_short_lived(text) else text.replace(VERSION, 'V')}" for name, text in pairs}
+    return {request.method, request.url.path, *words}
+
+
+def _flatten(name: str, value: object) -> list[tuple[str, str]]:
+    if isinstance(value, dict):
+        return [pair for member in value.items() for pair in _flatten(*member)]
+    if isinstance(value, list):
+        return [pair for item in value for pair in _flatten(name, item)]
+    return [(name, value if isinstance(value, str) else json.dumps(value))]
 
 
 class FakeNode:

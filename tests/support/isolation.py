@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import socket
 import tempfile
+import time
 from collections.abc import Callable
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -54,6 +55,10 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     _remove_variables(patch)
     patch.setenv("HOME", str(home))
     patch.chdir(folder.name)
+
+    # In UTC, code that mistakes local time for UTC would pass.
+    patch.setenv("TZ", "Asia/Kathmandu")
+    time.tzset()
     _refuse_default_ports(patch)
 
 

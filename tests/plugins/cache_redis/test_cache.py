@@ -20,6 +20,7 @@ from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually, read_all
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import RedisCache, open_redis
+from kvcore_cache_redis.connection import _Credentials, _tls_context
 from kvcore_cache_redis.errors import translate_errors
 from kvcore_cache_redis.failover import MasterMonitor
 from kvcore_cache_redis.master import Master
@@ -152,7 +153,6 @@ async def test_the_outcome_of_a_lost_command_is_unknown(
         assert caught.value.outcome == "unknown"
 
 
-@pytest.mark.slow
 async def test_clear_removes_only_its_own_namespace(server: ServerProcess, make_settings: MakeSettings) -> None:
     """Other namespaces and other data in the database stay."""
     redis_command(server.port, "SET", "not-of-the-cache", "1")
@@ -311,6 +311,45 @@ async def test_refuses_invalid_settings(settings: dict[str, Any]) -> None:
         async with open_redis(RedisSettings(**settings)):
             pass
     assert "sesame" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("settings", "server_login", "sentinel_login"),
+    [
+        ({"username": "u", "password": Secret("p")}, ("u", "p"), ()),
+        ({"username": "u", "password": Secret("p"), "sentinel_password": Secret("s")}, ("u", "p"), ("s",)),
+        ({"password": Secret("p"), "sentinel_username": "w", "sentinel_password": Secret("s")}, ("p",), ("w", "s")),
+        ({"url": Secret("redis://a:b%40@host"), "username": "u", "password": Secret("p")}, ("a", "b@"), ()),
+        ({"url": Secret("redis://host"), "username": "u", "password": Secret("p")}, ("u", "p"), ()),
+        ({"url": Secret("redis://a@host"), "password": Secret("p")}, ("a", "p"), ()),
+        ({"url": Secret("redis://a@host")}, ("a",), ()),
+    ],
+)
+async def test_servers_and_sentinels_have_their_own_logins(
+    settings: dict[str, Any], server_login: tuple[str, ...], sentinel_login: tuple[str, ...]
+) -> None:
+    """These are the arguments of AUTH. The settings fill in what a URL lacks."""
+    for to_sentinels, login in ((False, server_login), (True, sentinel_login)):
+        assert await _Credentials(RedisSettings(**settings), to_sentinels=to_sentinels).get_credentials_async() == login
+
+
+@pytest.mark.parametrize(
+    ("url", "verify_mode", "checks_name"),
+    [
+        ("rediss://host", ssl.CERT_REQUIRED, True),
+        ("valkeys://host?ssl_cert_reqs=required", ssl.CERT_REQUIRED, True),
+        ("redis://host?ssl=true&ssl_check_hostname=false", ssl.CERT_REQUIRED, False),
+        ("rediss://host?ssl_cert_reqs=none", ssl.CERT_NONE, False),
+    ],
+)
+def test_tls_verifies_all_that_the_url_does_not_turn_off(url: str, verify_mode: int, checks_name: bool) -> None:
+    """Each of these URLs turns TLS on."""
+    settings = RedisSettings(url=Secret(url))
+    assert settings.parsed_url is not None
+    assert (settings.parsed_url.tls, settings.parsed_url.address) == (True, ("host", 6379))
+
+    context = _tls_context(settings)
+    assert (context.verify_mode, context.check_hostname) == (verify_mode, checks_name)
 
 
 async def test_the_url_selects_the_database(server: ServerProcess, make_settings: MakeSettings) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from kvcore.client import Client
 from kvcore.config import resolve_mapping
-from kvcore.plugin import KeyValueService
+from kvcore.plugin import KeyValueService, Write
 from kvcore.registry import load_plugins
 from tests.support.tokens import hash_token, new_token
 
@@ -91,6 +91,29 @@ def test_the_lock_is_checked_in_the_transaction_of_the_write(
     monkeypatch.setattr(KeyValueService, "transact", unlock_first)
     assert http.post("shop?ID=a", json={}).status_code == 409
     assert http.get("shop").status_code == 404
+
+
+@pytest.mark.parametrize(
+    ("is_locked", "method", "body", "status"),
+    [(True, "UNLOCK", None, 200), (False, "LOCK", {"ID": "a"}, 423), (False, "POST", {"serial": 1}, 423)],
+)
+def test_a_slow_request_respects_the_lock_of_the_next_run(
+    http: httpx.Client, monkeypatch: pytest.MonkeyPatch, is_locked: bool, method: str, body: object, status: int
+) -> None:
+    """The next run takes the lock just after the plugin has read it."""
+    transact = KeyValueService.transact
+
+    async def lock_afterwards(service: KeyValueService, operations: Any, **options: Any) -> Any:
+        monkeypatch.setattr(KeyValueService, "transact", transact)
+        results = await transact(service, operations, **options)
+        await transact(service, [Write("tofu/shop/lock", b'{"ID": "next"}')])
+        return results
+
+    if is_locked:
+        assert send(http, "LOCK", "a") == 200
+    monkeypatch.setattr(KeyValueService, "transact", lock_afterwards)
+    assert http.request(method, "shop", json=body).status_code == status
+    assert http.post("shop?ID=next", json={}).status_code == 200
 
 
 def test_the_token_limits_every_method(http: httpx.Client) -> None:

@@ -80,3 +80,13 @@ def test_a_value_that_is_not_json_is_refused(value: bytes, tmp_path: Path) -> No
     with pytest.raises(RefusedByPluginError, match="not valid JSON"):
         check(ProposedWrite("key", value))
     check(ProposedWrite("key", b"[]"))
+
+
+@pytest.mark.parametrize("media_type", ["application/json", "text/plain"])
+@pytest.mark.parametrize("value", [b"", b"null", b"0", b"{}"])
+def test_an_empty_value_is_not_a_deletion(value: bytes, media_type: str, tmp_path: Path) -> None:
+    """It is checked like any other value, but only if the key begins with the prefix."""
+    check = build_check({"users/": save(tmp_path, USER)})
+    with pytest.raises(RefusedByPluginError):
+        check(ProposedWrite("users/", value, media_type))
+    check(ProposedWrite("old/users/", value, media_type))

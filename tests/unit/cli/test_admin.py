@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import httpx
@@ -37,6 +38,21 @@ def test_the_health_decides_the_exit_code(node: FakeNode, status: str, exit_code
     node.respond_with(httpx.Response(503 if exit_code else 200, json=HEALTH | {"status": status}))
     result = kvctl("health", "--json")
     assert (result.exit_code, json.loads(result.stdout)["status"]) == (exit_code, status)
+
+    node.respond_with(data_response(msgspec.to_builtins(make_view(make_process("a1", "a:1"))) | {"status": status}))
+    result = kvctl("status")
+    assert (result.exit_code, result.stdout.splitlines()[0]) == (exit_code, f"the cluster is {status}")
+
+
+@pytest.mark.parametrize(("ping_ms", "text"), [(2.5, "2.5 ms"), (999, "999 ms"), (1000, "1 s"), (61_000, "61 s")])
+def test_a_duration_is_printed_with_its_unit(node: FakeNode, ping_ms: float, text: str) -> None:
+    """A node reports a ping in milliseconds, and the lag in seconds."""
+    tier = {"status": "healthy", "backend": "memory", "ping_ms": ping_ms, "detail": ""}
+    node.respond_with(httpx.Response(200, json=HEALTH | {"components": {"store": tier}}))
+    assert kvctl("health").stdout.endswith(f" {text}\n")
+
+    node.respond_with(data_response(QUEUE), data_response({"lag_s": ping_ms / 1000}))
+    assert kvctl("queue", "stats").stdout.endswith(f"lag: {text}\n")
 
 
 def test_all_dead_letters_are_settled_once(node: FakeNode) -> None:
@@ -130,6 +146,47 @@ def test_keys_are_exported_and_imported(memory_node: MemoryNode, tmp_path: Path)
     assert json.loads(kvctl("export", "--output", path, "--json").stdout)["summary"]["keys"] == 1
     imported = json.loads(kvctl("import", path, "--json").stdout)
     assert (imported["failed_file"], imported["summary"]["written"]) == (None, 1)
+
+
+def test_the_options_of_a_transfer_take_effect(memory_node: MemoryNode, tmp_path: Path) -> None:
+    """An export selects by prefix. An import adds a prefix, keeps versions, and gives Consul's values a type."""
+    for key in ("a/1", "b/1"):
+        memory_node.put(key, b"1", version="1" * 24)
+    path = tmp_path / "out.jsonl"
+    kvctl("export", "--prefix", "a/", "--output", path)
+    assert kvctl("export", "--prefix", "a/", "--output", "-").stdout == path.read_text()
+
+    kvctl("import", path, "--prefix", "kept/", "--keep-versions")
+    kvctl("import", path, "--prefix", "new/")
+    has_version = {key: value.version == "1" * 24 for key, value in memory_node.entries.items()}
+    assert has_version == {"a/1": True, "b/1": True, "kept/a/1": True, "new/a/1": False}
+
+    kvctl("import", "-", "--media-type", "text/plain", stdin=b'[{"key": "c", "flags": 0, "value": "YQ=="}]')
+    assert memory_node.entries["c"].media_type == "text/plain"
+
+
+def test_an_unfinished_export_is_imported_with_a_failure(memory_node: MemoryNode, tmp_path: Path) -> None:
+    """A script must not take it for a complete restore."""
+    path = tmp_path / "out.jsonl.part"
+    path.write_text('{"key": "a", "value": 1}')
+    assert (kvctl("import", path).exit_code, list(memory_node.entries)) == (1, ["a"])
+
+
+@pytest.mark.parametrize("command", ["export", "get a"])
+@pytest.mark.parametrize("make_link", [os.symlink, os.link])
+def test_output_goes_through_a_link(
+    memory_node: MemoryNode, tmp_path: Path, command: str, make_link: Callable[[Path, Path], None]
+) -> None:
+    """The file behind the link gets the new content, and keeps its mode."""
+    memory_node.put("a", b'"tea"')
+    target, link = tmp_path / "target", tmp_path / "link"
+    target.write_text("old" * 100)
+    target.chmod(0o640)
+    make_link(target, link)
+
+    assert kvctl(*command.split(), "--output", link).exit_code == 0
+    assert ("tea" in target.read_text(), "old" in target.read_text()) == (True, False)
+    assert (target.stat().st_mode & 0o777, set(tmp_path.iterdir())) == (0o640, {target, link})
 
 
 def test_a_node_that_cannot_write_can_be_exported(memory_node: MemoryNode) -> None:

@@ -1,4 +1,4 @@
-"""Aliases, negative numbers, URLs, and command lines that must send nothing."""
+"""What each option sends, aliases, negative numbers, URLs, and command lines that must send nothing."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import shlex
 import pytest
 
 from kvcore.system.environment import complete_url
-from tests.support.fake_node import FakeNode, data_response, problem
+from tests.support.fake_node import VERSION, FakeNode, data_response, describe_request, problem, value_response
 from tests.support.kvctl import kvctl
 
 
@@ -18,6 +18,79 @@ def record(node: FakeNode, line: str) -> list[tuple[object, ...]]:
     kvctl(*shlex.split(line))
     conditions = ("if-match", "if-none-match")
     return [(sent.method, sent.url, sent.content, *map(sent.headers.get, conditions)) for sent in node.requests]
+
+
+REQUESTS = {
+    "get k --no-cache --if-none-match V": "GET /raw key=k cache-control=no-cache if-none-match=V",
+    "get k --min-version V --wait 1.5": "GET /raw key=k min_version=V wait=1500",
+    "get k --head --no-cache": "GET /raw key=k cache-control=no-cache",  # after the HEAD was refused
+    "get k --version V": "GET /history/value key=k version=V",
+    "get a b --no-cache": "POST /batch op=get key=a key=b cache-control=no-cache",
+    "get --prefix p/": "GET /keys prefix=p/ values=true limit=1000",
+    "put k v --ack accepted": "PUT /raw key=k body=v ack=accepted",
+    "put k v --if-none-match": "PUT /raw key=k body=v if-none-match=* idempotency-key=random",
+    "put k v --if-match * --idempotency-key i": "PUT /raw key=k body=v if-match=* idempotency-key=i",
+    "delete k --ack stored": "DELETE /kv key=k ack=stored",
+    "delete k --if-match V": "DELETE /kv key=k if-match=V idempotency-key=random",
+    "delete a b --ack stored": "POST /batch op=delete key=a key=b ack=stored",
+    "delete --prefix p/ -y": "DELETE /keys prefix=p/ limit=1000 idempotency-key=random",
+    "delete --prefix p/ -y --no-undo --ack stored": "DELETE /keys prefix=p/ limit=1000 undo=false ack=stored",
+    "increment k --if-match V": "PATCH /kv key=k increment=1 if-match=V idempotency-key=random",
+    "increment k 0 --if-none-match": "PATCH /kv key=k increment=0 if-none-match=* idempotency-key=random",
+    "increment k -2 --ttl 1m --idempotency-key i": "PATCH /kv key=k increment=-2 ttl=60 idempotency-key=i",
+    "expire k 1m --if-match V": "PATCH /kv key=k ttl=60 if-match=V idempotency-key=random",
+    "expire k never --idempotency-key i": "PATCH /kv key=k ttl=null idempotency-key=i",
+    "list p --start a --end z --reverse": "GET /keys prefix=p start=a end=z reverse=true limit=1000",
+    "list p --delimiter : --cursor c --limit 1001": "GET /keys prefix=p delimiter=: cursor=c limit=1000",
+    "history k": "GET /history key=k",
+    "revert k V --if-none-match": "POST /history/revert key=k version=V if-none-match=* idempotency-key=random",
+    "revert k V --if-match * --idempotency-key i": "POST /history/revert key=k version=V if-match=* idempotency-key=i",
+    "erase-history k -y": "DELETE /admin/history key=k",
+    "erase-history --prefix p/ -y": "DELETE /admin/history prefix=p/",
+    "erase-history --prefix= -y": "DELETE /admin/history prefix=",
+    "dead-letters list --limit 7": "GET /admin/dead-letters limit=7",
+    "dead-letters replay 1 2": "POST /admin/dead-letters/replay ids=1 ids=2",
+    "dead-letters discard 1 -y": "POST /admin/dead-letters/discard ids=1",
+}
+
+
+@pytest.mark.parametrize("line", REQUESTS)
+def test_each_option_reaches_the_request(node: FakeNode, line: str) -> None:
+    """The last request has the options and nothing else. If the node refuses it, the exit code is 1."""
+    node.respond_with(problem(403, "forbidden"))
+    assert kvctl(*line.replace("V", VERSION).split()).exit_code == 1
+    assert describe_request(node.last_request) == set(REQUESTS[line].split())
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--ttl 1m", "ttl=60 if-match=V idempotency-key=random"),
+        ("--if-match *", "if-match=V idempotency-key=random"),
+        (f"--if-match {'1' * 24}", f"if-match={'1' * 24} idempotency-key=random"),
+        ("--if-none-match", "if-none-match=* idempotency-key=random"),
+        ("--if-match * --idempotency-key i", "if-match=* idempotency-key=i"),
+    ],
+)
+def test_the_options_of_merge_reach_the_request(node: FakeNode, options: str, words: str) -> None:
+    """The version that kvctl has read never replaces a stricter condition of the user."""
+    node.respond_with(value_response(b"{}"), problem(403, "forbidden"))
+    kvctl("merge", "k", "-", *options.split(), stdin=b'{"a": 1}')
+    assert describe_request(node.last_request) == {"PATCH", "/kv", "key=k", "a=1", *words.split()}
+
+
+def test_a_merge_with_if_match_creates_no_key(node: FakeNode) -> None:
+    """The exit code is that of any failed condition."""
+    node.respond_with(problem(404, "key-not-found"))
+    assert (kvctl("merge", "k", "{}", "--if-match", "*").exit_code, node.last_request.method) == (4, "GET")
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("7", 7), ("45s", 45), ("30m", 1800), ("1h", 3600), ("90d", 7_776_000)])
+@pytest.mark.parametrize("line", ["put k v --ttl {}", "expire k {}", "lock k --ttl {} -- true"])
+def test_a_duration_is_sent_in_seconds(node: FakeNode, line: str, text: str, seconds: int) -> None:
+    """Each unit has its usual length."""
+    record(node, line.format(text))
+    assert f"ttl={seconds}" in describe_request(node.last_request)
 
 
 @pytest.mark.parametrize(
@@ -51,6 +124,26 @@ def test_two_forms_send_the_same_requests(node: FakeNode, line: str, meaning: st
         "get a b --head",
         "get --prefix a --output file",
         "list --count --limit 1",
+        *(f"get a b {option} {VERSION}" for option in ("--version", "--min-version", "--if-none-match")),
+        *(f"get k --version {VERSION} {option} {VERSION}" for option in ("--min-version", "--if-none-match")),
+        "get k --head --output file",
+        "get k --wait 11",
+        "put k --file - --json-value",
+        "del a b --idempotency-key i",
+        *(f"expire k {duration}" for duration in ("0", "1.5h", "5ms", "1w", "1h30m")),
+        f"revert k {VERSION} --if-match * --if-none-match",
+        "undo --dry-run",
+        "erase-history -y",
+        "erase-history k",
+        "erase-history k --prefix p -y",
+        "batch - --atomic --ack accepted",
+        "batch - --idempotency-key i",
+        "dead-letters replay",
+        "dead-letters discard -y",
+        "dead-letters discard --all",
+        "dead-letters discard 1 --all -y",
+        "export --resume",
+        "watch --exec=",
     ],
 )
 def test_wrong_usage_sends_nothing(node: FakeNode, line: str) -> None:
@@ -85,3 +178,9 @@ def test_a_pattern_without_keys_gets_a_hint(node: FakeNode, command: str) -> Non
 def test_a_url_needs_no_scheme(text: str, url: str) -> None:
     """An empty variable in a script does not choose the local node."""
     assert complete_url(text) == url
+
+
+def test_a_ca_file_needs_tls(node: FakeNode) -> None:
+    """The user expects TLS, but the token would go out in clear text."""
+    result = kvctl("get", "k", "--url", "node:1", "--ca-file", "ca.crt")
+    assert (result.exit_code, "https://" in result.stderr, node.requests) == (1, True, [])

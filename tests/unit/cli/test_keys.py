@@ -17,6 +17,7 @@ from tests.support.fake_node import (
     VERSION,
     FakeNode,
     data_response,
+    describe_request,
     failed_result,
     problem,
     stored_result,
@@ -28,6 +29,11 @@ from tests.support.kvctl import kvctl
 UNKNOWN = problem(503, "unavailable", outcome="unknown")
 KEY_METADATA = {"version": VERSION, "size": 3, "media_type": "application/json", "expires_at": None}
 TOKEN = "a-very-secret-token"  # noqa: S105 - made up
+
+
+@pytest.fixture(autouse=True)
+def _retry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvcore.client._retry.backoff_s", lambda *_: 0.0)
 
 
 @pytest.mark.parametrize(
@@ -316,6 +322,7 @@ def test_undo_lists_all_deletions(node: FakeNode) -> None:
     node.respond_with(data_response(full_page, cursor="c"), data_response(full_page[:1], cursor=None))
     output = kvctl("undo").stdout
     assert (output.count("\n"), "\x1b" in output) == (102, False)
+    assert "2025-11-24T03:40:23Z" in output
 
 
 def page(*keys: str, cursor: str | None = None) -> httpx.Response:
@@ -434,7 +441,49 @@ def test_batch_prints_a_result_for_each_line(node: FakeNode) -> None:
     assert ("error" in output[2], output[3]["error"], output[3]["version"]) == (False, "condition-failed!", VERSION)
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["plain", "atomic"])
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"op": "put", "value": None, "ttl": 5, "if_match": VERSION},
+        {"op": "put", "value_base64": "", "media_type": "a/b", "if_none_match": "*"},
+        {"op": "delete", "if_match": VERSION},
+        {"op": "patch", "increment": 0, "ttl": 5, "if_match": VERSION},
+        {"op": "patch", "increment": -1, "if_none_match": "*"},
+        {"op": "patch", "merge": {"a": None}, "ttl": 5, "if_match": VERSION},
+        {"op": "patch", "merge": {}, "if_none_match": "*"},
+        {"op": "patch", "ttl": 5, "if_match": VERSION},
+        {"op": "patch", "ttl": None},
+    ],
+    ids="-".join,
+)
+def test_batch_sends_every_member(node: FakeNode, members: dict[str, object], options: tuple[str, ...]) -> None:
+    """A line arrives as it was written. Only outside a transaction can it have its own idempotency key."""
+    operation = members | {"key": "k"} | ({} if options else {"idempotency_key": "i"})
+    kvctl("batch", "-", *options, stdin=json.dumps(operation).encode())
+    assert json.loads(node.last_request.content)["operations"] == [operation]
+
+
+@pytest.mark.parametrize(
+    ("options", "members", "words"),
+    [
+        ("--no-cache", {"op": "get"}, "op=get cache-control=no-cache"),
+        ("--atomic", {"op": "delete"}, "op=delete atomic=true idempotency-key=random"),
+        ("--atomic --idempotency-key i", {"op": "delete"}, "op=delete atomic=true idempotency-key=i"),
+        ("--atomic", {"op": "check", "if_match": VERSION}, "op=check atomic=true if_match=V"),
+        ("--atomic", {"op": "check", "if_none_match": "*"}, "op=check atomic=true if_none_match=*"),
+        ("--atomic", {"op": "check", "value": None}, "op=check atomic=true value=null"),
+        ("--atomic", {"op": "check", "value_base64": "AA=="}, "op=check atomic=true value_base64=AA=="),
+    ],
+)
+def test_batch_sends_its_options_and_checks(
+    node: FakeNode, options: str, members: dict[str, object], words: str
+) -> None:
+    """A transaction that only reads needs no idempotency key."""
+    kvctl("batch", "-", *options.split(), stdin=json.dumps(members | {"key": "k"}).encode())
+    assert describe_request(node.last_request) == {"POST", "/batch", "key=k", *words.split()}
+
+
 def test_batch_says_whether_a_failed_operation_can_be_retried(node: FakeNode) -> None:
     """A condition without an idempotency key could fail because of the first attempt."""
     node.respond_with(data_response([failed_result("a", 503, "unavailable", outcome="unknown")]))
@@ -451,6 +500,10 @@ def test_batch_says_whether_a_failed_operation_can_be_retried(node: FakeNode) ->
         b'{"op": "put", "key": "a"}',
         b'{"op": "put", "key": "a", "value": 1, "value_base64": ""}',
         b'{"op": "get", "key": "a", "ttl": 1}',
+        b'{"op": "patch", "key": "a"}',
+        b'{"op": "patch", "key": "a", "increment": 1, "merge": {}}',
+        b'{"op": "patch", "key": "a", "ttl": 1, "if_none_match": "*"}',
+        b'{"op": "check", "key": "a", "value": 1, "value_base64": ""}',
         b'{"op": "put", "key": "a", "value": 1, "ttl": 0}',
         b'{"op": "get", "key": "\xff"}',
     ],
@@ -480,9 +533,9 @@ def test_batch_says_where_it_stopped_when_nobody_reads_its_output(
     keys = [f"{number}" for number in range(1500)]
     node.respond_with(data_response([stored_result(key) for key in keys[:1000]]))
     monkeypatch.setattr("kvcore.cli._batch.show", raise_broken_pipe)
-    result = kvctl("batch", "-", stdin="".join(f'{{"op":"delete","key":"{key}"}}\n' for key in keys).encode())
+    result = kvctl("batch", "-", stdin="".join(f'{{"op":"delete","key":"{key}"}}\n\n' for key in keys).encode())
     assert (result.exit_code, len(node.requests)) == (1, 1)
-    assert "line 1001" in result.stderr
+    assert "line 2000" in result.stderr  # blank lines count
 
 
 @pytest.mark.parametrize("command", ["get k", "status", "doctor --url http://node"])

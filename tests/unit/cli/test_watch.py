@@ -87,3 +87,14 @@ def test_an_unusable_cursor_file_is_an_error(node: FakeNode, file: str) -> None:
     node.respond_with(changes_response("0"), changes_response("1", "a"), CURSOR_EXPIRED)
     result = kvctl("watch", "--cursor-file", file)
     assert (result.exit_code, result.stdout, f"{file}:" in result.stderr) == (1, "", True)
+
+
+def test_a_watch_from_now_keeps_its_prefix_and_its_first_cursor(node: FakeNode) -> None:
+    """A second "now" would skip changes. The command learns that a change is not a delete."""
+    page = changes_response("1", "p/a").json()
+    page["data"][0]["deleted"] = False
+    node.respond_with(changes_response("0"), httpx.Response(200, json=page), CURSOR_EXPIRED)
+    kvctl("watch", "p/", "--exec", "echo $KV_DELETED > deleted")
+
+    polls = [(request.url.params["prefix"], request.url.params["after"]) for request in node.requests]
+    assert (polls, Path("deleted").read_text()) == ([("p/", "now"), ("p/", "0"), ("p/", "1")], "false\n")

@@ -15,14 +15,22 @@ import httpx
 import msgspec
 import pytest
 
-from kvcore.client import Admin, AsyncAdmin, AsyncClient, Client, ListedKey, Value
-from kvcore.errors import InvalidKeyError, KvcoreError, RequestError, UnauthenticatedError, UnavailableError
+from kvcore.client import Admin, AsyncAdmin, AsyncClient, Client, Delete, ListedKey, Value
+from kvcore.errors import (
+    ForbiddenError,
+    InvalidKeyError,
+    KvcoreError,
+    RequestError,
+    UnauthenticatedError,
+    UnavailableError,
+)
 from kvcore.system.secret import Secret
 from tests.support.fake_node import (
     VERSION,
     FakeNode,
     FakeTransport,
     data_response,
+    describe_request,
     problem,
     value_response,
     write_response,
@@ -141,6 +149,67 @@ def test_options_become_parameters_and_headers(node: FakeNode, client: Any) -> N
     assert (node.last_request.url.query, node.last_request.headers["cache-control"]) == (b"key=k", "no-cache")
 
 
+OPTIONS: dict[str, tuple[object, str]] = {
+    "if_match": (VERSION, "if-match=V"),
+    "if_absent": (True, "if-none-match=*"),
+    "idempotency_key": ("mine", "idempotency-key=mine"),
+    "ttl_s": (1.2, "ttl=2"),
+    "ack": ("stored", "ack=stored"),
+    "from_store": (True, "cache-control=no-cache"),
+    "min_version": (VERSION, "min_version=V"),
+    "prefix": ("a+ b", "prefix=a+ b"),
+    "start": ("a", "start=a"),
+    "end": ("z", "end=z"),
+    "reverse": (True, "reverse=true"),
+    "delimiter": (":", "delimiter=:"),
+    "values": (True, "values=true"),
+    "limit": (7, "limit=7"),
+    "page_size": (7, "limit=7"),
+    "cursor": ("c", "cursor=c"),
+    "after": ("c", "after=c"),
+    "undo": (False, "undo=false"),
+    "dry_run": (True, "dry_run=true"),
+}
+"""A value for each option, and the word of `describe_request` that shows it."""
+
+ARGUMENTS: dict[str, tuple[object, ...]] = {
+    **dict.fromkeys(("page", "keys", "changes", "watch", "watch_pages"), ()),
+    **dict.fromkeys(("get", "head", "delete", "increment", "delete_prefix"), ("k",)),
+    **dict.fromkeys(("put", "merge", "expire"), ("k", 1)),
+    **dict.fromkeys(("get_many", "delete_many", "put_many"), ({"k": 1},)),
+    **dict.fromkeys(("batch", "transaction"), ([Delete("k")],)),
+    "revert": ("k", VERSION),
+    "undo": (VERSION,),
+}
+
+
+@pytest.mark.parametrize("method", ARGUMENTS)
+def test_each_method_sends_each_of_its_options(node: FakeNode, client: Any, method: str) -> None:
+    """An option is in the request if it is given, and only then."""
+    node.respond_with(problem(403, "forbidden"))
+
+    def send(**options: object) -> set[str]:
+        with pytest.raises(ForbiddenError):
+            next(getattr(client, method)(*ARGUMENTS[method], **options))  # an iterator sends nothing before `next`
+        return describe_request(node.last_request)
+
+    for name, parameter in inspect.signature(getattr(Client, method)).parameters.items():
+        if name in OPTIONS and parameter.default is not parameter.empty:
+            value, word = OPTIONS[name]
+            assert word in send(**{name: value}) - send()
+
+
+def test_the_token_variable_belongs_to_the_url_variable(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another node never gets that token, and a token in the program comes first."""
+    monkeypatch.setenv("KVCORE_URL", "own:1")
+    monkeypatch.setenv("KVCORE_TOKEN", "variable")
+    for client in (Client(), Client(token=TOKEN), Client("http://other")):
+        client.delete("k")
+
+    sent = [(request.url.host, request.headers.get("authorization")) for request in node.requests]
+    assert sent == [("own", "Bearer variable"), ("own", f"Bearer {TOKEN}"), ("other", None)]
+
+
 def test_a_read_returns_the_value_with_its_metadata(node: FakeNode, client: Any) -> None:
     """A missing key is None, not an error."""
     response = value_response(b"\x00", media_type="image/png")
@@ -225,6 +294,27 @@ def test_a_prefix_is_deleted_page_by_page(node: FakeNode, client: Any) -> None:
     assert [total.deleted for total in totals] == [2, 2, 3]
     query = {"prefix": "p/", "limit": "1000", "cursor": "c2", "ack": "stored", "undo": "false"}
     assert dict(node.last_request.url.params) == query
+
+
+def test_an_undo_adds_up_its_pages(node: FakeNode, client: Any) -> None:
+    """Each request has the cursor of the page before it, and a dry run stays one."""
+    skipped_keys = [{"key": "k", "reason": "changed"}]
+    counts = {"restored": 5, "already_restored": 3, "skipped": 2, "refused": 1, "skipped_keys": skipped_keys}
+    node.respond_with(data_response(counts, cursor="c"), data_response(counts, cursor=None))
+    handled: list[int] = []
+    total = client.undo(VERSION, dry_run=True, progress=handled.append)
+
+    assert (total.restored, total.already_restored, total.skipped, total.refused) == (10, 6, 4, 2)
+    assert (len(total.skipped_keys), handled) == (2, [10, 20])
+    assert describe_request(node.last_request) == {"POST", "/undo", "id=V", "cursor=c", "dry_run=true"}
+
+
+def test_an_erasure_adds_up_its_pages(node: FakeNode, client: Any) -> None:
+    """An empty page does not end it."""
+    pages = [(2, "c1"), (0, "c2"), (1, None)]
+    node.respond_with(*(data_response({"erased": erased}, cursor=cursor) for erased, cursor in pages))
+    assert client.admin.erase_history(prefix="p/") == 3
+    assert dict(node.last_request.url.params) == {"prefix": "p/", "cursor": "c2"}
 
 
 def test_a_node_that_is_stopping_is_not_ready(node: FakeNode, client: Any) -> None:

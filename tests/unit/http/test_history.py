@@ -291,6 +291,16 @@ class TestUndo:
         assert await api.undo(deletion_id) == (1, 0, {"a": "changed", "b": "changed"})
         assert await api.values() == {"a": b"2", "c": b"1"}
 
+    @pytest.mark.parametrize("dry_run", [False, True])
+    async def test_sees_writes_that_are_still_queued(self, api: Api, dry_run: bool) -> None:
+        """A deletion keeps such a value. An undo skips a key that has one, and so does its dry run."""
+        with patch.object(api.node.tiers["queue"].backend, "publish"):  # no worker gets the writes
+            await api.service.write([Write("a", b"1"), Write("b", b"1")], ack="accepted")
+            deletion_id = await api.delete("")
+            await api.service.write([Write("a", b"2")], ack="accepted")
+            assert api.store._entries["a"].value is None
+            assert await api.undo(deletion_id, dry_run=dry_run) == (1, 0, {"a": "changed"})
+
     async def test_a_retry_of_the_first_page_continues_its_deletion(self, api: Api) -> None:
         """So one undo restores the keys of the lost response too."""
         await api.put("a", "b", "c")

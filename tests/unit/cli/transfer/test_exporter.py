@@ -13,8 +13,9 @@ from kvcore.cli.transfer.entries import parse_item
 from kvcore.cli.transfer.exporter import export, export_file
 from kvcore.cli.transfer.reader import Source
 from kvcore.errors import SettingsError
-from tests.support.fake_node import VERSION, FakeNode, data_response
+from tests.support.fake_node import VERSION, FakeNode, connect_kvctl, data_response
 from tests.support.fixtures import require_tool
+from tests.support.kvctl import kvctl
 from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
 
 KEYS = [f"k/{number:05}" for number in range(2200)]
@@ -87,6 +88,22 @@ def test_an_interrupted_export_continues(node: MemoryNode, tmp_path: Path, name:
     with Source(str(path)) as source:
         assert source.text.read().encode() == expected
     assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize("options", [(), ("--resume",)], ids=["again", "resume"])
+def test_kvctl_continues_an_export_only_on_request(
+    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
+) -> None:
+    """A new export must not have the old values of an interrupted one."""
+    path = tmp_path / "out.jsonl"
+    with node.expect_failure(httpx.ConnectError("gone"), after=1):
+        export_to(path, node)
+    node.put(KEYS[0], b'"changed"')
+
+    connect_kvctl(monkeypatch, node)
+    kvctl("export", "--prefix", "k/", "--output", path, *options)
+    lines = path.read_text().splitlines()
+    assert (len(lines), "changed" in lines[0]) == (len(KEYS), not options)
 
 
 def test_only_the_owner_can_read_an_export(node: MemoryNode, tmp_path: Path) -> None:

@@ -67,6 +67,15 @@ class TestTokens(AuthenticatorConformance):
         yield TokenAuthenticator(self.configured, str(self.file), clock=lambda: 1_893_456_000.0)
 
 
+@pytest.mark.parametrize("expires", ["2030-01-01T00:00:00Z", "2030-01-01T02:00:00+02:00", "2029-12-31T16:00:00-08:00"])
+@pytest.mark.parametrize(("now", "is_valid"), [(1_893_455_999, True), (1_893_456_000, False)])
+async def test_a_token_expires_at_the_same_moment_in_any_time_zone(expires: str, now: int, is_valid: bool) -> None:
+    """The offset of its expiry counts, and that of the machine does not."""
+    tokens = parse_tables(f"{VALID}expires = {expires}")
+    grant = await TokenAuthenticator(tokens, clock=lambda: now).authenticate("kvc_one")
+    assert (grant is not None) == is_valid
+
+
 @pytest.mark.parametrize("scope", SCOPES)
 def test_a_scope_allows_itself_and_no_other(scope: Scope) -> None:
     """In particular `admin` allows neither reading nor writing."""

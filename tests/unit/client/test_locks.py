@@ -1,0 +1,132 @@
+"""When a lock is renewed and lost, in virtual time. `tests/api` has its tests on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import httpx
+import pytest
+
+from kvcore.client import AsyncClient
+from kvcore.errors import LockLostError, LockTimeoutError, UnavailableError
+from tests.support.fake_node import (
+    VERSION,
+    AsyncFakeTransport,
+    FakeNode,
+    changes_response,
+    data_response,
+    failed_result,
+    problem,
+    stored_result,
+)
+from tests.unit.node.conftest import anyio_backend
+
+__all__ = ("anyio_backend",)
+
+COMMITTED = data_response([stored_result(), stored_result()])
+TAKEN = problem(412, "condition-failed")
+DOWN = problem(503, "unavailable", outcome="not-applied")
+
+
+def now() -> float:
+    """Return the virtual time."""
+    return asyncio.get_running_loop().time()
+
+
+@pytest.fixture
+async def client(node: FakeNode) -> AsyncIterator[AsyncClient]:
+    """Provide a client whose change feed reports nothing, and whose other requests go to the node."""
+
+    async def respond(request: httpx.Request) -> httpx.Response:
+        if request.url.path != "/changes":
+            return node(request)
+        await asyncio.sleep(int(request.url.params["wait"]))
+        return changes_response("1")
+
+    async with AsyncClient("http://node", transport=partial(AsyncFakeTransport, respond), clock=now) as client:
+        yield client
+
+
+async def test_a_lock_is_renewed_after_each_third_of_its_ttl(node: FakeNode, client: AsyncClient) -> None:
+    """Each renewal and the release check the holder. The fencing token stays."""
+    node.respond_with(COMMITTED, data_response([stored_result(version="f" * 24)] * 2))
+    async with client.lock("k", ttl_s=30) as lock:
+        await asyncio.sleep(41)
+        assert lock.fencing_token == VERSION
+        assert lock.remaining_s() == pytest.approx(23)
+
+    first, *renewals, release = (json.loads(request.content)["operations"] for request in node.requests)
+    check = {"op": "check", "key": "k", "value": lock.holder}
+    assert first[0] == {"op": "put", "key": "k", "value": lock.holder, "ttl": 30, "if_none_match": "*"}
+    assert renewals == [[check, {"op": "patch", "key": "k", "ttl": 30}]] * 4
+    assert release == [check, {"op": "delete", "key": "k"}]
+
+
+async def test_a_lock_survives_a_short_outage(node: FakeNode, client: AsyncClient) -> None:
+    """A failed renewal is soon repeated. A release that fails leaves the key to expire."""
+    node.respond_with(COMMITTED, *[DOWN] * 5, COMMITTED)
+    async with client.lock("k", ttl_s=30) as lock:
+        await asyncio.sleep(60)
+        node.respond_with(DOWN)
+    assert not lock.lost.is_set()
+
+
+@pytest.mark.parametrize(
+    ("response", "lost_after_s", "reason"),
+    [(TAKEN, 10, "was changed"), (problem(403, "forbidden"), 10, "refused"), (DOWN, 24, "in time")],
+)
+async def test_a_holder_learns_of_a_loss_before_the_expiry(
+    node: FakeNode, client: AsyncClient, response: httpx.Response, lost_after_s: int, reason: str
+) -> None:
+    """A refused renewal is a loss at once. An outage leaves the holder a fifth of the TTL to stop."""
+    node.respond_with(COMMITTED, response)
+    started_at = now()
+    async with AsyncExitStack() as stack:
+        lock = await stack.enter_async_context(client.lock("k", ttl_s=30))
+        await asyncio.wait_for(lock.lost.wait(), 60)
+        assert now() - started_at == pytest.approx(lost_after_s)
+        assert lock.remaining_s() == 0
+        with pytest.raises(LockLostError, match=reason):
+            await stack.aclose()
+
+
+async def test_a_loss_does_not_hide_the_error_of_the_block(node: FakeNode, client: AsyncClient) -> None:
+    """The application handles its own error."""
+    node.respond_with(COMMITTED, TAKEN)
+    with pytest.raises(ZeroDivisionError):
+        async with client.lock("k"):
+            raise ZeroDivisionError
+
+
+async def test_a_waiter_sleeps_until_the_expiry_or_its_timeout(node: FakeNode, client: AsyncClient) -> None:
+    """It needs no change from the feed."""
+    expires_at = (datetime.now(UTC) + timedelta(seconds=600)).isoformat()
+    value = {"value": "other", "version": VERSION, "media_type": "application/json", "expires_at": expires_at}
+    held = data_response([{"status": 200, "key": "k", **value}])
+    started_at = now()
+
+    node.respond_with(TAKEN, held)
+    with pytest.raises(LockTimeoutError):
+        await client.lock("k", timeout_s=50).__aenter__()
+    assert now() - started_at == pytest.approx(50, abs=1)
+
+    node.respond_with(TAKEN, held, data_response([failed_result("k", 404, "key-not-found")]), COMMITTED)
+    async with client.lock("k", timeout_s=3600):
+        assert now() - started_at == pytest.approx(650, abs=30)
+
+
+async def test_only_a_waiter_outlasts_an_outage(node: FakeNode, client: AsyncClient) -> None:
+    """If the first request fails, the URL may be wrong, and that must not look like a busy lock."""
+    outage = [*[DOWN] * 10, data_response([failed_result("k", 404, "key-not-found")]), COMMITTED]
+    node.respond_with(*outage)
+    with pytest.raises(UnavailableError):
+        await client.lock("k").__aenter__()
+
+    node.respond_with(TAKEN, *outage)
+    async with client.lock("k") as lock:
+        assert lock.fencing_token == VERSION
