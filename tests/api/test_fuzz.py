@@ -114,18 +114,18 @@ def resident_bytes(node: NodeProcess) -> int:
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("requests", [400, pytest.param(REQUESTS, marks=pytest.mark.slow)])
-def test_random_requests_do_no_harm(tmp_path: Path, requests: int) -> None:
+@pytest.mark.slow
+def test_random_requests_do_no_harm(tmp_path: Path) -> None:
     """No request gets 500, every connection ends, and afterwards the node is as it was before."""
     rng = random.Random(SEED)
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")} | TIMEOUTS
     with running_node(settings) as node, make_client(node) as client:
         lines = len(node.lines)
         baseline_bytes = metric(client, "kvcore_http_buffered_bytes")  # the request that reads it
-        counts = asyncio.run(fuzz(node.port, rng, requests // 4))
+        counts = asyncio.run(fuzz(node.port, rng, REQUESTS // 4))
         before = resident_bytes(node)
-        counts += asyncio.run(fuzz(node.port, rng, requests - requests // 4))
-        print(f"seed {SEED}: {requests} requests; responses {dict(sorted(counts.items()))}")
+        counts += asyncio.run(fuzz(node.port, rng, REQUESTS - REQUESTS // 4))
+        print(f"seed {SEED}: {REQUESTS} requests; responses {dict(sorted(counts.items()))}")
         assert {200, 400, 404, 412} <= set(counts)
         assert resident_bytes(node) - before < MAX_GROWTH_BYTES
         assert put(client, "after", 1).status_code == 200

@@ -11,7 +11,17 @@ import pytest
 _MAX_UNSAMPLED_CASES: Final = 10
 _SAMPLE_STEP: Final = 7  # a prime, so that a sample varies all parameters of a product
 
-_SLOW_CONFORMANCE_TESTS: Final = {"test_lists_as_a_dictionary_would_after_any_history"}
+_SLOW_CONFORMANCE_TESTS: Final = {
+    # The memory store and kvcore's own tokens run these in the short suite.
+    "test_lists_as_a_dictionary_would_after_any_history",
+    "test_agrees_with_the_pure_function_on_any_history",
+    "test_a_token_that_is_almost_right_is_refused",
+    # These are about reading, so one way to write is enough.
+    "test_a_get_sees_what_was_written_before_it[transact]",
+    "test_lists_each_stable_key_once[transact]",
+    "test_lists_what_was_written_before_it[transact]",
+    "test_reads_many_large_values[transact]",
+}
 """Left out of a sampled suite. They are in kvcore.testing, which cannot use this repository's markers."""
 
 

@@ -162,6 +162,7 @@ BROKEN_RULES = {
 
 
 @pytest.mark.parametrize("name", BROKEN_RULES)
+@pytest.mark.slow
 def test_each_rule_is_needed(name: str) -> None:
     """Without any one rule, some interleaving breaks a promise, and the exploration finds it."""
     scenario, rules, expected = BROKEN_RULES[name]

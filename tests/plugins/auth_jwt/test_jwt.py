@@ -9,6 +9,7 @@ import json
 import math
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, get_args
 
@@ -95,12 +96,7 @@ class Provider:
 @pytest.fixture(scope="session")
 def make_key() -> MakeKey:
     """Return a function that makes keys; each is made once, because some take long."""
-    keys: dict[tuple[object, ...], Key] = {}
-
-    def make(kid: str, algorithm: str = "ES256", *, bits: int = 2048) -> Key:
-        return keys.setdefault((kid, algorithm, bits), Key(kid, algorithm, bits=bits))
-
-    return make
+    return cache(Key)
 
 
 @pytest.fixture
@@ -117,6 +113,7 @@ def key(provider: Provider, make_key: MakeKey) -> Key:
     return signer
 
 
+@pytest.mark.sampled
 class TestJwt(AuthenticatorConformance):
     """The conformance suite, with keys of three kinds."""
 

@@ -23,8 +23,6 @@ from kvcore_cache_redis.cache import open_redis
 from kvcore_cache_redis.doctor import diagnose
 from tests.plugins.rotation import copy_certificates, responds
 
-pytestmark = pytest.mark.slow
-
 MakeSettings = Callable[..., RedisSettings]
 StartRedis = Callable[..., ServerProcess]
 
@@ -86,6 +84,7 @@ async def test_finds_what_is_wrong_with_a_server(
 
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("how", ["acl", "rename"])
+@pytest.mark.slow
 async def test_finds_a_forbidden_command(
     start_redis: StartRedis, make_settings: MakeSettings, how: str, command: str
 ) -> None:
@@ -107,6 +106,7 @@ async def test_finds_a_forbidden_command(
     server.stop()
 
 
+@pytest.mark.slow
 async def test_the_documented_permissions_are_enough(start_redis: StartRedis, make_settings: MakeSettings) -> None:
     """A user with the commands and keys that the README lists can use and clear the cache, and examine the server."""
     server = start_redis("--user", "limited", "on", ">sesame", "~kvcore*", *[f"+{name}" for name in COMMANDS])
@@ -124,6 +124,7 @@ async def test_the_documented_permissions_are_enough(start_redis: StartRedis, ma
     assert await problems(settings) == []
 
 
+@pytest.mark.slow
 async def test_finds_servers_that_do_not_reply(private_server: ServerProcess, make_settings: MakeSettings) -> None:
     """A healthy server is "ok", and its clock is compared; a hanging and a stopped one are different errors."""
     diagnosis = await diagnose(make_settings(private_server))
@@ -137,6 +138,7 @@ async def test_finds_servers_that_do_not_reply(private_server: ServerProcess, ma
     assert {finding.subject for finding in await problems(RedisSettings())} == {"settings"}
 
 
+@pytest.mark.slow
 async def test_finds_wrong_settings_for_sentinels(
     redis_servers: RedisServers, server: ServerProcess, sentinel_settings: MakeSettings
 ) -> None:
@@ -155,6 +157,7 @@ async def test_finds_wrong_settings_for_sentinels(
     assert "cache.redis.sentinels" in not_a_sentinel.remedy
 
 
+@pytest.mark.slow
 async def test_finds_dead_servers_and_a_missing_majority(
     faulty_servers: RedisServers, sentinel_settings: MakeSettings
 ) -> None:
@@ -172,6 +175,7 @@ async def test_finds_dead_servers_and_a_missing_majority(
     await eventually(reports_all_errors, timeout_s=60, what="all errors")
 
 
+@pytest.mark.slow
 async def test_replaced_certificates_are_used(start_redis: StartRedis, certificates: Path, tmp_path: Path) -> None:
     """The cache starts with an authority and a certificate that do not work."""
     options = ("--tls-cert-file", "server.crt", "--tls-key-file", "server.key", "--tls-ca-cert-file", "ca.crt")
@@ -183,6 +187,7 @@ async def test_replaced_certificates_are_used(start_redis: StartRedis, certifica
         await eventually(lambda: responds(cache), timeout_s=60)
 
 
+@pytest.mark.slow
 async def test_tls_needs_trust_in_both_directions(
     start_redis: StartRedis, server: ServerProcess, certificates: Path
 ) -> None:

@@ -18,9 +18,8 @@ from kvcore_cache_redis.cache import open_redis
 from tests.plugins.cache_redis.test_cache import LONG_TTL_MS, VALUE, MakeSettings, StartRedis, count, fill
 from tests.unit.http.nodes import serve_node
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 async def test_connects_by_url(start_redis: StartRedis, make_settings: MakeSettings) -> None:
     """The user and password of a URL count over TCP and a Unix socket, and other settings fill in what it lacks."""
     counts = []
@@ -37,6 +36,7 @@ async def test_connects_by_url(start_redis: StartRedis, make_settings: MakeSetti
     assert counts == [1, 2, 3]
 
 
+@pytest.mark.slow
 async def test_the_cluster_view_needs_no_further_commands(start_redis: StartRedis, make_settings: MakeSettings) -> None:
     """Without INFO the server has no version. Reports do not count as keys, and outlast clearing the cache."""
     commands = "+eval +evalsha +get +getrange +set +del +hget +hset +scan +pttl"
@@ -73,6 +73,7 @@ async def test_the_key_limit_spares_pending_writes_and_foreign_keys(
         assert redis_command(private_server.port, "DBSIZE") == 3001  # with the record of the generation
 
 
+@pytest.mark.slow
 async def test_estimates_the_keys_of_a_large_database(
     private_server: ServerProcess, make_settings: MakeSettings
 ) -> None:
@@ -88,6 +89,7 @@ async def uses_cache(node: Node) -> bool:
     return (await node.health()).status == "healthy" and node.invalidator.trusts_cache()
 
 
+@pytest.mark.slow
 async def test_counts_the_reads_of_clients_on_all_nodes(private_server: ServerProcess) -> None:
     """Writes and health checks are neither hits nor misses, and the counts of a node outlast it."""
     for nodes in (1, 2):
@@ -107,6 +109,7 @@ async def test_counts_the_reads_of_clients_on_all_nodes(private_server: ServerPr
             assert (stats["cache_hits"], stats["cache_misses"]) == (2 * nodes, nodes)
 
 
+@pytest.mark.slow
 async def test_a_node_works_without_a_server_in_cluster_mode(start_redis: StartRedis) -> None:
     """It writes, reads and deletes by prefix, queues no refreshes, and says why it is degraded."""
     server = start_redis("--cluster-enabled", "yes", "--cluster-port", str(free_port()))

@@ -39,6 +39,7 @@ class FailingDatabase(Database):
 
 
 @pytest.mark.parametrize("kind", sorted(set(classes(psycopg.Error)), key=str), ids=lambda kind: kind.__name__)
+@pytest.mark.sampled
 async def test_translates_every_exception_of_the_driver(
     kind: type[psycopg.Error], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -67,7 +67,6 @@ async def test_a_later_migration_is_applied_and_keeps_the_data(
         assert await store.get(["key"]) == [put("key").entry]
 
 
-@pytest.mark.slow
 async def test_a_later_schema_is_refused(test_db: CockroachSettings, execute: Execute) -> None:
     """The store and the migration both say what to do."""
     await execute("INSERT INTO kvcore_migrations (name) VALUES ('9999_future')")

@@ -130,6 +130,7 @@ def test_the_description_has_no_relative_links(wheel: Path) -> None:
     assert not re.findall(r"\]\((?!https://)", metadata.read_text())
 
 
+@pytest.mark.slow
 def test_the_pinned_versions_fit_the_python_of_debian_12() -> None:
     """It is 3.11.2, and some libraries need a later 3.11."""
     options = (f"--python={sys.executable}", "--python-version=3.11.2", PINNED)
@@ -143,10 +144,10 @@ def test_the_pinned_versions_fit_the_python_of_debian_12() -> None:
         pytest.param(
             ["--resolution=lowest-direct", "--extra=cli", f"--requirement={ROOT / 'pyproject.toml'}"],
             id="lowest",
-            marks=pytest.mark.slow,
         ),
     ],
 )
+@pytest.mark.slow
 def test_the_client_and_kvctl_work_without_the_server(wheel: Path, tmp_path: Path, versions: list[str]) -> None:
     """Remote commands work, and server commands say what to install."""
     python = str(install(tmp_path, *versions, f"{wheel}[cli]") / "python")

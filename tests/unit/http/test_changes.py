@@ -181,7 +181,7 @@ async def test_a_rate_limit_does_not_stop_an_event_source() -> None:
     assert "/problems/rate-limited" in response.text
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 async def test_copies_end_up_equal_to_the_store(harness: FeedHarness, seed: int) -> None:
     """Watchers of any speed and page size start from the beginning during writes. None sees a version go back."""
     rng = random.Random(seed)

@@ -338,7 +338,7 @@ async def run_inline(function: Callable[..., Any], *args: Any) -> Any:
     return function(*args)
 
 
-@pytest.mark.parametrize("examples", [8, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("examples", [4, pytest.param(100, marks=pytest.mark.slow)])
 def test_both_paths_give_the_same_responses(examples: int) -> None:
     """Byte for byte, for random pipelined requests on several connections, of which some are lost on the way."""
 

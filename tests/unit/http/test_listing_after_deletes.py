@@ -12,6 +12,7 @@ from tests.unit.http.nodes import serve_node
 
 
 @pytest.mark.parametrize("backend", ["memory", "sqlite"])
+@pytest.mark.slow
 async def test_a_queue_of_jobs_is_listed_in_one_page(tmp_path: Path, backend: str) -> None:
     """On each side of the job are more tombstones than one scan would pass. An export is a listing with values."""
     async with serve_node(store__backend=backend, store__sqlite__path=str(tmp_path / "kv.db")) as (node, client):

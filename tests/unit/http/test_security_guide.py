@@ -103,7 +103,7 @@ def mode(request: pytest.FixtureRequest, tmp_path: Path) -> Mode:
     return Mode(request.param, tmp_path)
 
 
-def only(modes: Sequence[str]) -> pytest.MarkDecorator:
+def only(modes: Sequence[object]) -> pytest.MarkDecorator:
     """Run a test in some of the modes."""
     return pytest.mark.parametrize("mode", modes, indirect=True)
 
@@ -148,7 +148,7 @@ async def test_scopes_and_prefixes(mode: Mode) -> None:
                     assert status == (401 if name == "expired" else 403), (method, target, name)
 
 
-@only([*WITH_TOKENS, "none"])
+@only(["tokens", "none", *(pytest.param(mode, marks=pytest.mark.slow) for mode in WITH_TOKENS if mode != "tokens")])
 @pytest.mark.parametrize("kind", ["node", "worker"])
 async def test_what_needs_no_token(mode: Mode, kind: str) -> None:
     """Each setting closes its own paths, on a worker too. The mode "none" ignores them."""
