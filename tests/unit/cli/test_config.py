@@ -128,6 +128,16 @@ def test_a_token_is_printed_once_and_only_its_digest_kept() -> None:
     assert abs(entry.expires - datetime.now(UTC) - timedelta(days=90)) < timedelta(hours=1)
 
 
+@pytest.mark.parametrize(
+    ("text", "expires"),
+    [("2999-01-01T02:00:00+02:00", datetime(2999, 1, 1, tzinfo=UTC)), ("29990131", datetime(2999, 1, 31).astimezone())],
+)
+def test_an_expiry_has_its_offset_or_is_in_local_time(text: str, expires: datetime) -> None:
+    """Digits alone are a date, not a number of seconds."""
+    result = kvctl("token", "create", "one", "--scope", "read", "--expires", text, "--file", FILE, "--json")
+    assert tomllib.loads(json.loads(result.stdout)["entry"])["tokens"][0]["expires"] == expires
+
+
 def test_an_empty_prefix_is_refused() -> None:
     """A shell variable that is not set does not make a token for all keys."""
     result = kvctl("token", "create", "one", "--scope", "read", "--prefix", "a/", "--prefix", "", "--file", FILE)

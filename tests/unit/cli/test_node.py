@@ -43,6 +43,26 @@ def test_serve_passes_its_options_to_the_node(monkeypatch: pytest.MonkeyPatch) -
     assert (settings.worker.in_node, settings.cache.ttl_s, settings.cache.missing_ttl_s) == (True, 7, 3)
 
 
+SERVERS = ("--store=postgres://user@db/shop", "--queue=amqp://user:password@broker")
+
+
+def test_a_worker_gets_its_options_and_needs_the_cache_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the cache of the nodes, it would leave rejected writes there."""
+    calls: list[ResolvedSettings] = []
+    monkeypatch.setattr(server, "run_worker", lambda resolved, plugins: calls.append(resolved))
+    assert (kvctl("worker", *SERVERS).exit_code, calls) == (1, [])
+
+    assert kvctl("worker", *SERVERS, "--cache=redis://cache", "--host=::1", "--port=0").exit_code == 0
+    settings = calls[0].settings
+    assert (settings.worker.host, settings.worker.port, settings.cache.backend) == ("::1", 0, "redis")
+
+
+def test_a_store_is_accepted_only_after_confirmation() -> None:
+    """Accepting it can lose writes. A store without an identity is an error."""
+    assert kvctl("store", "accept", *SERVERS).exit_code == 2
+    assert kvctl("store", "accept", "--profile=memory", "--yes").exit_code == 1
+
+
 @pytest.mark.parametrize(
     ("command", "setting"),
     [

@@ -225,6 +225,18 @@ class TestVersions:
                 assert problem(await revert(headers={"Idempotency-Key": "y"})) == (404, "not-in-history")
             assert await api.values() == {"h/k": b"old"}
 
+    async def test_an_empty_value_is_not_a_delete(self, api: Api) -> None:
+        """It can be read and reverted to."""
+        empty = await api.put("h/k", value=b"", media_type="text/plain")
+        await api.put("h/k")
+        assert (await api.send("GET", "/history/value", key="h/k", version=empty.version)).status_code == 200
+
+        await api.send("POST", "/history/revert", key="h/k", version=empty.version)
+        assert [item["deleted"] for item in (await api.send("GET", "/history", key="h/k")).json()["data"]] == [
+            False
+        ] * 3
+        assert await api.values() == {"h/k": b""}
+
     async def test_other_keys_have_only_their_value(self, api: Api) -> None:
         """They get no rows."""
         await api.put("k", value=b"1")

@@ -20,6 +20,7 @@ from kvcore.config.settings import HttpSettings
 from kvcore.http.server.tls import HttpsProtocol, load_tls
 from kvcore.http.server.uvicorn_adapter import UvicornServer
 from tests.support.certificates import Authority
+from tests.support.kvctl import kvctl
 from tests.unit.http.protocol_harness import GET, PUT, FakeTransport, ProtocolHarness
 
 
@@ -161,3 +162,10 @@ async def test_a_second_handshake_closes_the_connection(
     assert (was_stopped, peer.protocol.reader.is_stopped) == (False, True)
     with pytest.raises(ssl.SSLError, match="NO_RENEGOTIATION"):  # so the record itself was valid
         peer.read()
+
+
+@pytest.mark.parametrize("setting", ["tls_key_file", "tls_client_ca_file"])
+def test_half_a_configuration_does_not_fall_back_to_plain_http(setting: str) -> None:
+    """The operator expects TLS."""
+    result = kvctl("config", "check", "--profile=memory", f"--set=http.{setting}=file")
+    assert (result.exit_code, f"http.{setting} needs" in result.stderr) == (1, True)

@@ -92,6 +92,47 @@ async def test_concurrent_requests_share_a_commit() -> None:
     assert [write.entry for write in cluster.store.history] == results[-1:]
 
 
+@pytest.mark.parametrize(
+    ("operations", "holds"),
+    [
+        ([Write("a", b"", "a/b"), Check("a", value=b"")], True),
+        ([Write("a", b"1"), Check("a", value=b"")], False),
+        ([Check("missing", value=b"")], False),
+        ([Check("missing", value=b"null")], False),
+        ([Write("a", b"1.0", "text/plain"), Check("a", value=b"1")], False),
+        ([Write("a", b"", "a/b"), Check("a", ABSENT)], False),
+        ([Write("a"), Check("a", ABSENT)], True),
+        ([Check("a", ABSENT), Patch("a", 1)], False),  # the failed condition comes before the error that it prevents
+    ],
+)
+async def test_a_check_tells_empty_missing_and_text_apart(operations: list[Operation], holds: bool) -> None:
+    """Only JSON is compared by its content."""
+    service = FakeCluster().service.batch
+    await service.transact([Write("a", b"[]")])
+    (result,) = await service.transact_many([TransactionRequest(operations)])
+    assert type(result) is (list if holds else ConditionFailedError)
+
+
+@pytest.mark.parametrize(
+    ("old_ttl_s", "operation", "ttl_s"),
+    [
+        (5, Write("a", b"2"), None),
+        (5, Write("a", b"2", ttl_s=60), 60),
+        (5, Patch("a", merge=b"{}"), 5),
+        (5, Patch("a", 0, ttl_s=60), 5),
+        (None, Patch("a", 1, ttl_s=60), None),
+        (None, Patch("a", merge=b"{}", ttl_s=60), None),
+    ],
+)
+async def test_a_write_replaces_the_expiry_and_an_update_keeps_it(
+    old_ttl_s: int | None, operation: Operation, ttl_s: int | None
+) -> None:
+    """This also holds for a key that never expires."""
+    cluster = FakeCluster()
+    await cluster.service.batch.transact([Write("a", b"1", ttl_s=old_ttl_s), operation])
+    assert cluster.store.entries["a"].expires_at_ms == (ttl_s and loop_ms() + 1000 * ttl_s)
+
+
 async def test_a_counter_keeps_its_expiry() -> None:
     """It starts again when it has expired, and only a TTL alone changes the expiry."""
     service = FakeCluster().service.batch
