@@ -422,6 +422,7 @@ def url_below_a_path(embedded: NodeProcess) -> Iterator[str]:
         yield f"{proxy.url}/kvcore/"
 
 
+@pytest.mark.servers
 def test_a_proxy_cannot_change_a_key(embedded: NodeProcess, url_below_a_path: str, key: str) -> None:
     """Every operation reaches the key that it was given, and no other."""
     with Client(url_below_a_path) as client, Client(embedded.url) as direct:
