@@ -11,8 +11,8 @@ import msgspec
 
 from kvcore.client._endpoint import Endpoint
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
-from kvcore.model import VERSION_PATTERN
 from kvcore.wire.decoding import json_decoder
+from kvcore.wire.kv import ETAG_PATTERN
 from kvcore.wire.problems import Problem, build_error
 
 __all__ = (
@@ -30,7 +30,7 @@ __all__ = (
 
 T = TypeVar("T")
 
-_ETAG: Final = re.compile(f'(?:W/)?"({VERSION_PATTERN})"')
+_ETAG: Final = re.compile(ETAG_PATTERN)
 
 
 class ReceivedResponse(msgspec.Struct, frozen=True):

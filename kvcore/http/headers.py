@@ -10,8 +10,9 @@ from wsgiref.handlers import format_date_time
 
 import msgspec
 
-from kvcore.model import JSON, VERSION_PATTERN, ZERO, Version
+from kvcore.model import JSON, ZERO, Version
 from kvcore.node.service import ABSENT, PRESENT, Condition
+from kvcore.wire.kv import ETAG_PATTERN
 from kvcore.wire.validation.errors import InvalidRequestError
 
 __all__ = (
@@ -24,8 +25,8 @@ __all__ = (
     "check_json_headers",
     "check_json_type",
     "http_date",
+    "if_match_holds",
     "is_idempotency_key",
-    "matches_strongly",
     "parse_read_headers",
     "parse_write_headers",
     "split_if_match",
@@ -50,7 +51,7 @@ class ReadHeaders(msgspec.Struct, frozen=True, gc=False):
 
     def has_version(self, version: Version) -> bool:
         """Return True if the client has this version."""
-        return self.if_none_match == "*" or f'"{version}"' in self.if_none_match
+        return _names_version(self.if_none_match, version)
 
 
 def parse_read_headers(headers: RawHeaders) -> ReadHeaders:
@@ -88,10 +89,20 @@ def split_if_match(headers: RawHeaders) -> tuple[str | None, RawHeaders]:
     return etags, [header for header in headers if header[0] not in (b"if-match", b"if-unmodified-since")]
 
 
-def matches_strongly(etags: str, version: Version) -> bool:
-    """Return True if a valid If-Match is `*`, or has this version without `W/`."""
-    # A loop over the ETags would be too slow, because a request can have 125,000 of them.
+def if_match_holds(etags: str, version: Version, headers: RawHeaders) -> bool:
+    """Return True if the valid If-Match of a read holds. `headers` are the other headers of the request."""
+    wants_part = any(name == b"range" for name, _ in headers)
+    if not wants_part:
+        return _names_version(etags, version)
+
+    # A client with a changed ETag may have compressed bytes, and must not join them with a part of the plain value.
     return etags == "*" or etags.count(f'"{version}"') > etags.count(f'W/"{version}"')
+
+
+def _names_version(etags: str, version: Version) -> bool:
+    """Return True if a valid list of ETags is `*`, or has this version in any form of `ETAG_PATTERN`."""
+    # A loop over the ETags would be too slow, because a request can have 125,000 of them.
+    return etags == "*" or f'"{version}"' in etags or f'"{version}-' in etags
 
 
 def bypasses_cache(headers: RawHeaders) -> bool:
@@ -120,7 +131,7 @@ _SINGLETON_HEADERS: Final = frozenset(
 WRITE_OPTION_HEADERS: Final = (_SINGLETON_HEADERS - {b"content-type"}) | {b"content-range"}
 """A write without these headers has no condition and no idempotency key, and `parse_write_headers` cannot refuse it."""
 _IDEMPOTENCY_KEY: Final = re.compile(rb'("?)([!#-~]{1,255})\1').fullmatch
-_STRONG_ETAG: Final = re.compile(rb'"(?!%s")(%s)"' % (ZERO.encode(), VERSION_PATTERN.encode())).fullmatch
+_ETAG: Final = re.compile(ETAG_PATTERN.encode()).fullmatch
 
 
 class WriteHeaders(msgspec.Struct, frozen=True, gc=False):
@@ -171,15 +182,15 @@ def _parse_condition(values: Mapping[bytes, bytes]) -> Condition | None:
         return ABSENT
     if match is None:
         return None
-    if etag := _STRONG_ETAG(match):
-        return Condition(Version(etag[1].decode()))
     if match == b"*":
         return PRESENT
-    if match.startswith(b"W/"):
-        raise InvalidRequestError(
-            "If-Match needs a strong ETag, without W/. Proxies that compress responses make ETags weak:"
-            " switch that off for kvcore, or remove W/"
-        )
+
+    # RFC 9110 lets no weak ETag match here, because a weak ETag may stand for several values. A version never does, so
+    # accepting it is safe, and a client behind a proxy that compresses can send back the ETag that it has received.
+    etag = _ETAG(match)
+    version = Version(etag[1].decode()) if etag else ZERO
+    if version != ZERO:
+        return Condition(version)
     raise InvalidRequestError("If-Match must be an ETag of this service (a version in quotes), or *")
 
 

@@ -15,6 +15,7 @@ from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
 from kvcore.wire.decoding import json_decoder
 
 __all__ = (
+    "ETAG_PATTERN",
     "EXAMPLE_VERSION",
     "ISSUED_VERSION_PATTERN",
     "MERGE_PATCH",
@@ -58,6 +59,12 @@ T = TypeVar("T")
 
 # --- members ----------------------------------------------------------------------------------------------------------
 
+ETAG_PATTERN: Final = f'(?:W/)?"({VERSION_PATTERN})(?:-[!#-~]+)?"'
+"""The ETag of a key. The group is the version.
+
+A node sends `"<version>"`, but a proxy that compresses the response must change the ETag (RFC 9110, section 8.8.3.3).
+NGINX makes it `W/"<version>"`. Caddy and Apache append the encoding, as in `"<version>-gzip"`.
+"""
 MERGE_PATCH: Final = "application/merge-patch+json"
 EXAMPLE_VERSION: Final = "019ab3f2c4d80000a1b2c3d4"
 _TIMESTAMP_PATTERN: Final = "(0[1-9a-f]|[1-9a-f][0-9a-f])[0-9a-f]{22}"  # 00 would be a time before 2005

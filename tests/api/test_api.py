@@ -234,7 +234,7 @@ def test_a_read_says_where_its_response_came_from(request_key: KeyRequest) -> No
     for directive in ("No-Cache", "max-age=0, no-cache"):
         assert request_key("GET", headers={"Cache-Control": directive}).headers["cache-status"] == "kvcore; fwd=bypass"
     for response in (request_key("GET"), request_key("GET", headers={"If-None-Match": etag})):
-        assert response.headers["cache-control"] == "no-cache"
+        assert response.headers["cache-control"] == "no-cache, no-transform"
 
 
 def test_a_request_id_is_kept_or_generated(node: Endpoint, client: httpx.Client) -> None:

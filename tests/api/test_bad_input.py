@@ -123,7 +123,7 @@ INVALID_BODIES = [
 INVALID_HEADERS = [
     [b"If-Match: " + ETAG.strip(b'"')],
     [b'If-Match: "' + b"0" * 24 + b'"'],
-    [b"If-Match: W/" + ETAG],
+    [b"If-Match: " + ETAG[:-1] + b'0-gzip"'],
     [b"If-Match: " + ETAG + b", " + ETAG],
     [b"If-Match: *", b'If-Match: "0123456789abcdef01234567"'],
     [b"If-None-Match: " + ETAG],

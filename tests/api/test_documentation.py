@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from types import ModuleType
 
@@ -14,6 +15,7 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
 from kvcore.errors import RefusedByPluginError
+from tests.support.compressing_proxies import PROXIES, compressing_proxy
 from tests.support.fixtures import require_tool
 from tests.support.readme import read_tour
 
@@ -33,11 +35,16 @@ def run_command(node: NodeProcess, command: list[str]) -> str:
     return result.stdout
 
 
-def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
+@pytest.mark.parametrize("proxy", [None, *PROXIES])
+def test_the_tour_of_the_readme_works(tmp_path: Path, proxy: str | None) -> None:
     """The undo brings the value back, and each program runs. tests/project/install does this after `./start.sh`."""
     require_tool("curl")
-    with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
-        script, programs, _ = read_tour(node.url)
+    with (
+        running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node,
+        compressing_proxy(proxy, node.url, tmp_path) if proxy else nullcontext(node.url) as url,
+    ):
+        script, programs, _ = read_tour(url)
+        script = f"export KVCORE_URL={url}\n{script}"
         output = run_command(node, ["sh", "-ec", script.replace(".venv/bin", str(Path(sys.executable).parent))])
         assert output.rstrip().endswith("hello")
         for program in programs:

@@ -67,12 +67,13 @@ def test_conditions_keep_the_parts_of_two_versions_apart(client: httpx.Client, u
     etag, date = headers["etag"], headers["last-modified"]
     for conditions, within, beyond in [
         ({"If-Range": etag}, 206, 416),
-        *(({"If-Range": other}, 200, 200) for other in (f"W/{etag}", '"other"', date, "*", "")),
+        *(({"If-Range": other}, 200, 200) for other in (f"W/{etag}", f'{etag[:-1]}-gzip"', '"other"', date, "*", "")),
         ({"If-None-Match": etag, "If-Range": etag}, 304, 304),
         ({"If-None-Match": '"other"'}, 206, 416),
         ({"If-Match": f'"other", {etag}', "If-Unmodified-Since": date}, 206, 416),
         ({"If-Match": "*"}, 206, 416),
         ({"If-Match": f"W/{etag}"}, 412, 412),
+        ({"If-Match": f'{etag[:-1]}-gzip"'}, 412, 412),
         ({"If-Match": '"other"', "If-None-Match": etag}, 412, 412),
     ]:
         statuses = [read(client, url, conditions | {"Range": text})[0] for text in ("bytes=1-", "bytes=10-")]

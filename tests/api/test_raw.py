@@ -104,7 +104,7 @@ def test_the_media_type_comes_back(client: httpx.Client, key: str) -> None:
         response = get(client, key)
         assert parse_problem(response) == (406, "not-json")
         assert "/raw?key=" in response.json()["detail"]  # a path could lead to another key
-        assert response.headers["cache-control"] == "no-cache"
+        assert response.headers["cache-control"] == "no-cache, no-transform"
 
 
 def test_an_invalid_media_type_is_refused(client: httpx.Client, key: str) -> None:

@@ -63,6 +63,7 @@ _DEBIAN_PACKAGES: Final = {
 """The packages that do not have the name of their program."""
 _SLOW_TOOLS: Final = {
     "actionlint",
+    "caddy",
     "deno",
     "etcd",
     "hadolint",

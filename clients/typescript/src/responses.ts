@@ -34,7 +34,8 @@ export interface Paged {
 
 const encoder = new TextEncoder();
 const decoder = new TextDecoder();
-const ETAG = /^(?:W\/)?"((?:[0-9a-f]{24}){1,2})"$/; // a proxy that compresses adds W/
+/** A proxy that compresses a response puts `W/` before the ETag, or a suffix such as `-gzip` after the version. */
+const ETAG = /^(?:W\/)?"((?:[0-9a-f]{24}){1,2})(?:-[!#-~]+)?"$/;
 
 /** Return the JSON body, or throw the error in the response. */
 export function parseJson(reply: Reply): any {

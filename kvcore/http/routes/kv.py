@@ -17,11 +17,11 @@ from kvcore.errors import ConditionFailedError, KvcoreError
 from kvcore.http.auth import get_grant, set_request_key
 from kvcore.http.bodies import Body
 from kvcore.http.endpoint import endpoint
-from kvcore.http.headers import http_date, matches_strongly, parse_read_headers, parse_write_headers, split_if_match
+from kvcore.http.headers import http_date, if_match_holds, parse_read_headers, parse_write_headers, split_if_match
 from kvcore.http.problems import KEY_NOT_FOUND, problem
 from kvcore.http.ranges import select_range
 from kvcore.http.requests import RAW_PREFIX, AnyRequest, parse_patch, parse_put
-from kvcore.http.responses import NO_CACHE, Response, make_response
+from kvcore.http.responses import Response, make_response
 from kvcore.http.scope import IS_HEAD
 from kvcore.http.writes import (
     build_delete,
@@ -61,12 +61,14 @@ __all__ = ("JsonValueController", "RawValueController", "build_read_response")
 
 _RAW_PATH: Final = RAW_PREFIX + "{key}"
 _encode = msgspec.json.Encoder().encode
+_CACHE_CONTROL: Final = b"cache-control: no-cache, no-transform\r\n"
+"""Asks proxies to pass a value unchanged, because some of them remove the ETag from a response that they compress."""
 _CACHE_STATUS: Final = {
-    "hit": b"cache-status: kvcore; hit\r\n" + NO_CACHE,
-    "unconfirmed": b"cache-status: kvcore; hit; detail=unconfirmed\r\n" + NO_CACHE,
-    "miss": b"cache-status: kvcore; fwd=miss\r\n" + NO_CACHE,
-    "stale": b"cache-status: kvcore; fwd=stale\r\n" + NO_CACHE,
-    "bypass": b"cache-status: kvcore; fwd=bypass\r\n" + NO_CACHE,
+    "hit": b"cache-status: kvcore; hit\r\n" + _CACHE_CONTROL,
+    "unconfirmed": b"cache-status: kvcore; hit; detail=unconfirmed\r\n" + _CACHE_CONTROL,
+    "miss": b"cache-status: kvcore; fwd=miss\r\n" + _CACHE_CONTROL,
+    "stale": b"cache-status: kvcore; fwd=stale\r\n" + _CACHE_CONTROL,
+    "bypass": b"cache-status: kvcore; fwd=bypass\r\n" + _CACHE_CONTROL,
 }
 _SANDBOX: Final = b"content-security-policy: sandbox; default-src 'none'\r\n"
 """Keeps a browser from running a script that somebody stored as a value."""
@@ -323,7 +325,7 @@ async def _read(
     entry, now_s = result.entry, int(time.time())
     if entry is None or entry.value is None:
         return build_read_response(result, is_raw, now_s)
-    if if_match is not None and not matches_strongly(if_match, entry.version):
+    if if_match is not None and not if_match_holds(if_match, entry.version, headers):
         raise ConditionFailedError("the condition does not hold: the key has another version", version=entry.version)
     if conditions.has_version(entry.version):
         return build_read_response(result, is_raw, now_s, not_modified=True)

@@ -117,7 +117,7 @@ def _console_handlers() -> list[HTTPRouteHandler]:
     @get("/", include_in_schema=False, opt=_CONSOLE_ACCESS)
     async def index(request: Request[Any, Any, Any]) -> ASGIApp:
         headers = b"%setag: %s\r\n" % (_PAGE_HEADERS, etag)
-        if request.headers.get("if-none-match", "").encode() == etag:
+        if digest in request.headers.get("if-none-match", ""):  # a proxy that compresses adds to the ETag
             return Response(304, headers)
         return make_response(page, _MEDIA_TYPES[".html"], headers)
 

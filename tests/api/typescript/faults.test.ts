@@ -237,13 +237,13 @@ test.each([
   expect(proxy.requests.filter(({ url }) => url!.includes("elsewhere"))).toEqual([]);
 });
 
-test("versions and sizes are right behind a proxy that compresses", async () => {
+test.each(['W/"$1"', '"$1-gzip"'])("versions and sizes are right if a proxy compresses to the ETag %s", async (form) => {
   const key = newKey();
   const compress: Fault = async (response, forward) => {
     const { status, headers, body } = await forward();
     const compressed = gzipSync(body!);
     const changes = {
-      etag: `W/${headers!.etag}`,
+      etag: `${headers!.etag}`.replace(/"(.*)"/, form),
       "content-encoding": "gzip",
       "content-length": `${compressed.length}`,
     };

@@ -60,7 +60,8 @@ export async function readEntry(key, { minVersion, ...options } = {}) {
     const value = new Uint8Array(await response.arrayBuffer());
     return {
       key,
-      version: (response.headers.get("etag") ?? "").replaceAll('"', ""),
+      // A proxy that compresses the response turns the ETag into W/"<version>" or "<version>-gzip".
+      version: /"([0-9a-f]+)/.exec(response.headers.get("etag") ?? "")?.[1] ?? "",
       size: value.length,
       media_type: response.headers.get("content-type") ?? "",
       expires_at: response.headers.get("expires-at"),
