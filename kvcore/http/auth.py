@@ -189,7 +189,10 @@ def _extract_token(scope: HTTPScope) -> str:
         # changes nothing, and other sites cannot read its responses.
         cookies = b"; ".join(value for name, value in scope["headers"] if name == b"cookie")
         credentials = [b"Bearer " + token for token in _COOKIE.findall(cookies)]
-    if len(credentials) != 1 or len(credentials[0]) > _MAX_TOKEN_CHARS:
+    if len(credentials) != 1:
+        return ""
+    if len(credentials[0]) > _MAX_TOKEN_CHARS:
+        logger.debug("refused a token: it is too long, because Authorization may have %d characters", _MAX_TOKEN_CHARS)
         return ""
     match = _BEARER.fullmatch(credentials[0])
     if match is None and (basic := _BASIC.fullmatch(credentials[0])):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import re
 import time
 from collections.abc import AsyncIterator, Callable
@@ -25,6 +26,7 @@ _TOKEN_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_
 _MAX_CHARS: Final = 8192
 _MAX_NAME_CHARS: Final = 255
 _MAX_CACHED_TOKENS: Final = 10_000
+_WARNING_INTERVAL_S: Final = 60.0
 _MAX_TIME_S: Final = 1e11
 """Latest valid Unix time, in seconds. Rejects tokens that would never expire."""
 _SCOPES: Final[tuple[Scope, ...]] = get_args(Scope)
@@ -39,6 +41,18 @@ may be empty by mistake.
 class _VerifiedToken(msgspec.Struct, frozen=True, gc=False):
     grant: Grant
     expires_at: float
+
+
+class _RefusalError(Exception):
+    """Why a token is refused. `reason` is a constant format for the log, and `details` are its arguments.
+
+    A format must quote and shorten text from a token, as `%.100r` does, because anybody can send a token.
+    """
+
+    def __init__(self, reason: str, *details: object) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.details = details
 
 
 class JwtAuthenticator:
@@ -63,6 +77,8 @@ class JwtAuthenticator:
         """
         self._settings = settings
         self._clock = clock
+        self._monotonic_clock = monotonic_clock
+        self._warned_at: dict[str, float] = {}  # by reason
         try:
             self._file = ReloadedFile(
                 settings.keys,
@@ -81,34 +97,57 @@ class JwtAuthenticator:
         self._verified: dict[bytes, _VerifiedToken] = {}
 
     async def authenticate(self, token: str) -> Grant | None:
-        if len(token) > _MAX_CHARS or not _TOKEN_PATTERN.fullmatch(token):
+        if not token:
             return None
+        try:
+            return self._find_grant(token)
+        except _RefusalError as refusal:
+            self._log(refusal)
+            return None
+
+    def _log(self, refusal: _RefusalError) -> None:
+        """Warn of each reason once a minute, so that a client without a valid token cannot flood the log."""
+        now = self._monotonic_clock()
+        level = logging.DEBUG
+        if now >= self._warned_at.get(refusal.reason, -math.inf) + _WARNING_INTERVAL_S:
+            self._warned_at[refusal.reason] = now
+            level = logging.WARNING
+        logger.log(level, "refused a token: %s", refusal.reason % refusal.details)
+
+    def _find_grant(self, token: str) -> Grant:
+        if len(token) > _MAX_CHARS:
+            raise _RefusalError("it has more than %d characters", _MAX_CHARS)
+        if not _TOKEN_PATTERN.fullmatch(token):
+            raise _RefusalError("it is not a signed JWT; the provider may have issued an opaque or encrypted token")
+
         keys = self._file.content()
         if keys is not self._keys:  # a removed key must invalidate its cached tokens
             self._keys = keys
             self._verified.clear()
             if not keys:
                 logger.warning("the file %s has no usable key: all tokens are rejected", self._settings.keys)
+
         digest = hashlib.sha256(token.encode()).digest()
         verified = self._verified.get(digest)
         if verified is None:
-            verified = self._verify(token, keys)
-            if verified is None:
-                return None
+            verified = self._validate_claims(self._decode(token, keys))
             if len(self._verified) >= _MAX_CACHED_TOKENS:
                 del self._verified[next(iter(self._verified))]  # the oldest
             self._verified[digest] = verified
-        return verified.grant if self._clock() < verified.expires_at else None
 
-    def _verify(self, token: str, keys: KeySet) -> _VerifiedToken | None:
+        overdue_s = self._clock() - verified.expires_at
+        if overdue_s >= 0:
+            age_s = overdue_s + self._settings.leeway_s
+            raise _RefusalError("it expired %.0f s ago by the clock of this node (claim exp)", age_s)
+        return verified.grant
+
+    def _decode(self, token: str, keys: KeySet) -> dict[str, Any]:
+        """Check the signature, the issuer and the audience of a token, and return its claims."""
         try:
             header = jwt.get_unverified_header(token)
-            key = keys.find(header.get("kid"), header["alg"])
-            if key is None:
-                return None
-            claims = jwt.decode(
+            return jwt.decode(
                 token,
-                key,
+                self._find_key(header, keys),
                 algorithms=[header["alg"]],  # KeySet has checked that this key allows it
                 issuer=self._settings.issuer,
                 audience=self._settings.audience,
@@ -120,21 +159,49 @@ class JwtAuthenticator:
                     "verify_iat": False,
                 },
             )
-            return self._validate_claims(claims)
-        except (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError):
-            return None  # the token is invalid
+        except jwt.InvalidSignatureError:
+            raise _RefusalError("its signature does not match the key in %s", self._settings.keys) from None
+        except jwt.MissingRequiredClaimError as error:
+            raise _RefusalError("it lacks the claim %s", error.claim) from None
+        except jwt.InvalidIssuerError:
+            reason = "its claim iss is %.200r, but auth.jwt.issuer is %r"
+            raise _RefusalError(reason, _read_claim(token, "iss"), self._settings.issuer) from None
+        except jwt.InvalidAudienceError:
+            reason = "its claim aud is %.200r, but auth.jwt.audience is %r"
+            raise _RefusalError(reason, _read_claim(token, "aud"), self._settings.audience) from None
+        except (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError) as error:
+            # The message of the error could quote the token.
+            raise _RefusalError("it is malformed (%s)", type(error).__name__) from None
 
-    def _validate_claims(self, claims: dict[str, Any]) -> _VerifiedToken | None:
-        """Return the permissions and expiry, or None if the claims are malformed or not yet valid."""
+    def _find_key(self, header: dict[str, Any], keys: KeySet) -> jwt.PyJWK:
+        kid, algorithm = header.get("kid"), header["alg"]
+        if algorithm not in self._settings.algorithms:
+            raise _RefusalError("its algorithm %.20r is not in auth.jwt.algorithms", str(algorithm))
+        if kid is None and len(keys) > 1:
+            raise _RefusalError("it names no key id (kid), and %s has several keys", self._settings.keys)
+
+        key = keys.find(kid, algorithm)
+        if key is None:
+            reason = "%s has no usable %s key with the kid %.100r; download the provider's keys again"
+            raise _RefusalError(reason, self._settings.keys, algorithm, kid)
+        return key
+
+    def _validate_claims(self, claims: dict[str, Any]) -> _VerifiedToken:
+        """Check the times and the name in a token, and return its permissions and its expiry."""
         times = {name: claims[name] for name in ("exp", "nbf", "iat") if name in claims}
+        for claim, value in times.items():
+            if not _is_time(value):
+                raise _RefusalError("its claim %s is not a Unix time in seconds", claim)
+            ahead_s = value - self._clock()
+            if claim != "exp" and ahead_s > self._settings.leeway_s:
+                reason = "it is not valid yet: its claim %s is %.0f s ahead of the clock of this node"
+                raise _RefusalError(reason, claim, ahead_s)
+
         name = claims.get(self._settings.name_claim)
-        if not all(map(_is_time, times.values())) or not isinstance(name, str):
-            return None
-        if not 0 < len(name) <= _MAX_NAME_CHARS or not name.isprintable():
-            return None
-        latest = self._clock() + self._settings.leeway_s
-        if times.get("nbf", latest) > latest or times.get("iat", latest) > latest:
-            return None
+        if not (isinstance(name, str) and 0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()):
+            reason = "its claim %s (auth.jwt.name_claim) is missing, or is not a name of 1 to %d printable characters"
+            raise _RefusalError(reason, self._settings.name_claim, _MAX_NAME_CHARS)
+
         grant = Grant(
             name, frozenset(scope for scope in _SCOPES if self._has_scope(claims, scope)), self._prefixes(claims)
         )
@@ -163,6 +230,11 @@ async def open_jwt(settings: JwtSettings, on_error: Callable[[], None]) -> Async
         SettingsError: the key file is unreadable or is not a valid JWK Set.
     """
     yield JwtAuthenticator(settings, on_error=on_error)
+
+
+def _read_claim(token: str, name: str) -> object:
+    """Return a claim for the log, without checking the token."""
+    return jwt.decode(token, options={"verify_signature": False}).get(name)
 
 
 def _is_time(value: Any) -> bool:

@@ -272,6 +272,47 @@ async def test_accepts_one_of_several_audiences_and_clocks_within_the_leeway(
     assert await provider.open().authenticate(key.sign(claims)) == ALICE
 
 
+async def test_the_log_says_why_a_token_is_refused(
+    provider: Provider, key: Key, make_key: MakeKey, caplog: pytest.LogCaptureFixture
+) -> None:
+    """One reason does not hide another, and no line has a part of the token."""
+    provider.publish(key.jwk, make_key("two").jwk)
+    authenticator = provider.open()
+    tokens = {
+        "not a signed JWT": "0123456789",
+        "malformed": "aaaa.bbbb.cccc",
+        "algorithm 'HS256'": forge(key, {"alg": "HS256"}, CLAIMS),
+        "no key id": key.sign(kid=None),
+        r"kid 'new\nline'": key.sign(kid="new\nline"),
+        "signature": key.sign(kid="two"),
+        "lacks the claim aud": key.sign({"aud": None}),
+        "iss is 'https://id.example/'": key.sign({"iss": "https://id.example/"}),
+        "aud is ['account']": key.sign({"aud": ["account"]}),
+        "expired 30 s ago": key.sign({"exp": NOW - 30}),
+        "nbf is 30 s ahead": key.sign({"nbf": NOW + 30}),
+        "exp is not a Unix time": key.sign({"exp": 1000 * NOW}),
+        "name_claim": key.sign({"sub": None}),
+    }
+    for reason, token in tokens.items():
+        caplog.clear()
+        assert await authenticator.authenticate(token) is None
+        (message,) = caplog.messages
+        assert reason in message
+        assert not any(part in message for part in token.split("."))
+
+
+async def test_refused_tokens_cannot_flood_the_log(
+    provider: Provider, key: Key, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A reason gets one short warning a minute, and a request without a token gets none."""
+    authenticator = provider.open()
+    await authenticator.authenticate("")
+    for second in range(90):
+        provider.now = NOW + second
+        await authenticator.authenticate(key.sign(kid=str(second) * 2000))
+    assert [len(message) < 500 for message in caplog.messages] == [True, True]
+
+
 async def test_an_accepted_token_expires(provider: Provider, key: Key) -> None:
     """A token that was verified before is refused from its expiry time on."""
     authenticator = provider.open(leeway_s=0)
