@@ -7,6 +7,7 @@ while the cache can return an old value after a fault. A plan that starts from a
 from __future__ import annotations
 
 from contextlib import suppress
+from hashlib import sha256
 
 import msgspec
 
@@ -23,7 +24,7 @@ from kvcore.plugin import (
     json_decoder,
 )
 
-__all__ = ("LockError", "State", "read_lock_id")
+__all__ = ("LockDetails", "LockError", "State", "read_lock_details")
 
 
 class LockError(Exception):
@@ -34,16 +35,22 @@ class LockError(Exception):
         self.holder = holder
 
 
-class _LockDocument(msgspec.Struct):
-    """What the programs send with a lock. Its other members say who runs which operation, and since when."""
+class LockDetails(msgspec.Struct, frozen=True, rename={"id": "ID", "operation": "Operation"}):
+    """The members of a lock document that the plugin uses. The others say who holds the lock, and since when.
 
-    id: str = msgspec.field(name="ID")
+    Attributes:
+        id: A random ID for each run.
+        operation: What the run does, such as "OperationTypePlan". `force-unlock` sends an empty string.
+    """
+
+    id: str
+    operation: str | None = None
 
 
-def read_lock_id(document: bytes | None) -> str | None:
-    """Return the ID in a lock document, or None if the document has no ID."""
+def read_lock_details(document: bytes | None) -> LockDetails | None:
+    """Return the details in a lock document, or None for any other document. A state has no member `ID`."""
     try:
-        return json_decoder(_LockDocument).decode(document or b"").id or None
+        return json_decoder(LockDetails).decode(document or b"")
     except (ValueError, RecursionError):
         return None
 
@@ -89,42 +96,65 @@ class State:
             if await self._commit(is_unchanged, Write(self._state_key, value)):
                 return
 
-    async def lock(self, document: bytes) -> None:
-        """Take the lock. This also succeeds if the lock has the same ID, because a client retries a lost response.
+    async def lock(self, document: bytes, lock_id: str) -> bool:
+        """Take the lock. Return False if the run with `lock_id` holds it already.
 
         Raises:
             LockError: another run holds the lock.
         """
         while (lock := await self._get(self._lock_key)) is None:
             if await self._commit(Write(self._lock_key, document, condition=ABSENT)):
-                return
-        _check_holder(lock, read_lock_id(document))
+                return True
+        _check_holder(lock, lock_id)
+        return False
 
-    async def unlock(self, lock_id: str | None) -> None:
-        """Remove the lock with this ID, or any lock if `lock_id` is None. This succeeds if there is no lock.
+    async def release(self, document: bytes, lock_id: str) -> bool:
+        """Remove the lock that a run has taken with this document. Return False if the run had no lock.
+
+        The retry of a release also finds no lock. It returns True all the same, because of the idempotency key.
+
+        Raises:
+            LockError: the lock has another ID.
+        """
+        idempotency_key = sha256(self._lock_key.encode() + b"\0" + document).hexdigest().encode()
+        has_document = Check(self._lock_key, value=document)
+        was_released = await self._commit(has_document, Write(self._lock_key), idempotency_key=idempotency_key)
+
+        # The lock is still there if a script has sent other details, or has used the same ID for an earlier lock.
+        try:
+            return await self.unlock(lock_id) or was_released
+        except LockError:
+            if was_released:  # the next run has taken the lock already
+                return True
+            raise
+
+    async def unlock(self, lock_id: str | None) -> bool:
+        """Remove the lock with this ID, or any lock if `lock_id` is None. Return False if there was no lock.
 
         Raises:
             LockError: the lock has another ID.
         """
         if (lock := await self._get(self._lock_key)) is None:
-            return
+            return False
         if lock_id is not None:
             _check_holder(lock, lock_id)
         # If the condition fails, this lock is already gone, and the lock of the next run must stay.
         await self._commit(Write(self._lock_key, condition=Condition(lock.version)))
+        return True
 
     async def _get(self, key: str) -> Entry | None:
         (entry,) = await self._service.transact([Get(key)], caller=self._grant.name)
         return entry
 
-    async def _commit(self, *operations: Check | Write) -> bool:
+    async def _commit(self, *operations: Check | Write, idempotency_key: bytes = b"") -> bool:
         """Run a transaction. Return False if one of its conditions does not hold."""
         with suppress(ConditionFailedError):
-            await self._service.transact(operations, caller=self._grant.name)
+            await self._service.transact(operations, idempotency_key=idempotency_key, caller=self._grant.name)
             return True
         return False
 
 
 def _check_holder(lock: Entry, lock_id: str | None) -> None:
-    if lock_id is None or lock_id != read_lock_id(lock.value):
+    holder = read_lock_details(lock.value)
+    if holder is None or holder.id != lock_id:
         raise LockError(lock.value)
