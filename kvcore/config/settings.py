@@ -400,7 +400,9 @@ class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
         SHOULD_AGREE,
         Meta(ge=1, le=MAX_VERSIONS, description="How many versions such a key keeps, with the current one."),
     ] = 10
-    retention_s: Annotated[Seconds, SHOULD_AGREE, Meta(description="How long a version is kept.")] = 30 * 86_400.0
+    retention_s: Annotated[
+        Seconds, SHOULD_AGREE, Meta(description="How long a value is kept after it was replaced.")
+    ] = 30 * 86_400.0
     undo_s: Annotated[
         float,
         SHOULD_AGREE,

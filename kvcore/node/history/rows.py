@@ -23,6 +23,7 @@ from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from kvcore.backends import SavedResult, Snapshot
 from kvcore.backends.wrapper import find_unreadable, is_damaged
@@ -86,7 +87,7 @@ class VersionRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         author: The name of the token. None: the write was not recorded when it was made, but when it was replaced.
         media_type: The media type of the value. None: this version is a delete.
         expires_at_ms: When the value was set to expire.
-        kept_until_ms: When this record expires.
+        kept_until_ms: When this record expires. The retention begins anew when a write replaces the value.
         value_row: The number of the row that has the value. None for a delete.
     """
 
@@ -255,7 +256,6 @@ class CommitBuilder(SnapshotReader):
         rows: The writes of rows, by name. The cache does not see them.
         results: The results to save for retries, by digest.
         outdated: The stored versions of keys that are not written, but whose slots in the cache need a refresh.
-        written_bytes: The size of the written rows.
         added_bytes: How much the history grows. A row that replaces another one adds only the difference.
         dropped_bytes: The size of the versions that were not recorded, because the history is full.
     """
@@ -268,7 +268,14 @@ class CommitBuilder(SnapshotReader):
         self.rows: dict[str, Mutation] = {}
         self.results: dict[bytes, SavedResult] = {}
         self.outdated: Mapping[str, Version] = {}
-        self.written_bytes = self.added_bytes = self.dropped_bytes = 0
+        self.added_bytes = self.dropped_bytes = 0
+
+    @property
+    def written_bytes(self) -> int:
+        """The size of the written rows."""
+        return sum(
+            row_bytes(name, len(row.entry.value)) for name, row in self.rows.items() if row.entry.value is not None
+        )
 
     def stamp(self, above: Version = ZERO) -> Version:
         """Return a new timestamp that is higher than `above`. May raise `ClockSkewError`."""
@@ -279,8 +286,7 @@ class CommitBuilder(SnapshotReader):
         """Write a row, and return its size. `content` is encoded unless it is bytes."""
         value = content if isinstance(content, bytes) else msgspec.msgpack.encode(content)
         self.rows[name] = Mutation(name, Entry(self.stamp(), value, _MEDIA_TYPE, expires_at_ms))
-        self.written_bytes += (size_bytes := row_bytes(name, len(value)))
-        return size_bytes
+        return row_bytes(name, len(value))
 
     def remove(self, name: str) -> bool:
         """Delete a row. Return False if it did not exist."""
@@ -348,8 +354,9 @@ def record_versions(
         builder: Its snapshot must have the `version_rows` of these keys.
         settings: How many versions to keep, and for how long.
         value_keys: The keys whose values the snapshot has. If the value that a write replaces is not in the history
-            yet, it is recorded too, as when the key was written before its prefix got a history.
-        free_bytes: How much the history may grow. A key whose new versions need more keeps its list as it is.
+            yet, it is recorded too, as when the key was written before its prefix got a history. Either way, that
+            value is kept for the whole retention from now on.
+        free_bytes: How much the history may grow. A key whose new versions need more keeps the versions it has.
     """
     by_key: dict[str, list[_NewVersion]] = {}
     for write, author in builder.versions:
@@ -368,7 +375,24 @@ def record_versions(
                 added.insert(0, _NewVersion(replaced, None, version_ms(replaced.version)))
             elif not builder.has(value_row_name(name, last.value_row or 0)):  # an erasure has removed only the value
                 added.insert(0, _NewVersion(replaced, last.author, records.pop().at_ms))
+            else:
+                _renew_last_version(builder, VersionList(key, records), replaced, settings)
         _append_versions(builder, VersionList(key, records), added, settings, free_bytes)
+
+
+def _renew_last_version(builder: CommitBuilder, versions: VersionList, entry: Entry, settings: HistorySettings) -> None:
+    """Begin the retention of the last version anew, in `versions` and in the store. `entry` has its value.
+
+    Otherwise, with a retention of 30 days, a value that is overwritten on its 29th day could be reverted for one day.
+    The history does not grow by this, so it also happens if there is no space for the new version.
+    """
+    name, last = list_name(versions.key), versions.records[-1]
+    kept_until_ms = builder.now_ms + int(1000 * settings.retention_s)
+    versions.records[-1] = replace(last, kept_until_ms=kept_until_ms)
+
+    # A store changes the expiry of a row only together with its value.
+    builder.put(value_row_name(name, last.value_row or 0), entry.value, kept_until_ms)
+    builder.put(name, versions, kept_until_ms)
 
 
 def _append_versions(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from kvcore.backends import KeyRange
@@ -76,7 +77,8 @@ class Versions:
                 name = value_row_name(list_name(key), record.value_row)
                 stored = await self._store.read([list_name(key), name])
                 # If the record has left the list meanwhile, a newer version may have reused its row.
-                value = stored.value(name) if record in read_records(stored, key) else None
+                value_rows = {listed.version: listed.value_row for listed in read_records(stored, key)}
+                value = stored.value(name) if value_rows.get(record.version) == record.value_row else None
             if value is not None:
                 return Entry(record.version, value, record.media_type or "", record.expires_at_ms)
         raise NotInHistoryError("the history of the key does not have this version")
@@ -86,17 +88,23 @@ class Versions:
         results: list[ApplyResult | KvcoreError] = []
         page_keys = self._store.committer.max_history_keys
         for start in range(0, len(mutations), page_keys):
-            page = mutations[start : start + page_keys]
-            keys = [mutation.key for mutation in page]
-            commit = partial(self._store.commit, partial(_apply, page), client_keys=keys, author=author)
-            try:
-                try:
-                    results += await commit(read_values=keys, max_bytes=self._max_bytes)
-                except ResponseTooLargeError:  # do without the old values, which are usually in the history already
-                    results += await commit()
-            except KvcoreError as error:
-                results += [copy_error(error) for _ in page]
+            results += await self._restore_page(mutations[start : start + page_keys], author)
         return results
+
+    async def _restore_page(self, page: Sequence[Mutation], author: str) -> Sequence[ApplyResult | KvcoreError]:
+        """Store entries in one commit, or in several if the values that they replace are too large to read together."""
+        keys = [mutation.key for mutation in page]
+        commit = partial(self._store.commit, partial(_apply, page), client_keys=keys, read_values=keys, author=author)
+        try:
+            if len(page) == 1:
+                return await commit()
+            with suppress(ResponseTooLargeError):
+                return await commit(max_bytes=self._max_bytes)
+        except KvcoreError as error:
+            return [copy_error(error) for _ in page]
+
+        middle = len(page) // 2
+        return [*await self._restore_page(page[:middle], author), *await self._restore_page(page[middle:], author)]
 
 
 def _find_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:

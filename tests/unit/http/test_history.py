@@ -649,6 +649,40 @@ class TestLimits:
         assert b"h/" not in b"".join((await api.rows()).values())
         await api.put("h/a")
 
+    @pytest.mark.parametrize("way", ["put", "delete", "patch", "prefix", "no-undo", "full"])
+    async def test_the_retention_begins_when_a_value_is_replaced(self, way: str) -> None:
+        """That holds for every kind of write, and if the history has no space for the new version."""
+        async with open_api(history__max_bytes="65536") as api:
+            await api.put("h/a", value=b"7", caller="bob")
+            api.skip(29 * DAY_S)
+            writes: dict[str, Callable[[], Awaitable[object]]] = {
+                "put": lambda: api.put("h/a"),
+                "delete": lambda: api.send("DELETE", "/kv", key="h/a"),
+                "patch": lambda: api.service.patch([Patch("h/a", increment=1)]),
+                "prefix": lambda: api.delete("h/"),
+                "no-undo": lambda: api.delete("h/", undo="false"),
+                "full": lambda: api.put("h/a", value=b"1" * 70_000),
+            }
+            await writes[way]()
+
+            api.skip(30 * DAY_S - 60)
+            await api.purge()
+            assert (await api.history("h/a"))[1:] == [(b"7", "bob")]
+            api.skip(120)
+            assert await api.rows() == {}
+
+    async def test_an_import_keeps_the_large_values_that_it_replaces(self, api: Api) -> None:
+        """They are too large to read in one transaction."""
+        keys, value = [f"h/{number}" for number in range(12)], b"1" * 1_000_000
+        for key in keys:
+            await api.put(key, value=value)
+        api.skip(29 * DAY_S)
+        entry = Entry(version_at(api.node.clock.now_ms()), b"2")
+        await api.service.versions.restore([Mutation(key, entry) for key in keys], "ada")
+
+        api.skip(29 * DAY_S)
+        assert [len(await api.history(key)) for key in keys] == [2] * 12
+
     async def test_nothing_is_left_after_a_month(self, api: Api) -> None:
         """A value that is older is kept again when it is replaced."""
         await api.put("a", "h/a", "h/b")
