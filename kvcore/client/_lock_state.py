@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable
@@ -30,6 +31,8 @@ from kvcore.wire.idempotency import SHORT_LIVED_PREFIX
 from kvcore.wire.kv import Value
 
 __all__ = ("LockState",)
+
+_logger: Final = logging.getLogger("kvcore.client")
 
 _RENEW_AFTER: Final = 1 / 3
 _LOST_AFTER: Final = 0.8
@@ -69,6 +72,7 @@ class LockState:
         self._clock = clock
         self._watch_permits = watch_permits
         self._has_feed = True
+        self._has_warned = False
         self._may_own_key = False
         self._is_stopped = False
         self._renew_at = self._lost_at = -math.inf
@@ -147,6 +151,9 @@ class LockState:
             [value] = yield from self._operations_until(deadline_at).transaction([Get(self.name)])
             if not isinstance(value, Value):
                 return True
+            if value.expires_at is None:
+                self._warn_of_lasting_key()
+
             delay_s = backoff_s(self._retries, polls + 1, 0)
             expires_in_s = value.expires_at.timestamp() - time.time() if value.expires_at else math.inf
             if expires_in_s <= 0:  # our clock is ahead of the node's
@@ -159,6 +166,15 @@ class LockState:
                 polls += 1
                 yield min(delay_s, self._time_left_s(wake_at))
         return False
+
+    def _warn_of_lasting_key(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _logger.warning(
+                "The lock %r may wait forever, because its key exists and has no expiry."
+                " If that key holds data, give the lock a key of its own.",
+                self.name,
+            )
 
     def _read_cursor(self, deadline_at: float) -> Steps[str | None]:
         """Return the end of the change feed, or None if the feed is not available."""

@@ -111,6 +111,29 @@ def test_a_waiter_misses_no_release(
         assert len(link.requests) <= 6
 
 
+@pytest.mark.parametrize(("ttl_s", "warnings"), [(None, 1), (600, 0)])
+def test_a_waiter_warns_once_of_a_key_without_an_expiry(
+    open_lock: OpenLock,
+    link: Link,
+    other: Client,
+    key: str,
+    caplog: pytest.LogCaptureFixture,
+    ttl_s: int | None,
+    warnings: int,
+) -> None:
+    """Such a key is usually data, which no holder will ever release."""
+
+    def handle(request: httpx.Request) -> httpx.Response:
+        if len(link.requests) == 6:  # the waiter has read the key three times
+            other.delete(key)
+        return link.forward(request) if request.method == "POST" else problem(501, "unsupported")
+
+    other.put(key, {"count": 12}, ttl_s=ttl_s)
+    link.handler = handle
+    with open_lock():
+        assert caplog.text.count(f"{key!r} may wait forever") == warnings
+
+
 @pytest.mark.slow
 def test_a_waiter_wakes_at_the_expiry(open_lock: OpenLock, link: Link, other: Client, key: str) -> None:
     """It does not poll, and needs no event from the feed."""

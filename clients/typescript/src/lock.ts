@@ -32,6 +32,7 @@ export class LockState implements Lock {
   readonly #lost = new AbortController();
   readonly #stopped = new AbortController();
   #hasFeed = true;
+  #hasWarned = false;
   #mayOwnKey = false;
   #renewAt = -Infinity;
   #lostAt = -Infinity;
@@ -156,6 +157,7 @@ export class LockState implements Lock {
       if (!value) return true;
       const delayMs = getDelayMs(this.#transport.retries, polls + 1, 0);
       let expiresInMs = "expiresAt" in value && value.expiresAt ? value.expiresAt.getTime() - Date.now() : Infinity;
+      if (expiresInMs === Infinity) this.#warnOfLastingKey();
       if (expiresInMs <= 0) [expiresInMs, polls] = [delayMs, polls + 1]; // our clock is ahead of the node's
       const wakeAt = Math.min(performance.now() + expiresInMs, this.#deadline);
       cursor &&= await this.#waitForChange(cursor, wakeAt);
@@ -165,6 +167,15 @@ export class LockState implements Lock {
       }
     }
     return false;
+  }
+
+  #warnOfLastingKey(): void {
+    if (this.#hasWarned) return;
+    this.#hasWarned = true;
+    console.warn(
+      `kvcore: The lock ${JSON.stringify(this.#name)} may wait forever, because its key exists and has no expiry.` +
+        " If that key holds data, give the lock a key of its own.",
+    );
   }
 
   /** Return the end of the change feed, or undefined if the feed is not available. */

@@ -39,6 +39,17 @@ test("a wait ends with its timeout or its signal, and an error of the work relea
   expect([work.mock.calls, await read(name)]).toEqual([[], undefined]);
 });
 
+test("a waiter warns only of a key without an expiry", async () => {
+  const [held, data] = [newKey(), newKey()];
+  await client.put(held, "other", { ...STORED, ttlSeconds: 600 });
+  await client.put(data, 12, STORED);
+  const warn = vi.spyOn(console, "warn").mockImplementation(() => void client.delete(data, STORED));
+  await expect(client.lock(held, () => {}, { timeoutMs: 200 })).rejects.toThrow(LockTimeoutError);
+  await client.lock(data, () => {});
+  expect(warn.mock.calls).toEqual([[expect.stringContaining(data)]]);
+  warn.mockRestore();
+});
+
 test("renewals outlast the TTL, despite a failed one and a busy client", async () => {
   const name = newKey();
   const proxy = await startProxy([pass, ...Array(64).fill(hang), lose]);
