@@ -8,8 +8,10 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from secrets import token_hex
+from typing import Any
 
 import pytest
+from cryptography.fernet import Fernet
 from key_value.aio.errors import DeserializationError, SerializationError
 
 from deploy.servers.nodes import NodeProcess
@@ -19,6 +21,8 @@ from kvcore.errors import ForbiddenError, ValueTooLargeError
 from tests.api.calls import Endpoint
 from tests.support.tokens import hash_token, new_token
 
+GUIDE = (Path(__file__).parents[2] / "docs/use/fastmcp.md").read_text(encoding="utf-8")
+SESSION_PROGRAM, OAUTH_PROGRAM = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 TOKEN = new_token()
 READER = {"name": "reader", "sha256": hash_token(TOKEN).hex(), "scopes": ["read"], "prefixes": ["mine/"]}
 
@@ -99,9 +103,7 @@ async def test_fastmcp_keeps_a_session_across_a_restart(embedded: NodeProcess, t
     from fastmcp import Client  # noqa: PLC0415 - the import takes seconds
     from fastmcp.client.transports import StdioTransport  # noqa: PLC0415 - the same
 
-    page = (Path(__file__).parents[2] / "docs/use/fastmcp.md").read_text(encoding="utf-8")
-    (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    (file := tmp_path / "server.py").write_text(program.replace("http://127.0.0.1:8000", embedded.url))
+    (file := tmp_path / "server.py").write_text(SESSION_PROGRAM.replace("http://127.0.0.1:8000", embedded.url))
 
     async def call(tool: str, **arguments: str) -> object:
         environment = {"FASTMCP_CHECK_FOR_UPDATES": "off"}
@@ -111,3 +113,21 @@ async def test_fastmcp_keeps_a_session_across_a_restart(embedded: NodeProcess, t
     session_id = str(await call("create_session"))
     assert await call("add_to_cart", session_id=session_id, item="tea") == ["tea"]
     assert await call("add_to_cart", session_id=session_id, item="milk") == ["tea", "milk"]
+
+
+@pytest.mark.slow
+async def test_fastmcp_encrypts_what_it_keeps_for_oauth(kvcore_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The provider of the guide keeps registered clients in the same store as tokens, and needs no login for them."""
+    from mcp.shared.auth import OAuthClientInformationFull  # noqa: PLC0415 - the import takes seconds
+
+    for name in ("GITHUB_CLIENT_ID", "GITHUB_CLIENT_SECRET", "STORAGE_KEY"):
+        monkeypatch.setenv(name, Fernet.generate_key().decode())
+    server: dict[str, Any] = {}
+    exec(OAUTH_PROGRAM.replace("http://127.0.0.1:8000", kvcore_url), server)  # noqa: S102 - our own text
+
+    details = {"client_id": "a", "client_name": "top secret", "redirect_uris": ["http://localhost/done"]}
+    async with server["client"] as client:
+        await server["auth"].register_client(OAuthClientInformationFull.model_validate(details))
+        assert (await server["auth"].get_client("a")).client_name == "top secret"
+        (collection,) = await server["store"].collections()
+        assert b"top secret" not in (await client.get(f"shop-mcp/{collection}/a")).data
