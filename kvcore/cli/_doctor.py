@@ -10,7 +10,7 @@ import typer
 from kvcore.cli._connection import Connection, connected
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.system.environment import complete_url
+from kvcore.system.environment import URL_VARIABLE, complete_url
 from kvcore.system.secret import redact_all
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ def doctor(
         typer.Option(
             "--url",
             metavar="URL",
+            envvar=URL_VARIABLE,
             parser=complete_url,
             help="A running node or worker to check. Can be repeated. Settings are compared among those that you name.",
         ),
@@ -42,10 +43,10 @@ def doctor(
 ) -> None:
     """Find problems, and say how to solve them. If there is an error, the exit code is 1.
 
-    Without --url it checks the servers of the cache, the queue and the store, with the same settings as `kvctl serve`.
-    It does not change any data, and no node has to run.
+    Without --url or KVCORE_URL it checks the servers of the cache, the queue and the store, with the same settings as
+    `kvctl serve`. It does not change any data, and no node has to run.
 
-    With --url it checks running nodes and workers: their health, whether their settings and clocks agree, and whether
+    With a URL it checks running nodes and workers: their health, whether their settings and clocks agree, and whether
     writes reach the store. With a token of the scope admin, it checks every process that `kvctl status` shows.
     Add --store, --profile, --config or --set to check the servers too.
 
@@ -61,6 +62,8 @@ def doctor(
         resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
         print_message("checking the servers of cache, queue and store")
         sections += asyncio.run(examine(resolved, plugins))
+    else:
+        print_message("to check the servers of cache, queue and store too, add --config or --profile")
     if url:
         from kvcore.cli._findings import diagnose
         from kvcore.cli._snapshots import take_snapshots

@@ -191,3 +191,13 @@ def test_doctor_accepts_any_response(node: FakeNode, status: int) -> None:
     node.respond_with(httpx.Response(status, text="<html>"))
     result = kvctl("doctor", "--url", A)
     assert (result.exit_code, "error    address" in result.stdout) == (1, True)
+
+
+def test_doctor_takes_the_url_from_the_variable(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """KVCORE_URL works like --url, and --url replaces it."""
+    node.respond_with(httpx.Response(404, text="<html>"))
+    expected = kvctl("doctor", "--url", A).stdout
+    monkeypatch.setenv("KVCORE_URL", A.removeprefix("http://"))
+    result = kvctl("doctor")
+    assert (result.exit_code, result.stdout) == (1, expected)
+    assert A not in kvctl("doctor", "--url", B).stdout
