@@ -23,7 +23,7 @@ class Console:
     def __init__(self, page: Page, url: str) -> None:
         self.page = page
         self.url = url
-        self.status = page.locator("#node-status")
+        self.status = page.locator("#badge")
         self.watch_status = page.locator("#watching")
         self.notice = page.locator("#newer-text")
         self.result = page.locator("#result")

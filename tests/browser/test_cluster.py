@@ -39,6 +39,25 @@ def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node
     expect(servers).to_have_count(2)
 
 
+def test_the_badge_speaks_for_the_cluster_or_says_that_it_cannot(
+    open_console: ConsoleFactory, node: PoisonNode
+) -> None:
+    """The node itself is healthy all the time, and the Cluster view is not open."""
+
+    def without_worker(route: Route) -> None:
+        document: Any = route.fetch().json()
+        document["data"] |= {"status": "degraded", "problems": ["no worker"]}
+        route.fulfill(json=document)
+
+    console = open_console(node.url, polls_fast=True)
+    expect(console.status).to_have_text("Healthy")
+    console.page.route("**/admin/cluster", without_worker)
+    expect(console.status).to_have_text("Cluster degraded")
+    expect(console.status).to_have_class("degraded")
+    console.page.route("**/admin/cluster", lambda route: route.fulfill(status=403))
+    expect(console.status).to_have_text("This node: healthy")
+
+
 @pytest.mark.slow
 def test_a_rate_has_few_digits(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """It looks the same as in kvctl."""

@@ -137,3 +137,12 @@ def test_a_token_stays_in_its_tab_until_it_is_removed(auth_console: Console) -> 
     auth_console.press("Remove token")
     assert ADMIN not in auth_console.page.evaluate("JSON.stringify({...sessionStorage})")
     expect(auth_console.dialog("Token")).to_be_visible()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("token", "text"), [(READER, "This node: healthy"), (ADMIN, "Healthy")], ids=["read", "admin"])
+def test_the_badge_covers_what_the_token_may_see(auth_console: Console, token: str, text: str) -> None:
+    """Only an administrator sees the cluster."""
+    enter_token(auth_console, token)
+    expect(auth_console.page.locator("#caller")).not_to_be_empty()
+    expect(auth_console.status).to_have_text(text)

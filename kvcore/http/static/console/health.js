@@ -1,8 +1,9 @@
 /**
- * The health of the node: its status at the top of the page, and the Health view.
+ * The health of the node: the Health view, and the status that the badge starts from.
  */
 
 import { Problem, hasSucceededSince, requestJson } from "./api.js";
+import { setNodeStatus } from "./badge.js";
 import { byId, element, setChildren, setProperties, setText } from "./elements.js";
 import { formatBytes, formatDuration, renderAddresses } from "./format.js";
 import { startPolling } from "./polling.js";
@@ -130,8 +131,7 @@ function show(latest) {
 function showStatus(status, summary) {
   const name = status.toLowerCase().replace(" ", "-");
   recordState("node", status);
-  setText(byId("node-status"), status);
-  byId("node-status").className = name;
+  setNodeStatus(status);
   if (byId("health-summary").textContent !== summary) setChildren(byId("health-summary"), ...renderAddresses(summary));
   byId("health-summary").className = `summary ${name}`;
   byId("tiers").classList.toggle("outdated", name === "unreachable" || name === "health-unknown");

@@ -3,6 +3,7 @@
  */
 
 import { isValidToken } from "./api.js";
+import { startBadge } from "./badge.js";
 import { describeCaller, hasScope, loadCaller, needsToken } from "./caller.js";
 import { showCluster, startCluster } from "./cluster.js";
 import { listDeadLetters, startDeadLetters } from "./deadletters.js";
@@ -82,6 +83,7 @@ byId("dismiss").addEventListener("click", () => {
   showResult("");
   byId("main").focus({ preventScroll: true }); // the button is gone
 });
+startBadge();
 startHealth();
 startCluster();
 startLive();
