@@ -49,7 +49,7 @@ case "$* " in
     programs="$programs pgbouncer:pgbouncer wrk:wrk ccache:ccache cc:gcc mvn:maven"
     programs="$programs /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
     case "$*" in
-    "run -- "* | *cluster* | *deploy* | *project*) downloads="servers tools" ;;
+    "run -- "* | *api* | *browser* | *cluster* | *deploy* | *project*) downloads="servers tools" ;;
     esac
     ;;
 esac

@@ -128,8 +128,9 @@ def test_the_readme_needs_only_what_start_sh_installs() -> None:
     lines = "".join(re.findall(r"```(?:console|sh)\n(.*?)```", readme, re.DOTALL)).splitlines()
     spans = re.findall(r"`([^`]+)`", re.sub(r"```.*?```", "", readme, flags=re.DOTALL))
     commands = [*lines, *(span for span in spans if " " in span)]
+    prerequisites = "sudo apt install python3-venv curl"
     programs = {"./start.sh", "./test.sh", ".venv/bin/kvctl", "curl", "docker"}
-    assert [command for command in commands if command.split()[0] not in programs] == []
+    assert [command for command in commands if command.split()[0] not in programs] == [prerequisites]
 
 
 def test_modules_exist() -> None:

@@ -124,7 +124,10 @@ async def _lock(state: State, document: bytes, method: str) -> None:
     # may also come from `unlock_method = "POST"`, so it must not report success either.
     is_new = await state.lock(document, details.id)
     if not is_new and method != "LOCK":
-        raise _refuse(f"this run holds the lock already, and {cannot_release}, then run force-unlock")
+        raise _refuse(
+            f"this run holds the lock already, so the request is a retry or an unlock. {cannot_release}."
+            " Then run force-unlock"
+        )
 
 
 async def _unlock(state: State, document: bytes) -> None:
@@ -140,7 +143,9 @@ async def _unlock(state: State, document: bytes) -> None:
     # With `lock_method = "DELETE"`, a run would take 200 for its lock, and go on to create resources.
     had_lock = await state.release(document, details.id)
     if not had_lock:
-        raise _refuse(f"this run has no lock to release; unless its lock was forced open, {_METHOD_ADVICE}")
+        raise _refuse(
+            f"this run has no lock to release. If nobody ran force-unlock, the method is wrong: {_METHOD_ADVICE}"
+        )
 
 
 def _get_name(request: AnyRequest) -> str:
