@@ -11,7 +11,7 @@ from urllib.parse import quote
 __all__ = ("escape", "map_prefixes", "to_ttl_s")
 
 _MAX_SEGMENT_BYTES: Final = 1024
-"""Leaves room for namespaces within PostgreSQL's 2,600 bytes. Changing it hides existing keys."""
+"""Keeps keys short enough for the URL limits of proxies. Changing it hides existing keys."""
 _MAX_TTL_S: Final = 100 * 365 * 86_400
 
 

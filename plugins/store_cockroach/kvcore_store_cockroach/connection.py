@@ -23,6 +23,7 @@ from psycopg.sql import SQL, Identifier
 
 from kvcore.plugin import MAX_KEY_BYTES, Limits, StoreIdentity
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, unavailable
+from kvcore_store_cockroach.long_keys import with_index_keys
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, statement
 from kvcore_store_cockroach.target import ServerAddress, Target
@@ -50,8 +51,7 @@ _LIMITS: Final = {
     # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings
     # below 64 KB and values below 1 MB: https://www.cockroachlabs.com/docs/stable/bytes#size
     "CockroachDB": Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=4 << 20),
-    # A row of an index must fit into a third of a page, which is 2,704 bytes with its header.
-    "PostgreSQL": Limits(max_key_bytes=2_600, max_value_bytes=64 << 20),
+    "PostgreSQL": Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=64 << 20),
 }
 INITIAL_LIMITS: Final = _LIMITS["PostgreSQL"]
 """The limits until the kind of server is known.
@@ -188,6 +188,9 @@ class Connection(AsyncConnection[TupleRow]):
         if name == "log_watermarks" and self.started_at and not self.timeline:
             name = "log_watermarks_without_wal"
         text = statement(name, self.server.kind)
+        if parameters and self.server.kind == "PostgreSQL":
+            parameters = with_index_keys(parameters)
+
         if self.is_behind_pooler:
             return await self.configure(text, parameters)
         cursor = await self.execute(text, parameters, prepare=prepare, binary=True)
@@ -246,6 +249,9 @@ class Connection(AsyncConnection[TupleRow]):
         """
         if name not in self.templates:
             await self._add_templates(name)
+        if self.server.kind == "PostgreSQL":
+            parameters = with_index_keys(parameters)
+
         template, names = self.templates[name]
         return template % {name.encode(): self.quoter.as_literal(parameters[name]) for name in names}
 

@@ -61,6 +61,16 @@ async def test_no_statement_reads_a_whole_table(database: Database, shared_db: C
     assert ("kvcore_entries_live" in indexes) == name.startswith("scan")
 
 
+@postgresql_only
+@pytest.mark.parametrize("name", ["scan_long_keys", "scan_long_keys_reverse"])
+async def test_a_listing_of_long_keys_sorts_only_a_part_of_the_index(shared_db: CockroachSettings, name: str) -> None:
+    """Both bounds of that part are conditions of the index."""
+    parameters = {"lowest": "a", "highest": "b", "start": "", "end": None, "limit": Int8(1)}
+    async with await connect(shared_db, shared_db.hosts[0]) as connection:
+        cursor = await connection.execute(f"EXPLAIN {sql.statement(name)}".encode(), parameters)
+        assert re.search(r"kvcore_entries_live.*Index Cond.* >= .* <= ", str(await cursor.fetchall()))
+
+
 def test_a_statement_changes_each_table_once() -> None:
     """CockroachDB refuses any other."""
     for name in STATEMENTS:

@@ -50,6 +50,13 @@ _FRAGMENTS: Final = {
     "live_key": {"PostgreSQL": _LIVE_KEY, "CockroachDB": "key"},
     "is_live": {"PostgreSQL": f"{_LIVE_KEY} IS NOT NULL", "CockroachDB": "deleted_at_ms IS NULL"},
     "live_hint": {"PostgreSQL": "", "CockroachDB": "@kvcore_entries_live"},
+    # Only PostgreSQL has the column `long_key`: see `long_keys`.
+    "long_key_definition": {"PostgreSQL": ', long_key TEXT COLLATE "C"', "CockroachDB": ""},
+    "long_key_column": {"PostgreSQL": ", long_key", "CockroachDB": ""},
+    "long_keys_parameter": {"PostgreSQL": ", %(long_keys)b::text[]", "CockroachDB": ""},
+    "whole_key": {"PostgreSQL": "coalesce(long_key, key)", "CockroachDB": "key"},
+    "whole_key_as_key": {"PostgreSQL": "coalesce(long_key, key) AS key", "CockroachDB": "key"},
+    "whole_mutation_key": {"PostgreSQL": "coalesce(mutation.long_key, mutation.key)", "CockroachDB": "mutation.key"},
     # Only on CockroachDB can a migration run twice: see `schema`.
     "if_not_exists": {"PostgreSQL": "", "CockroachDB": "IF NOT EXISTS"},
 }
@@ -69,7 +76,7 @@ def is_write(name: str) -> bool:
     return re.search(r"\b(INSERT|UPDATE|DELETE)\b", statement(name)) is not None
 
 
-class TextArray(list[str]):
+class TextArray(list[str | None]):
     """A parameter of type `text[]`."""
 
 
@@ -87,7 +94,7 @@ class Int8Array(list[int | None]):
 
 class _TextArrayDumper(Dumper):
     def dump(self, obj: TextArray) -> bytes:
-        items = ['"' + item.replace("\\", "\\\\").replace('"', '\\"') + '"' for item in obj]
+        items = ["NULL" if item is None else '"' + item.replace("\\", "\\\\").replace('"', '\\"') + '"' for item in obj]
         if "\0" in (text := ",".join(items)):  # quoting would cut the text off there
             raise psycopg.DataError("text cannot contain NUL")
         return b"{%b}" % text.encode()

@@ -1,7 +1,7 @@
 -- Turns entries into tombstones if they have expired by both the node's clock and the server's clock. Returns how many
 -- it changed and how many it found. It changes fewer than it found if their size exceeds `max_bytes`.
 WITH due AS (
-    SELECT key, expires_at_ms, octet_length(key) + coalesce(octet_length(value), 0) AS size_bytes
+    SELECT key, expires_at_ms, octet_length({whole_key}) + coalesce(octet_length(value), 0) AS size_bytes
     FROM kvcore_entries
     WHERE expires_at_ms >= %(expired_since_ms)b::int8
         AND deleted_at_ms IS NULL

@@ -1,6 +1,6 @@
 -- Reads entries by key. For a value larger than `max_bytes`, returns only its size.
 SELECT
-    key,
+    {whole_key},
     octet_length(value),
     version,
     CASE WHEN octet_length(value) <= %(max_bytes)b::int8 THEN value END,

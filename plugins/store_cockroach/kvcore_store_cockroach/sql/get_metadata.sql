@@ -1,6 +1,6 @@
 -- Reads entries by key without their values. A value is returned as empty bytes, and a tombstone as NULL.
 SELECT
-    key,
+    {whole_key},
     version,
     CASE WHEN value IS NOT NULL THEN ''::bytea END,
     media_type,

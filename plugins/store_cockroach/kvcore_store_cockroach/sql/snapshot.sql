@@ -22,11 +22,11 @@ SELECT
 FROM (
     SELECT *, (sum(coalesce(octet_length(value), 0)) OVER ())::int8 AS total_bytes
     FROM (
-        SELECT key, version, value, media_type, expires_at_ms
+        SELECT {whole_key_as_key}, version, value, media_type, expires_at_ms
         FROM kvcore_entries
         WHERE key = ANY (%(value_keys)b::text[])
         UNION ALL
-        SELECT key, version, CASE WHEN value IS NOT NULL THEN ''::bytea END, media_type, expires_at_ms
+        SELECT {whole_key}, version, CASE WHEN value IS NOT NULL THEN ''::bytea END, media_type, expires_at_ms
         FROM kvcore_entries
         WHERE key = ANY (%(other_keys)b::text[])
     ) AS entries

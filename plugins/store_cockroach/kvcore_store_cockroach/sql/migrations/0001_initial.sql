@@ -15,6 +15,7 @@ CREATE TABLE {if_not_exists} kvcore_entries (
     media_type {text} NOT NULL,
     expires_at_ms INT8, -- Unix time in milliseconds
     deleted_at_ms INT8 -- tombstones only: when the key was deleted or expired
+    {long_key_definition}
 );
 
 -- The index for listings. No index uses `value` or `version`, so PostgreSQL can overwrite a key without changing any

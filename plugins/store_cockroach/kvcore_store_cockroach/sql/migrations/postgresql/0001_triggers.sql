@@ -28,7 +28,7 @@ DECLARE
 BEGIN
     -- Do not log the placeholders of lock_keys.sql. Do not log the removal of a tombstone either, because the deletion
     -- was logged when the tombstone was written.
-    SELECT array_agg(key), array_agg(version), sum(octet_length(key))
+    SELECT array_agg({whole_key}), array_agg(version), sum(octet_length({whole_key}))
     INTO new_keys, new_versions, new_bytes
     FROM written
     WHERE value IS NOT NULL OR TG_OP <> 'DELETE' AND version <> '';
