@@ -33,6 +33,7 @@
         ├── OverloadedError         too many requests are waiting
         ├── RateLimitedError        this client sends too many requests
         ├── CircuitOpenError        the backend failed a moment ago
+        ├── NotReadyError           a migration must wait for its server
         ├── ReadOnlyError           the backend can read, but not write
         │   └── DiskFullError       the store can read and delete
         ├── BackendError            a bug in a backend
@@ -72,6 +73,7 @@ __all__ = (
     "LockLostError",
     "LockTimeoutError",
     "NotInHistoryError",
+    "NotReadyError",
     "OverloadedError",
     "PluginError",
     "RateLimitedError",
@@ -322,6 +324,10 @@ class CircuitOpenError(UnavailableError):
     """The backend failed a moment ago, and was not called."""
 
     default_outcome = "not-applied"
+
+
+class NotReadyError(UnavailableError):
+    """A migration has met a problem that may pass by itself, such as a server that is still starting."""
 
 
 class ReadOnlyError(UnavailableError):

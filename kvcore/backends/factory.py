@@ -59,7 +59,8 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
             have the capability IDENTITY, it gets an `IdentityTracker` as a second argument.
         diagnose: Takes the settings and examines every server, for `kvctl doctor`. It never raises.
         migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it
-            has applied. It must be safe to run in several processes at once.
+            has applied. It must be safe to run in several processes at once. If it raises `NotReadyError`,
+            `kvctl store migrate` waits and calls it again.
         accept: Implements `kvctl store accept`, by which an operator declares which store is the right one. It takes
             the settings and an `IdentityTracker`, and returns a message that says what it has done. The store is called
             first: it increases its `accepted_at_ms`, if it keeps one, and passes its identity to the tracker. The queue

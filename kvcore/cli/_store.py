@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Annotated
 
 import typer
 
 from kvcore.cli._options import Yes, confirm
-from kvcore.cli._output import AsJson, show
+from kvcore.cli._output import AsJson, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.errors import UnsupportedError
+from kvcore.errors import NotReadyError, UnsupportedError
 
 __all__ = ("app",)
 
@@ -26,19 +29,41 @@ def migrate(
     profile: Profile = None,
     config: ConfigFile = None,
     overrides: Overrides = None,
+    timeout_s: Annotated[
+        float,
+        typer.Option("--timeout", min=0, metavar="SECONDS", help="How long to retry while the database is not ready."),
+    ] = 60,
     as_json: AsJson = False,
 ) -> None:
     """Update the schema of the store. Run this before the first start, and before you start a new version.
 
     On PostgreSQL and CockroachDB, nodes and workers of the previous release keep running. If the schema is up to date,
-    nothing happens.
+    nothing happens. The command waits for a database that is still starting, and is safe to repeat after a failure.
     """
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     name = resolved.settings.store.backend
     migrate = plugins.choose("store", name).migrate
-    applied = list(asyncio.run(migrate(resolved.backends["store"]))) if migrate else []
+    applied = _retry_until_ready(lambda: asyncio.run(migrate(resolved.backends["store"])), timeout_s) if migrate else []
     text = "\n".join(f"applied {migration}" for migration in applied) or "the schema is up to date"
     show({"store": name, "applied": applied}, text, as_json=as_json)
+
+
+def _retry_until_ready(attempt: Callable[[], Sequence[str]], timeout_s: float) -> Sequence[str]:
+    """Repeat a migration while it raises `NotReadyError`, and print each new reason."""
+    deadline_at = time.monotonic() + timeout_s
+    last_reason = ""
+    while True:
+        try:
+            return attempt()
+        except NotReadyError as error:
+            if time.monotonic() >= deadline_at:
+                remedy = "Check the database and its address, or raise --timeout"
+                raise NotReadyError(f"the database was not ready within {timeout_s:g} s. {remedy}: {error}") from error
+
+            if str(error) != last_reason:
+                last_reason = str(error)
+                print_message(f"trying again for up to {timeout_s:g} s, because {last_reason}")
+            time.sleep(error.retry_after_s)
 
 
 @app.command()

@@ -28,6 +28,13 @@ _CHECK_TIMEOUT_S: Final = 3.0
 """How long the checks of one server may take."""
 _MAX_GC_TTL_S: Final = 3600
 """CockroachDB should not keep the old versions of rows for longer. Its default is four hours."""
+_LICENCE_REMINDER: Final = Finding(
+    level="ok",
+    subject="licence",
+    summary="not checked. Without a licence key, a CockroachDB cluster allows only 5 concurrent transactions after its "
+    "first 7 days. An administrator can see the key with `SHOW CLUSTER SETTING enterprise.license`",
+)
+"""The user of kvcore may not read cluster settings. See https://www.cockroachlabs.com/docs/stable/licensing-faqs."""
 _STOP_ONE: Final = "stop the server that was replaced, or make it a standby"
 _CONNECTION_ERRORS: Final = (
     # Patterns for the message of a failed connection, because the driver gives no error code for it. Each has a text
@@ -211,10 +218,11 @@ class _Doctor:
             await self._check_cockroachdb(connection)
 
     async def _check_cockroachdb(self, connection: Connection) -> None:
+        self._findings.append(_LICENCE_REMINDER)
         await connection.run("log_watermarks")
         # https://www.cockroachlabs.com/docs/stable/show-zone-configurations. Some hosted plans forbid the statement.
         with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.FeatureNotSupported):
-            cursor = await connection.execute("SHOW ZONE CONFIGURATION FOR TABLE kvcore_entries")
+            cursor = await connection.execute("SHOW ZONE CONFIGURATION FROM TABLE kvcore_entries")
             setting = re.search(r"gc\.ttlseconds = (\d+)", str(await cursor.fetchall()))
             if setting and int(setting[1]) > _MAX_GC_TTL_S:
                 self._add_finding(

@@ -18,6 +18,7 @@ from psycopg_pool import TooManyRequests
 from kvcore.plugin import OverloadedError, UnavailableError
 
 __all__ = (
+    "MIGRATE_REMEDY",
     "NO_FREE_CONNECTION",
     "Failure",
     "Retry",
@@ -29,6 +30,7 @@ __all__ = (
     "unavailable",
 )
 
+MIGRATE_REMEDY: Final = "run `kvctl store migrate`, or read its error if it has already run"
 NO_FREE_CONNECTION: Final = "too many (clients|connections)|connection slots|no more connections"
 """Matches the message of a server or pooler that is at its connection limit. A failed login has no SQLSTATE."""
 
@@ -91,7 +93,7 @@ _SQLSTATE_RULES: Final = (
     (Retry.REFUSED, "the database does not accept the data", "22 23 54"),
     (Retry.NEVER, "the login failed: check the user name and the password", "28"),
     (Retry.NEVER, "the database does not exist: run CREATE DATABASE, then `kvctl store migrate`", "3D 57P04"),
-    (Retry.NEVER, "a table or column is missing: run `kvctl store migrate`", "3F 42P01 42703"),
+    (Retry.NEVER, "a table was dropped or changed: restore a backup, or start with another schema", "3F 42P01 42703"),
     (Retry.NEVER, "the schema is too new: update kvcore", "42P16"),  # see `schema`
     (Retry.NEVER, "the user lacks privileges: see `kvctl doctor`", "42501"),
     (Retry.NEVER, "the server has no connection, memory or disk space left", "53"),
@@ -116,6 +118,8 @@ def classify_error(error: psycopg.Error) -> Failure:
         retry, reason = Retry.OTHER_CONNECTION, "the schema has changed"
     elif state == "42704" and "the_server_has_changed" in format_error(error):  # see session.sql
         retry, reason = Retry.OTHER_CONNECTION, "the pooler has changed the server"
+    elif state == "42P01" and "the schema lacks" in format_error(error):  # see `schema.check`
+        reason = f"a migration has not run, or has not finished: {MIGRATE_REMEDY}"
     # The idle timeout of our transaction has ended the session. The server has not failed, so its other connections
     # need not be replaced.
     elif state == "25P03":

@@ -54,7 +54,7 @@ def highest_index_key(key: str) -> str:
 
 
 def to_index_range(key_range: KeyRange) -> KeyRange:
-    """Return the index keys of a range. If a bound is long, the result includes all keys with the head of that bound."""
+    """Return the index keys of a range. If a bound is long, the result includes all keys with the same head."""
     end = key_range.end and highest_index_key(key_range.end)
     return KeyRange(head(key_range.start), end, key_range.reverse)
 

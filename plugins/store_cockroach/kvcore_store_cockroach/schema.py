@@ -15,19 +15,21 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
-from contextlib import suppress
-from functools import cache
+import re
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager, suppress
+from functools import cache, partial
 from importlib import resources
-from typing import Final, LiteralString
+from typing import Final, LiteralString, TypeVar
 
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kvcore.plugin import UnavailableError, may_use_schema, read_oldest_version
+from kvcore.plugin import NotReadyError, UnavailableError, exponential_delays, may_use_schema, read_oldest_version
 from kvcore_store_cockroach import sql
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_primaries
-from kvcore_store_cockroach.errors import classify_error, format_error
+from kvcore_store_cockroach.errors import MIGRATE_REMEDY, Retry, classify_error, format_error
 from kvcore_store_cockroach.settings import PgwireSettings
 
 __all__ = ("check", "check_privileges", "migrate", "migrations", "tables")
@@ -47,6 +49,18 @@ _DUPLICATE_NAME_SQLSTATES: Final = ("42P07", "42701", "42710", "42723", "23505")
 _ADVISORY_LOCK_ID: Final = int.from_bytes(b"kvcore")
 _MAX_ATTEMPTS: Final = 20
 _LOCK_RETRY_DELAY_S: Final = 1.0
+_CONFLICT_SQLSTATES: Final = ("40", "55", "CR000")
+"""Class 40 asks for a retry. CockroachDB uses class 55 for a table or index that is still being changed."""
+_CONFLICT_TIMEOUT_S: Final = 15.0
+_MAX_OTHER_ERRORS: Final = 6
+_REFUSED_CONNECTION: Final = re.compile(
+    "password|authentication failed|does not exist|no such (database|user)|permission|not permitted|pg_hba|certificate"
+    "|private key|not support|required|secure mode|has the encoding|invalid|search_path|parameter",
+    re.IGNORECASE,
+)
+"""Matches the reason for a failed connection if waiting cannot help. Such a failure has no SQLSTATE."""
+
+T = TypeVar("T")
 
 
 @cache
@@ -78,20 +92,26 @@ async def check(connection: Connection) -> None:
         await _check_usage(connection)
         missing = migrations(connection.server)
     if missing:
-        raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(missing)}: run `kvctl store migrate`")
+        raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(missing)}: {MIGRATE_REMEDY}")
 
 
 async def check_privileges(connection: Connection) -> None:
     """Check that the user may read and write all tables.
 
     Raises:
-        psycopg.Error: A privilege or a table is missing.
+        psycopg.Error: A privilege, a table or a column of the entries is missing.
     """
     missing = [f"{privilege} on {table}" for table, privilege in await connection.run("privileges", prepare=False)]
     if connection.server.kind == "CockroachDB" and await connection.run("may_log") != [(True,)]:
         missing.append("UPDATE on kvcore_partitions")
     if missing:
         raise psycopg.errors.InsufficientPrivilege(f"missing: {', '.join(missing)}")
+    await _check_entries(connection)
+
+
+async def _check_entries(connection: Connection) -> None:
+    """Read no keys. This fails if the table of entries is not as its recorded migrations have made it."""
+    await connection.run("get_metadata", {"keys": sql.TextArray()}, prepare=False)
 
 
 async def _find_missing(connection: Connection) -> dict[str, LiteralString]:
@@ -116,27 +136,67 @@ async def migrate(settings: PgwireSettings) -> Sequence[str]:
     """Apply the missing migrations, and return the names of those that this run applied. Several runs at once are safe.
 
     Raises:
-        UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new.
+        NotReadyError: No server is ready, the connection was lost, or conflicts have lasted too long.
+        UnavailableError: The login is refused, a name is taken, a statement failed, or the schema is too new.
     """
-    async with connect_to_primaries(settings) as (connection, *_):
+    async with AsyncExitStack() as stack:
         try:
-            run = _migrate_cockroachdb if connection.server.kind == "CockroachDB" else _migrate_between_requests
-            applied = await run(connection, settings)
-            await check(connection)
+            connection, *_ = await stack.enter_async_context(connect_to_primaries(settings))
+        except UnavailableError as error:
+            if _REFUSED_CONNECTION.search(str(error)):
+                raise
+            raise NotReadyError(str(error), outcome=error.outcome) from error
+
+        run = _migrate_cockroachdb if connection.server.kind == "CockroachDB" else _migrate_between_requests
+        try:
+            return await run(connection, settings)
         except psycopg.Error as error:
-            raise UnavailableError(f"the migration failed: {_explain(error, settings)}") from error
-    return applied
+            step = "".join(f" in {note}" for note in getattr(error, "__notes__", ()))
+            message = f"the migration failed on {connection.server}{step}: {_explain(error, settings)}"
+            raise (NotReadyError if _may_pass(error) else UnavailableError)(message) from error
+
+
+@contextmanager
+def _step(description: str) -> Iterator[None]:
+    """Add a note to an error of the driver, so that `migrate` can say which step has failed."""
+    try:
+        yield
+    except psycopg.Error as error:
+        error.add_note(description)
+        raise
+
+
+def _is_conflict(error: psycopg.Error) -> bool:
+    return (error.sqlstate or "").startswith(_CONFLICT_SQLSTATES)
+
+
+def _may_pass(error: psycopg.Error) -> bool:
+    """Return True after a conflict, and if the server has failed, is stopping, or cannot reach its cluster yet."""
+    if error.sqlstate == "XX000":  # a bug in the server
+        return False
+    return _is_conflict(error) or error.sqlstate == "57P03" or classify_error(error).retry is Retry.IN_DOUBT
 
 
 def _explain(error: psycopg.Error, settings: PgwireSettings) -> str:
+    """Say why a migration failed. Some reasons of `classify_error` would mislead, because they are about requests."""
     message, setting = format_error(error), f"store.{settings.backend}.schema"
+    failure = classify_error(error)
     if error.sqlstate in _DUPLICATE_NAME_SQLSTATES:
         return f'{message}, and kvcore did not create it: set {setting} to a new name, such as "kvcore_data"'
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         return f"{message}: run it as the owner of the tables, or set {setting} to a schema that the user owns"
     if isinstance(error, psycopg.errors.LockNotAvailable):
         return "a long transaction, such as a backup, uses the tables: run it again when that has ended"
-    return str(classify_error(error))
+    if _is_conflict(error):
+        return f"it conflicts with another transaction or schema change ({failure.evidence})"
+
+    is_in_step = hasattr(error, "__notes__")
+    is_about_server = _may_pass(error) or (error.sqlstate or "").startswith(("25006", "53", "XXC02"))
+    if is_in_step and not is_about_server:
+        return (
+            f"the server refuses the statement ({failure.evidence}): remove the cause and run it again, or report this"
+        )
+    return str(failure)
 
 
 async def _migrate_between_requests(connection: Connection, settings: PgwireSettings) -> list[str]:
@@ -162,22 +222,31 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
         for name, script in missing.items():
             # Changing a large table may take long, but waiting for its lock must not.
             await connection.configure("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '200ms'")
-            await connection.execute(script)
-            await _record(connection, name, script)
+            with _step(name):
+                await connection.execute(script)
+                await _record(connection, name, script)
         (visible,) = await connection.run_script(sql.statement("visible"), names)
         if hidden := set(visible_before) - set(visible):
             raise psycopg.errors.DuplicateTable(f"a new table would hide {min(hidden)[0]} in the user's search path")
+        await _check_entries(connection)
     return list(missing)
 
 
 async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings) -> list[str]:
     await connection.execute("SET statement_timeout = 0")
     await connection.execute("SET lock_timeout = 0")
+    missing = await _retry(connection, partial(_prepare_schema, connection, settings))
+
     applied = []
-    for name, script in (await _prepare_schema(connection, settings)).items():
+    for name, script in missing.items():
         for statement in _split_statements(script):
-            await _execute_with_retries(connection, statement)
-        if await _record(connection, name, script):
+            first_line = re.sub("--.*", "", statement).strip().splitlines()[0].removesuffix(" (")
+            with _step(f"{name}, at `{first_line}`"):
+                await _retry(connection, partial(connection.execute, statement))
+
+        with _step(name):
+            is_new = await _retry(connection, partial(_record, connection, name, script))
+        if is_new:
             applied.append(name)
     return applied
 
@@ -216,14 +285,21 @@ def _split_statements(script: LiteralString) -> list[LiteralString]:
     return [statement for statement in script.split(";\n") if statement.strip()]
 
 
-async def _execute_with_retries(connection: Connection, statement: LiteralString) -> None:
-    """Run a statement of a migration, with retries, because it can fail while another node runs the same statement."""
-    for attempt in range(1, _MAX_ATTEMPTS + 1):
+async def _retry(connection: Connection, step: Callable[[], Awaitable[T]]) -> T:
+    """Run a step of a migration on CockroachDB, and repeat it while it conflicts with another process.
+
+    Other errors are retried for a moment too, because two processes that create the same table at once can also get an
+    error such as "already exists".
+    """
+    deadline_at = time.monotonic() + _CONFLICT_TIMEOUT_S
+    delays = exponential_delays(0.02, 0.5)
+    other_errors = 0
+    while True:
         try:
-            await connection.execute(statement)
-        except psycopg.Error:
-            if attempt == _MAX_ATTEMPTS or connection.closed:
+            return await step()
+        except psycopg.Error as error:
+            if not _is_conflict(error):
+                other_errors += 1
+            if connection.closed or other_errors > _MAX_OTHER_ERRORS or time.monotonic() > deadline_at:
                 raise
-            await asyncio.sleep(random.uniform(0.01, 0.1))  # noqa: S311 - not used for security
-        else:
-            return
+        await asyncio.sleep(random.uniform(0.5, 1.5) * next(delays))  # noqa: S311 - not used for security

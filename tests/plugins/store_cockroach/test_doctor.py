@@ -41,7 +41,8 @@ async def problem(settings: CockroachSettings) -> Finding:
 async def test_finds_nothing_wrong_with_a_working_database(shared_db: CockroachSettings) -> None:
     """Each server is healthy, and its clock is compared."""
     diagnosis = await diagnose(shared_db)
-    assert [finding.level for finding in diagnosis.findings] == ["ok"] * len(shared_db.hosts)
+    levels = [finding.level for finding in diagnosis.findings if finding.subject != "licence"]
+    assert levels == ["ok"] * len(shared_db.hosts)
     assert list(diagnosis.ahead_ms) == list(shared_db.hosts)
     assert all(abs(ahead_ms) < 60_000 for ahead_ms in diagnosis.ahead_ms.values())
 

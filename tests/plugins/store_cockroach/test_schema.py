@@ -8,9 +8,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
+from deploy.servers import PostgresServer
 from kvcore import __version__
-from kvcore.errors import UnavailableError
+from kvcore.errors import NotReadyError, UnavailableError
 from kvcore.model import ApplyStatus
 from kvcore.testing import eventually
 from kvcore_store_cockroach import CockroachSettings, schema
@@ -18,6 +20,8 @@ from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.calls import assert_unavailable, calls, postgresql_only, put, query
+from tests.support.fake_node import kvctl
+from tests.support.fixtures import required
 
 Execute = Callable[[str], Awaitable[None]]
 
@@ -112,3 +116,41 @@ async def test_a_migration_that_waits_for_a_lock_lets_requests_pass(
         async with asyncio.timeout(5):
             await store.apply([put("key")])
     assert await migration == ["0002_later"]
+
+
+@pytest.mark.slow
+@pytest.mark.servers
+def test_kvctl_waits_for_a_database_that_is_starting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server starts only after kvctl has said why it waits."""
+    with required(PostgresServer) as server:
+        url, process = server.url(), server.primary
+        process.kill()
+        monkeypatch.setattr("kvcore.cli._store.print_message", lambda _: process.start())
+        result = kvctl("store", "migrate", f"--store={url}")
+    assert "applied 0001_initial" in result.output
+
+
+def test_kvctl_gives_up_after_its_timeout() -> None:
+    """The error has the last reason and the remedy."""
+    result = kvctl("store", "migrate", "--store=postgres://127.0.0.1:1/kvcore", "--timeout=0")
+    assert result.exit_code != 0
+    assert re.search("not ready within 0 s.* raise --timeout.* refused", result.output)
+
+
+@pytest.mark.parametrize("setting", ["database", "username"])
+async def test_a_migration_does_not_wait_after_a_refused_login(shared_db: CockroachSettings, setting: str) -> None:
+    """Waiting would not correct the setting."""
+    with pytest.raises(UnavailableError, match="unknown") as caught:
+        await migrate(replace(shared_db, **{setting: "unknown"}))
+    assert not isinstance(caught.value, NotReadyError)
+
+
+@postgresql_only
+async def test_a_changed_table_is_not_called_up_to_date(
+    test_db: CockroachSettings, store: PgwireStore, execute: Execute
+) -> None:
+    """The process does not become ready, and no message advises a migration, which would change nothing."""
+    await execute("ALTER TABLE kvcore_entries DROP COLUMN long_key")
+    for call in (store.ping, partial(migrate, test_db)):
+        with pytest.raises(UnavailableError, match=r"a table was dropped or changed.*long_key"):
+            await call()

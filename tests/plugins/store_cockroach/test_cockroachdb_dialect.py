@@ -1,0 +1,208 @@
+"""The plugin takes PostgreSQL for CockroachDB, and so sends it that dialect under SERIALIZABLE.
+
+The plugin's README says what this proves. Keep its table of substitutions in step with `SUBSTITUTIONS`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from itertools import repeat
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from deploy.servers import Database
+from kvcore.backends import Commit, IdentityTracker, KeyRange, RecordId, Snapshot
+from kvcore.errors import NotReadyError, UnavailableError
+from kvcore.model import ZERO
+from kvcore.testing import eventually
+from kvcore.testing.samples import version
+from kvcore.testing.store.fixtures import to_save
+from kvcore_store_cockroach import CockroachSettings, schema, sql
+from kvcore_store_cockroach.connection import Connection, Server, connect
+from kvcore_store_cockroach.doctor import diagnose
+from kvcore_store_cockroach.schema import migrate
+from kvcore_store_cockroach.servers import accept
+from kvcore_store_cockroach.store import PgwireStore, open_store
+from tests.plugins.store_cockroach import test_conformance
+from tests.plugins.store_cockroach.calls import (
+    assert_unavailable,
+    calls,
+    local_only,
+    locking,
+    postgresql_only,
+    put,
+    query,
+)
+from tests.plugins.store_cockroach.conftest import SettingsFactory
+
+pytestmark = [postgresql_only, local_only]
+
+Execute = Callable[[str], Awaitable[None]]
+
+SUBSTITUTIONS = {
+    " STRING ": ' TEXT COLLATE "C" ',
+    "@kvcore_entries_live": "",
+    "SET default_transaction_use_follower_reads = off": "SELECT",
+    "SHOW ZONE CONFIGURATION FROM TABLE kvcore_entries": "SELECT 'RANGE default', 'gc.ttlseconds = 14400'",
+}
+MIGRATIONS = ["0001_initial", "0001_partitions"]
+WAITING = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+FAILING_COMMAND = """
+CREATE SEQUENCE public.attempts; -- a sequence keeps its value after a rollback
+CREATE FUNCTION fail() RETURNS event_trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF nextval('public.attempts') <= {times} THEN RAISE 'injected' USING ERRCODE = '{sqlstate}'; END IF;
+END $$;
+CREATE EVENT TRIGGER fail ON ddl_command_start WHEN TAG IN ('{command}') EXECUTE FUNCTION fail();
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _disguise() -> Iterator[None]:
+    """Make every server pass for CockroachDB, and replace what PostgreSQL lacks."""
+    execute = Connection.execute
+
+    async def substitute(connection: Connection, text: Any, *arguments: Any, **keywords: Any) -> Any:
+        if isinstance(text, str):
+            for original, replacement in SUBSTITUTIONS.items():
+                text = text.replace(original, replacement)
+        return await execute(connection, text, *arguments, **keywords)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Server, "parse", lambda _: Server("CockroachDB", (25, 4)))
+        patch.setattr(Connection, "execute", substitute)
+        yield
+
+
+@pytest.fixture(scope="module")
+def shared_db(database: Database, make_settings: SettingsFactory) -> CockroachSettings:
+    """Replace the shared database, whose tables are those for PostgreSQL."""
+    settings = make_settings(database.create_database())
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        assert runner.run(migrate(settings)) == MIGRATIONS
+    return settings
+
+
+@pytest.fixture
+def _quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a migration retry without a pause."""
+    monkeypatch.setattr(schema, "exponential_delays", lambda *_: repeat(0.0))
+
+
+@pytest.mark.slow
+class TestDialect(test_conformance.TestPgwireStore):
+    """The conformance suite."""
+
+
+async def test_every_statement_runs(empty_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Concurrent migrations, the doctor and the store together use every file of SQL."""
+    used = {"log"}  # a part of other statements
+
+    def record(name: str, kind: str = "PostgreSQL") -> str:
+        used.add(name)
+        return sql.statement(name, kind)
+
+    monkeypatch.setattr("kvcore_store_cockroach.connection.statement", record)
+    runs = await asyncio.gather(*(migrate(empty_db) for _ in range(3)))
+    assert sorted(name for run in runs for name in run) == MIGRATIONS
+
+    server, licence, zone = (await diagnose(empty_db)).findings
+    assert (server.level, zone.level, zone.evidence) == ("ok", "warning", "gc.ttlseconds = 14400")
+    assert "7 days" in licence.summary
+
+    async with open_store(empty_db) as store:
+        for call in calls(store):
+            await call()
+        await store.transact(locking("key"), lambda _: Commit([put("key", 2)], to_save({bytes(16): b"result"})))
+        await store.apply([put("key")])  # superseded
+        assert await store.versions(["key", "locked", "missing"]) == [version(2), version(1), ZERO]
+        assert sum((await store.log_watermarks()).numbers) == 3
+        for key_range in (KeyRange(), KeyRange().with_prefix("k")):
+            await store.scan(key_range, 1)
+            await store.scan(replace(key_range, reverse=True), 1)
+        for log_call in (store.log_headers, store.log_records, store.trim_log):
+            await log_call([RecordId(0, 1)])
+        await store.purge(version(2**90), 10)  # the fence
+        await store.save_report("process", b"report")
+        await store.reports()
+        await store.purge_reports(0)
+        await store.servers()
+    await accept(empty_db, IdentityTracker())
+
+    folder = Path(sql.__file__).parent
+    assert used == {file.stem for pattern in ("*.sql", "cockroachdb/*.sql") for file in folder.glob(pattern)}
+
+
+async def test_concurrent_transactions_lose_no_update(store: PgwireStore, test_db: CockroachSettings) -> None:
+    """They meet a real serialization failure, and each is applied and logged once."""
+
+    def increment(snapshot: Snapshot) -> Commit:
+        number = int(snapshot.entries["counter"].value or 0) + 1
+        return Commit([put("counter", number, b"%d" % number)])
+
+    await store.apply([put("counter", 1, b"1")])
+    async with await connect(test_db, test_db.hosts[0]) as other, other.transaction():
+        await other.execute("UPDATE kvcore_entries SET value = '10'")
+        transactions = asyncio.gather(*(store.transact(locking("counter"), increment) for _ in range(4)))
+        await eventually(partial(query, test_db, WAITING))
+    await transactions
+
+    assert store.pool().retries > 0
+    assert await store.versions(["counter"]) == [version(14)]
+    assert sum((await store.log_watermarks()).numbers) == 5
+
+
+async def test_a_migration_retries_a_conflict_over_its_record(test_db: CockroachSettings) -> None:
+    """Another process records the same migrations at the same time."""
+    async with await connect(test_db, test_db.hosts[0]) as other:
+        await other.execute("DELETE FROM kvcore_migrations")
+        async with other.transaction():
+            await other.execute("INSERT INTO kvcore_migrations (name) SELECT unnest(%s::text[])", [MIGRATIONS])
+            migration = asyncio.create_task(migrate(test_db))
+            await eventually(partial(query, test_db, WAITING))
+    assert await migration == []
+
+
+@pytest.mark.usefixtures("_quick_retries")
+@pytest.mark.parametrize(("command", "sqlstate"), [("CREATE SCHEMA", "40001"), ("CREATE INDEX", "55000")])
+async def test_a_migration_outlasts_many_conflicts(
+    empty_db: CockroachSettings, execute: Execute, command: str, sqlstate: str
+) -> None:
+    """Any step can conflict with another process."""
+    await execute(FAILING_COMMAND.format(command=command, sqlstate=sqlstate, times=30))
+    assert await migrate(replace(empty_db, schema="new")) == MIGRATIONS
+
+
+@pytest.mark.parametrize(
+    ("sqlstate", "error_type", "reason"),
+    [
+        ("42703", UnavailableError, "the server refuses the statement"),
+        pytest.param("40001", NotReadyError, "it conflicts with another", marks=pytest.mark.slow),
+        pytest.param("57P03", NotReadyError, "the server is starting", marks=pytest.mark.slow),
+    ],
+)
+async def test_a_failed_migration_explains_itself_and_can_be_repeated(
+    empty_db: CockroachSettings,
+    execute: Execute,
+    monkeypatch: pytest.MonkeyPatch,
+    sqlstate: str,
+    error_type: type[UnavailableError],
+    reason: str,
+) -> None:
+    """The error names the statement. The store and the doctor point to that error."""
+    monkeypatch.setattr(schema, "_CONFLICT_TIMEOUT_S", 0.0)
+    await execute(FAILING_COMMAND.format(command="CREATE INDEX", sqlstate=sqlstate, times=1))
+    with pytest.raises(UnavailableError, match=f"in 0001_initial, at `CREATE INDEX .*`: {reason}.*injected") as caught:
+        await migrate(empty_db)
+    assert caught.type is error_type
+
+    assert "has not finished" in (await diagnose(empty_db)).findings[0].summary
+    async with open_store(empty_db) as store:
+        await assert_unavailable(store, "read its error")
+        assert await migrate(empty_db) == MIGRATIONS
+        assert await store.ping()
