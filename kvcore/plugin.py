@@ -116,6 +116,7 @@ from kvcore.system.backoff import exponential_delays
 from kvcore.system.certificates import load_tls_context
 from kvcore.system.reloading import ReloadedFile, ReloadedFiles
 from kvcore.system.secret import Secret
+from kvcore.system.urls import parse_url_query
 from kvcore.wire.decoding import convert, json_decoder, msgpack_decoder
 from kvcore.wire.idempotency import RESULT_TTL_S
 from kvcore.wire.validation.strict_json import check_json
@@ -255,6 +256,7 @@ __all__ = (
     "may_use_schema",
     "msgpack_decoder",
     "oldest_write_ms",
+    "parse_url_query",
     "print_message",
     "progress_bar",
     "read_oldest_version",

@@ -44,7 +44,7 @@ class Connector:
             "socket_connect_timeout": self.timeout_s,  # also limits how long closing takes
         }
         if not to_sentinels:
-            self._options["db"] = settings.database or (url.database if url else 0)
+            self._options["db"] = settings.database or (url and url.database) or 0
         if settings.tls or (url and url.tls):
             tls = ReloadedFiles(filter(None, _tls_files(settings)), partial(_tls_context, settings))
             self._options |= {"connection_class": _TlsConnection, "tls": tls}
@@ -72,10 +72,7 @@ class _Credentials(CredentialProvider):
             return settings.sentinel_username, settings.sentinel_password
         if (url := settings.parsed_url) is None:
             return settings.username, settings.password
-        password = url.password or settings.password
-        if password is None and url.username:  # as in redis-cli, "text" in redis://text@host is the password
-            return settings.username, Secret(url.username)
-        return url.username or settings.username, password
+        return url.username or settings.username, url.password or settings.password
 
     async def get_credentials_async(self) -> Any:
         """Return the arguments of AUTH. If there are none, redis-py does not send that command."""

@@ -4,28 +4,39 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, NamedTuple
-from urllib.parse import urlsplit
+from typing import Annotated, Final, NamedTuple
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Secret, SettingsError
+from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Secret, SettingsError, parse_url_query
 
 __all__ = ("Address", "RedisSettings", "RedisUrl")
 
 _SENTINEL: Final = re.compile(r"(?P<host>\[[^][/?#@\s]+\]|[^][:/?#@\s]+)(:(?P<port>[0-9]{1,5}))?")
-_URL_OPTIONS: Final = (
-    "db",
-    "username",
-    "password",
-    "ssl",
-    "ssl_check_hostname",
-    "ssl_ca_certs",
-    "ssl_certfile",
-    "ssl_keyfile",
-    "ssl_cert_reqs",
-)
+_TRUE: Final = ("true", "yes", "1")
+_FALSE: Final = ("false", "no", "0")
+_UNVERIFIED: Final = ("none", "cert_none")
+_URL_PARAMETERS: Final = {
+    # The names are those of redis-py. For a TLS client, "optional" means the same as "required".
+    "db": None,
+    "username": None,
+    "password": None,
+    "protocol": ("2",),
+    "ssl": _TRUE + _FALSE,
+    "ssl_check_hostname": _TRUE + _FALSE,
+    "ssl_ca_certs": None,
+    "ssl_certfile": None,
+    "ssl_keyfile": None,
+    "ssl_cert_reqs": ("required", "cert_required", "optional", "cert_optional", *_UNVERIFIED),
+}
+_URL_REMEDIES: Final = {
+    "max_connections": "set cache.redis.max_connections instead",
+    "socket_connect_timeout": "set cache.redis.connect_timeout_s instead",
+    "socket_timeout": "set cache.deadline_s instead",
+    "timeout": "set cache.deadline_s instead",
+}
 
 
 class Address(NamedTuple):
@@ -45,7 +56,7 @@ class RedisUrl(NamedTuple):
 
     tls: bool
     address: Address
-    database: int
+    database: int | None
     username: str | None
     password: Secret | None
     ca_file: str | None
@@ -124,8 +135,10 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         url = self.parsed_url
         if url is not None and self.sentinels:
             raise SettingsError("set either cache.redis.url or cache.redis.sentinels, not both")
-        if url is not None and url.database and self.database:
+        if url is not None and url.database is not None and self.database:
             raise SettingsError("set the database either in cache.redis.url or in cache.redis.database, not in both")
+        if url is not None and url.username and not (url.password or self.password):
+            raise SettingsError("cache.redis.url has a username, but no password: add it, or set cache.redis.password")
         if (self.tls_key_file is None) != (self.tls_cert_file is None):
             raise SettingsError("set both cache.redis.tls_cert_file and cache.redis.tls_key_file, or neither")
 
@@ -135,11 +148,11 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         if self.url is None:
             return None
         try:
-            return _parse_url(self.url.reveal().strip())
+            return _parse_url(self.url.reveal().strip(), self)
         except ValueError:
             raise SettingsError(
                 "cache.redis.url must have the form redis://user:password@host:port/database, rediss://... for TLS, or"
-                f" unix:///path. Percent-encode special characters. The options are {', '.join(_URL_OPTIONS)}"
+                " unix:///path. Percent-encode special characters"
             ) from None
 
     @property
@@ -148,36 +161,65 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         return [_parse_sentinel(text) for text in self.sentinels]
 
 
-def _parse_url(text: str) -> RedisUrl:
-    # Every process loads this module, but only those that use Redis should import the driver.
-    from redis.asyncio.connection import URL_QUERY_ARGUMENT_PARSERS, parse_url, to_bool  # noqa: PLC0415 - see above
-
-    text = re.sub("^valkey", "redis", text)
+def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
+    """Split a URL. Raises `ValueError` if it is malformed, and `SettingsError` if a part would have no effect."""
     parts = urlsplit(text)
-    options: dict[str, Any] = dict(parse_url(text))
-    # Check strictly, because the driver ignores what it cannot use. With an unescaped character in a password, a part
-    # of that password could otherwise become the address, and appear in messages.
     if parts.scheme == "unix":
-        address = Address(options.pop("path", ""), 0)
+        address, database = Address(unquote(parts.path), 0), ""
         is_valid = address.host.startswith("/") and not parts.netloc.rpartition("@")[2]
     else:
-        address = Address(options.pop("host", ""), int(options.pop("port", 6379)))
-        is_valid = bool(re.fullmatch(r"[\w.:%-]+", address.host) and re.fullmatch("/?[0-9]*", parts.path))
-    unknown = options.keys() - {"connection_class", *_URL_OPTIONS, *URL_QUERY_ARGUMENT_PARSERS}
-    if not is_valid or unknown or parts.port == 0 or "@" in parts.query + parts.fragment:
+        address, database = Address(unquote(parts.hostname or ""), parts.port or 6379), parts.path.removeprefix("/")
+        is_valid = bool(re.fullmatch("(redis|valkey)s?", parts.scheme) and re.fullmatch(r"[\w.:%-]+", address.host))
+    # Check strictly. With an unescaped character in a password, a part of that password could otherwise become the
+    # address, and appear in messages.
+    if not is_valid or parts.port == 0 or "@" in parts.query or parts.fragment:
         raise ValueError
-    return RedisUrl(
-        tls=parts.scheme == "rediss" or bool(to_bool(options.get("ssl"))),
+
+    options = parse_url_query("cache.redis.url", parts.query, _URL_PARAMETERS, _URL_REMEDIES)
+    username, password = unquote(parts.username or ""), unquote(parts.password or "")
+    if not (password or "password" in options or settings.password):
+        username, password = "", username  # as in redis-cli, "text" in redis://text@host is the password
+
+    for name, value in {"db": database, "username": username, "password": password}.items():
+        if value and options.setdefault(name, value) != value:
+            raise SettingsError(f"cache.redis.url has two values for {name}: keep only one")
+    if not options.get("db", "0").isdecimal():
+        raise ValueError
+
+    url = RedisUrl(
+        tls=parts.scheme in ("rediss", "valkeys") or options.get("ssl") in _TRUE,
         address=address,
-        database=options.get("db", 0),
+        database=int(options["db"]) if "db" in options else None,
         username=options.get("username"),
         password=Secret(options["password"]) if "password" in options else None,
         ca_file=options.get("ssl_ca_certs"),
         cert_file=options.get("ssl_certfile"),
         key_file=options.get("ssl_keyfile"),
-        verify=options.get("ssl_cert_reqs") not in ("none", "CERT_NONE"),
-        check_hostname=options.get("ssl_check_hostname", True),
+        verify=options.get("ssl_cert_reqs") not in _UNVERIFIED,
+        check_hostname=options.get("ssl_check_hostname") not in _FALSE,
     )
+    _check_tls_options(url, options, uses_tls=url.tls or settings.tls)
+    return url
+
+
+def _check_tls_options(url: RedisUrl, options: dict[str, str], *, uses_tls: bool) -> None:
+    """Refuse options for TLS that would have no effect."""
+    if uses_tls and not url.address.port:
+        raise SettingsError("cache.redis.url is a Unix socket, which has no TLS: remove ssl and cache.redis.tls")
+    if uses_tls and options.get("ssl") in _FALSE:
+        raise SettingsError(
+            "cache.redis.url turns ssl off, but its scheme or cache.redis.tls turns it on: keep only one"
+        )
+
+    names = ", ".join(name for name in options if name.startswith("ssl_"))
+    if names and not uses_tls:
+        raise SettingsError(f"cache.redis.url has {names}, but does not use TLS: begin it with rediss://")
+
+    asks_to_verify = url.ca_file or options.get("ssl_check_hostname") in _TRUE
+    if asks_to_verify and not url.verify:
+        raise SettingsError(
+            "cache.redis.url has ssl_cert_reqs=none, so ssl_ca_certs and ssl_check_hostname have no effect: remove it"
+        )
 
 
 def _parse_sentinel(text: str) -> Address:

@@ -114,6 +114,7 @@ async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | Non
             port=int(port),
             login=settings.username,
             password=settings.password.reveal() if settings.password else "guest",
+            auth=settings.auth_mechanism,
             virtualhost=settings.virtual_host,
             ssl=settings.tls,
             ssl_context=tls,

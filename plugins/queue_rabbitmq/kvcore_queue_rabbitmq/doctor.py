@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 from aio_pika.abc import AbstractQueue
-from aio_pika.exceptions import ChannelNotFoundEntity, DeliveryError, ProbableAuthenticationError
+from aio_pika.exceptions import AuthenticationError, ChannelNotFoundEntity, DeliveryError, ProbableAuthenticationError
 from aiormq.exceptions import ChannelAccessRefused
 
 from kvcore.plugin import Diagnosis, Finding, OverloadedError, SettingsError, UnavailableError
@@ -48,7 +48,7 @@ async def diagnose(settings: RabbitSettings) -> Diagnosis:
             except UnavailableError as error:
                 subject, remedy = connection.server, "see the server's log, then check again"
                 if isinstance(error.__cause__, ChannelAccessRefused):
-                    subject, remedy = f"user {settings.username}", _permissions_remedy(settings)
+                    subject, remedy = f"user {_username(settings)}", _permissions_remedy(settings)
                 findings.append(_error(subject, "the check failed", error, remedy))
     return Diagnosis(findings=findings)
 
@@ -62,15 +62,22 @@ async def _check_host(
             connection = await stack.enter_async_context(connect(settings, host, tls))
     except (TimeoutError, UnavailableError) as error:
         evidence = str(error) or f"no reply within {settings.connect_timeout_s:g} s"
-        return _error(subject, "cannot connect", evidence, _remedy(error, uses_tls=tls is not None)), None
+        return _error(subject, "cannot connect", evidence, _remedy(error, settings)), None
     if tuple(int(number) for number in re.findall(r"\d+", connection.server)[:2]) < (3, 10):
         return _error(subject, "it is too old", connection.server, "upgrade to RabbitMQ 3.10 or later"), connection
     return Finding(level="ok", subject=subject, summary=f"connected to {connection.server}"), connection
 
 
-def _remedy(error: Exception, *, uses_tls: bool) -> str:
+def _remedy(error: Exception, settings: RabbitSettings) -> str:
     """Return what to do if a host does not accept a connection."""
     cause = error.__cause__
+    if isinstance(cause, AuthenticationError):
+        return (
+            "change queue.rabbitmq.auth_mechanism, or add it to `auth_mechanisms` in rabbitmq.conf. "
+            "EXTERNAL also needs `rabbitmq-plugins enable rabbitmq_auth_mechanism_ssl`"
+        )
+    if isinstance(cause, ProbableAuthenticationError) and settings.auth_mechanism == "external":
+        return "add a user with the name in the client certificate, and check `ssl_cert_login_from` in rabbitmq.conf"
     if isinstance(cause, ProbableAuthenticationError):
         return "correct the URL or queue.rabbitmq.username and queue.rabbitmq.password. `guest` can only connect from the same machine"
     if NO_ACCESS in str(cause):
@@ -81,7 +88,7 @@ def _remedy(error: Exception, *, uses_tls: bool) -> str:
         )
     # In TLS 1.3 the server checks the client certificate after the handshake, and may only close the connection.
     tls_errors = (ssl.SSLError, ConnectionResetError, BrokenPipeError, EOFError)
-    if uses_tls and (isinstance(cause, tls_errors) or isinstance(cause and cause.__cause__, tls_errors)):
+    if settings.tls and (isinstance(cause, tls_errors) or isinstance(cause and cause.__cause__, tls_errors)):
         return (
             "queue.rabbitmq.tls_ca_file must contain the authority of the server's certificate, and queue.rabbitmq.hosts the name in "
             "the certificate and the TLS port. The server may also require queue.rabbitmq.tls_cert_file: see its log"
@@ -137,9 +144,14 @@ async def _declare(connection: RabbitConnection, name: str, arguments: Arguments
             return await channel.declare_queue(name, durable=True, passive=passive, arguments=dict(arguments or {}))
 
 
+def _username(settings: RabbitSettings) -> str:
+    """Return the name of the user, or a placeholder if the server derives the name from the client certificate."""
+    return "USER_OF_THE_CERTIFICATE" if settings.auth_mechanism == "external" else settings.username
+
+
 def _permissions_remedy(settings: RabbitSettings) -> str:
     pattern = f"^{re.escape(settings.prefix)}[.]"
-    arguments = [settings.virtual_host, settings.username, pattern, f"{pattern}|^amq[.]default$", pattern]
+    arguments = [settings.virtual_host, _username(settings), pattern, f"{pattern}|^amq[.]default$", pattern]
     return f"run `rabbitmqctl set_permissions -p {shlex.join(arguments)}`, which replaces the user's permissions"
 
 

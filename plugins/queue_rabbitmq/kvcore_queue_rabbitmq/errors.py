@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from aio_pika.exceptions import CONNECTION_EXCEPTIONS, ProbableAuthenticationError
+from aio_pika.exceptions import CONNECTION_EXCEPTIONS, AuthenticationError, ProbableAuthenticationError
 from aiormq.exceptions import ChannelAccessRefused, ChannelPreconditionFailed
 
 from kvcore.plugin import FailureOutcome, UnavailableError
@@ -29,10 +29,12 @@ def translate_errors(outcome: FailureOutcome) -> Iterator[None]:
                 "the server refused the connection, and its log says why: a connection limit is reached,"
                 " the virtual host does not exist, or the user has no access to it"
             )
+        elif isinstance(error, AuthenticationError):
+            detail = f"the server does not offer queue.rabbitmq.auth_mechanism, but only {error.args[0]}"
         raise UnavailableError(f"RabbitMQ: {detail}", outcome=outcome) from error
 
 
 def is_refusal(error: Exception) -> bool:
     """Return True if the server works, but refuses the login, a permission, or the arguments of a queue."""
-    refusals = (ProbableAuthenticationError, ChannelAccessRefused, ChannelPreconditionFailed)
+    refusals = (AuthenticationError, ProbableAuthenticationError, ChannelAccessRefused, ChannelPreconditionFailed)
     return isinstance(error.__cause__, refusals) or NO_ACCESS in str(error.__cause__)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 from urllib.parse import unquote
 
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Channel, Secret, SettingsError
+from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Channel, Secret, SettingsError, parse_url_query
 
 __all__ = ("Arguments", "RabbitSettings")
 
@@ -18,6 +18,22 @@ Seconds = Annotated[float, Meta(ge=0.05, le=600)]
 
 _HOST: Final = re.compile(r"([^:/@\s]+|\[?[0-9A-Fa-f:.]+\]?):[0-9]{1,5}")
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
+_MECHANISMS: Final = ("plain", "external")
+_URL_PARAMETERS: Final = {
+    # The names are those of https://www.rabbitmq.com/docs/uri-query-parameters, and `auth` and `cafile` of aio-pika.
+    "auth_mechanism": _MECHANISMS,
+    "auth": _MECHANISMS,
+    "cacertfile": None,
+    "cafile": None,
+    "certfile": None,
+    "keyfile": None,
+    "verify": ("verify_peer",),
+}
+_URL_REMEDIES: Final = {
+    "heartbeat": "remove it. kvcore checks its connections as often as queue.rabbitmq.heartbeat_s says",
+    "connection_timeout": "set queue.rabbitmq.connect_timeout_s instead",
+    "no_verify_ssl": "kvcore always verifies the server, so give the server's authority as cacertfile",
+}
 _DELIVERY_LIMIT: Final = 1000
 """How often a write is delivered before it becomes a dead letter.
 
@@ -44,6 +60,10 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     virtual_host: Annotated[str, MUST_AGREE, Meta(description="Virtual host. It must exist.")] = "/"
     username: Annotated[str, Meta(min_length=1, description="User name.")] = "guest"
     password: Annotated[Secret | None, Meta(description="Password. Default: `guest`.")] = None
+    auth_mechanism: Annotated[
+        Literal["plain", "external"],
+        Meta(description="How to log in: `plain` with the user name and password, `external` with `tls_cert_file`."),
+    ] = "plain"
     tls: Annotated[bool, Meta(description="Connect with TLS and verify the server's certificate.")] = False
     tls_ca_file: Annotated[str, Meta(description="PEM file with trusted authorities. Empty: those of the system.")] = ""
     tls_cert_file: Annotated[
@@ -77,7 +97,13 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             raise SettingsError(
                 "every item of queue.rabbitmq.hosts must have the form host:port; a URL belongs in queue.rabbitmq.url"
             )
-        self.expanded()
+
+        settings = self.expanded()
+        if settings.auth_mechanism == "external" and not (settings.tls and settings.tls_cert_file):
+            raise SettingsError(
+                "the auth_mechanism external needs TLS and a client certificate: set queue.rabbitmq.tls and"
+                " queue.rabbitmq.tls_cert_file, or use amqps:// and certfile in queue.rabbitmq.url"
+            )
 
     def expanded(self) -> RabbitSettings:
         """Return a copy of these settings in which `url` is split into `hosts`, `username` and so on."""
@@ -89,16 +115,23 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             url = URL(self.url.reveal().strip(), encoded=True)
             # An "@" after the host means that the password has an unescaped character, so that a part of the password
             # was parsed as the host. Refuse that, because messages show the host.
-            is_valid = (
-                url.scheme in _PORTS and url.host and url.port != 0 and "@" not in url.raw_path_qs + url.raw_fragment
-            )
+            is_valid = url.scheme in _PORTS and url.host and url.port != 0 and "@" not in url.raw_path_qs
         except ValueError:
             url, is_valid = URL(), False
-        if not is_valid:
+        if not is_valid or url.raw_fragment:
             raise SettingsError(
                 "queue.rabbitmq.url must have the form amqp://user:password@host:port/vhost, or amqps://... for TLS."
                 " Percent-encode special characters"
             )
+
+        uses_tls = self.tls or url.scheme == "amqps"
+        options = _parse_query(url.raw_query_string, uses_tls=uses_tls)
+        auth_mechanism = options.get("auth_mechanism", self.auth_mechanism)
+        if auth_mechanism == "external" and (url.user or url.password):
+            raise SettingsError(
+                "queue.rabbitmq.url has a user or password, which the auth_mechanism external does not send: remove both"
+            )
+
         return msgspec.structs.replace(
             self,
             url=None,
@@ -106,10 +139,11 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             virtual_host=unquote(url.raw_path[1:]) or self.virtual_host,
             username=url.user or self.username,
             password=Secret(url.password) if url.password else self.password,
-            tls=self.tls or url.scheme == "amqps",
-            tls_ca_file=url.query.get("cacertfile") or url.query.get("cafile") or self.tls_ca_file,
-            tls_cert_file=url.query.get("certfile", self.tls_cert_file),
-            tls_key_file=url.query.get("keyfile", self.tls_key_file),
+            auth_mechanism=auth_mechanism,
+            tls=uses_tls,
+            tls_ca_file=options.get("cacertfile", self.tls_ca_file),
+            tls_cert_file=options.get("certfile", self.tls_cert_file),
+            tls_key_file=options.get("keyfile", self.tls_key_file),
         )
 
     @property
@@ -151,3 +185,18 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             self.queue("refreshes"): bounded | {"x-delivery-limit": _NO_LIMIT},
             self.queue("writes"): bounded | guarded | {"x-delivery-limit": _DELIVERY_LIMIT},
         }
+
+
+def _parse_query(query: str, *, uses_tls: bool) -> dict[str, str]:
+    """Return the parameters of a URL by RabbitMQ's names. Raises `SettingsError` if any would have no effect."""
+    options = parse_url_query("queue.rabbitmq.url", query, _URL_PARAMETERS, _URL_REMEDIES)
+    tls_names = ", ".join(name for name in options if name not in ("auth", "auth_mechanism"))
+    if tls_names and not uses_tls:
+        raise SettingsError(f"queue.rabbitmq.url has {tls_names}, but does not use TLS: begin it with amqps://")
+
+    for alias, name in (("auth", "auth_mechanism"), ("cafile", "cacertfile")):
+        if alias in options and name in options:
+            raise SettingsError(f"queue.rabbitmq.url has both {alias} and {name}: keep only one")
+        if alias in options:
+            options[name] = options.pop(alias)
+    return options

@@ -25,22 +25,13 @@ from kvcore.plugin import MAX_KEY_BYTES, Limits, StoreIdentity
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, unavailable
 from kvcore_store_cockroach.long_keys import with_index_keys
 from kvcore_store_cockroach.settings import PgwireSettings
-from kvcore_store_cockroach.sql import ADAPTERS, statement
+from kvcore_store_cockroach.sql import ADAPTERS, COCKROACH_VARIABLES, statement
 from kvcore_store_cockroach.target import ServerAddress, Target
 
 __all__ = ("INITIAL_LIMITS", "Connection", "Server", "connect", "connect_to_any", "connect_to_primaries", "time_limit")
 
 _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
 """The first statements of a script on PostgreSQL, which runs all statements of one message as one transaction."""
-_COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
-    # https://www.cockroachlabs.com/docs/stable/session-variables
-    "statement_timeout = '30s'",
-    # Unlike in PostgreSQL, a plain read waits for a writer of its row. After this time the statement fails and is sent
-    # again. Without the limit, the pool would take the silence for a failed server and replace all its connections.
-    "lock_timeout = '250ms'",
-    "default_transaction_isolation = 'serializable'",  # prefix fences and the purge rely on this level
-    "default_transaction_use_follower_reads = off",  # follower reads return data that is seconds old
-)
 _PARAMETER: Final = re.compile(r"%\((\w+)\)b(::[\w\[\]]+)")
 _FULL_RETRY_DELAY_S: Final = 0.25
 _FREE_CONNECTION_TIMEOUT_S: Final = 15.0
@@ -358,7 +349,8 @@ async def connect(settings: PgwireSettings, address: ServerAddress | str, check:
             exist, or is not in UTF-8; or `check` has raised this error.
     """
     address = ServerAddress(address) if isinstance(address, str) else address
-    parameters = Target.from_settings(settings).parameters_for(*address)
+    target = Target.from_settings(settings)
+    parameters = target.parameters_for(*address)
     try:
         async with time_limit(settings):
             connection = await Connection.connect(autocommit=True, context=ADAPTERS, **parameters)
@@ -369,7 +361,7 @@ async def connect(settings: PgwireSettings, address: ServerAddress | str, check:
     connection.add_notice_handler(partial(_on_notice, weakref.proxy(connection)))
     try:
         async with time_limit(settings):
-            await _prepare(connection, settings.schema)
+            await _prepare(connection, target)
         if check is not None:
             await check(connection)
     except BaseException:  # close it after a cancellation too; the error is raised again
@@ -399,7 +391,7 @@ async def time_limit(settings: PgwireSettings) -> AsyncIterator[None]:
         raise psycopg.errors.ConnectionTimeout(message) from error
 
 
-async def _prepare(connection: Connection, schema: str | None) -> None:
+async def _prepare(connection: Connection, target: Target) -> None:
     """Check the server and its database, find the schema, and set the variables of the session."""
     query = statement("server_info")
     if not connection.info.parameter_status("crdb_version"):
@@ -413,25 +405,27 @@ async def _prepare(connection: Connection, schema: str | None) -> None:
     if encoding not in ("UTF8", "UTF-8"):
         raise psycopg.NotSupportedError(f'database "{database}" has the encoding {encoding}, not UTF8')
     connection.server = Server.parse(version)
-    if not (schema or path) and "search_path" in connection.info.options:
+    if not (target.schema or path) and "search_path" in connection.info.options:
         raise psycopg.errors.InvalidSchemaName("no schema of the URL's search_path exists: create it, or set `schema`")
     # Use the configured schema, or else the first schema in the search path that has kvcore's tables, or else the first
     # schema in the path. The session then searches only that schema, so it never uses a table with the same name in
     # another schema.
-    connection.schema = schema or next(
+    connection.schema = target.schema or next(
         (name for name in path if name in migrated_schemas), path[0] if path else "public"
     )
     if connection.server.kind == "CockroachDB":
+        if target.has_pooler:
+            raise psycopg.OperationalError("kvcore does not support pgbouncer=true on CockroachDB: connect directly")
         await _prepare_cockroachdb(connection)
     else:
         # A pooler invents the process id that it reports at the login, so that id differs from the server's.
-        connection.is_behind_pooler = pid != connection.info.backend_pid
+        connection.is_behind_pooler = target.has_pooler or pid != connection.info.backend_pid
         await _prepare_postgresql(connection)
 
 
 async def _prepare_cockroachdb(connection: Connection) -> None:
     await connection.execute(SQL("SET search_path = {}").format(Identifier(connection.schema)))
-    for assignment in _COCKROACH_VARIABLES:
+    for assignment in COCKROACH_VARIABLES:
         await connection.execute(f"SET {assignment}")
     if connection.server.version >= (24, 2):  # a generic plan may lose the limit of a scan
         await connection.execute("SET plan_cache_mode = force_custom_plan")

@@ -133,7 +133,7 @@ class _Doctor:
             "user": Identifier(target.parameters["user"]).as_string(),
             "database": Identifier(target.parameters["dbname"]).as_string(),
         }
-        self._set_table_placeholders(settings.schema or "public", Server("PostgreSQL", ()))
+        self._set_table_placeholders(target.schema or "public", Server("PostgreSQL", ()))
 
     async def run(self) -> Diagnosis:
         addresses = await self._target.resolve()

@@ -31,6 +31,7 @@ from kvcore_store_cockroach import sql
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_primaries
 from kvcore_store_cockroach.errors import MIGRATE_REMEDY, Retry, classify_error, format_error
 from kvcore_store_cockroach.settings import PgwireSettings
+from kvcore_store_cockroach.target import Target
 
 __all__ = ("check", "check_privileges", "migrate", "migrations", "tables")
 
@@ -258,7 +259,7 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
     for table, columns in existing_tables.items():
         if "kvcore_migrations" not in existing_tables or not columns >= _COLUMNS[table]:
             raise psycopg.errors.DuplicateTable(f'relation "{table}" already exists in the schema {connection.schema}')
-    if not existing_tables and not settings.schema:
+    if not existing_tables and not Target.from_settings(settings).schema:
         # The user's search path may have changed since the tables were created. New, empty tables in another schema
         # would then make it look as if all keys were gone.
         others = [name for (name,) in await connection.run("own_schemas") if name != connection.schema]

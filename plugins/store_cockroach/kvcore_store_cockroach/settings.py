@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
 from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Secret
 
-__all__ = ("CockroachSettings", "PgwireSettings", "PostgresSettings")
+__all__ = ("SCHEMA_PATTERN", "CockroachSettings", "PgwireSettings", "PostgresSettings")
 
 Host = Annotated[str, Meta(pattern=r"^(/[^,@]*|(\[[0-9A-Fa-f:.]+\]|[^\s:,@\[\]]+)(:[0-9]{1,5})?)$")]
 Hosts = Annotated[
@@ -18,7 +18,8 @@ Hosts = Annotated[
 ]
 # Refuse a URL or password given as a name by mistake, because the server repeats names in its error messages.
 Name = Annotated[str, Meta(pattern=r"^(?!.*(://|password=)).")]
-Schema = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,63}$")]
+SCHEMA_PATTERN: Final = r"^[A-Za-z0-9_-]{1,63}$"
+Schema = Annotated[str, Meta(pattern=SCHEMA_PATTERN)]
 
 
 class PgwireSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -15,15 +15,16 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
+from psycopg.pq import Conninfo
 
-from kvcore.plugin import SettingsError
-from kvcore_store_cockroach.settings import CockroachSettings, PgwireSettings, PostgresSettings
+from kvcore.plugin import SettingsError, parse_url_query
+from kvcore_store_cockroach.settings import SCHEMA_PATTERN, CockroachSettings, PgwireSettings, PostgresSettings
+from kvcore_store_cockroach.sql import session_variables
 
 __all__ = ("ServerAddress", "Target")
 
 _PORTS: Final = {scheme: kind.port for kind in (CockroachSettings, PostgresSettings) for scheme in kind.schemes}
 _DEFAULTS: Final = {
-    "application_name": "kvcore",
     "gssencmode": "disable",
     # Notice within ten seconds that a server has vanished without closing the connection.
     "keepalives_idle": 5,
@@ -31,11 +32,26 @@ _DEFAULTS: Final = {
     "keepalives_count": 3,
     "tcp_user_timeout": 10_000,
 }
-# The URL cannot override these. libpq need not look for a primary, because `connect` recognises standbys itself.
+# libpq need not look for a primary, because `connect` recognises standbys itself.
 _REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "any"}
 _SOCKET_FOLDERS: Final = ("/var/run/postgresql", "/tmp")  # noqa: S108 - the defaults of PostgreSQL
-_HINTS: Final = re.compile(r"(?<=[?&])(?:(?:pgbouncer|supa)=[^&]*|schema=public)(?:&|$)")
-"""URL parameters that hosting providers add for other clients. They are removed, because libpq would refuse them."""
+_URL_PARAMETERS: Final[dict[str, tuple[str, ...] | None]] = {
+    **{option.keyword.decode(): None for option in Conninfo.parse(b"") if option.keyword != b"service"},
+    "ssl": ("true",),  # libpq reads this as sslmode=require
+    # kvcore always behaves as these values say.
+    "client_encoding": ("utf8", "utf-8"),
+    "target_session_attrs": ("any", "primary", "read-write"),
+    "load_balance_hosts": ("random",),
+    # Hosting providers add these for Prisma. libpq does not know them, so kvcore applies them itself.
+    "pgbouncer": ("true",),
+    "schema": None,
+}
+_URL_REMEDIES: Final = {
+    "service": "give the host, user and database instead",
+    "supa": "remove it, because it is only a label of the hosting provider",
+}
+_OPTION_NAME: Final = re.compile(r"(?:^|\s)(?:-c\s*|--)([\w.-]+)=")
+"""Finds the variables in the parameter `options`, such as "-c work_mem=8MB --search-path=app"."""
 
 
 class ServerAddress(NamedTuple):
@@ -57,13 +73,16 @@ class Target(msgspec.Struct, frozen=True):
     hosts: tuple[str, ...]
     timeout_s: float
     parameters: dict[str, Any]
+    schema: str | None
+    has_pooler: bool
+    """True if the URL says that it leads to a pooler. Otherwise each connection finds that out."""
 
     @classmethod
     def from_settings(cls, settings: PgwireSettings) -> Target:
         """Build the target from the settings. Parameters in the URL take precedence over the separate settings.
 
         Raises:
-            SettingsError: The URL is not valid.
+            SettingsError: The URL is not valid, or has a parameter that would have no effect.
         """
         parameters: dict[str, Any] = {
             **_DEFAULTS,
@@ -77,14 +96,21 @@ class Target(msgspec.Struct, frozen=True):
             "sslkey": settings.tls_key_file,
         }
         try:
-            hosts, url_parameters = _parse(settings.url.reveal()) if settings.url else ((), {})
-            timeout_s = max(int(url_parameters.pop("connect_timeout", 0)), 0) or settings.connect_timeout_s
+            hosts, url_parameters = _parse(settings.url.reveal(), settings) if settings.url else ((), {})
         except (psycopg.Error, ValueError):  # their messages may quote the URL with its password
             raise SettingsError(
                 f"store.{settings.backend}.url is not valid: it needs the scheme {settings.schemes[0]}, only parameters "
                 "of libpq such as sslmode, and percent-encoding for special characters in the password"
             ) from None
+
+        timeout_s = float(url_parameters.pop("connect_timeout", settings.connect_timeout_s))
+        schema = url_parameters.pop("schema", settings.schema)
+        has_pooler = bool(url_parameters.pop("pgbouncer", ""))
+        parameters["application_name"] = url_parameters.get("fallback_application_name", "kvcore")
         parameters |= url_parameters | _REQUIRED
+        _check_tls(settings, url_parameters, parameters)
+        _check_options(settings, url_parameters.get("options", ""), schema)
+
         has_roots = parameters["sslrootcert"] or os.access(
             Path(os.environ.get("HOME", "/"), ".postgresql/root.crt"), os.R_OK
         )
@@ -96,7 +122,7 @@ class Target(msgspec.Struct, frozen=True):
             # As in libpq, a URL without a host means the local Unix socket. Look for its folder here, because the libpq
             # that is bundled with the driver does not know where this system has it.
             hosts = (os.environ.get("PGHOST") or next(filter(os.path.isdir, _SOCKET_FOLDERS), "localhost"),)
-        return cls(hosts or settings.hosts, timeout_s, parameters)
+        return cls(hosts or settings.hosts, timeout_s, parameters, schema, has_pooler)
 
     def parameters_for(self, host: str, ip: str = "") -> dict[str, Any]:
         """Return the parameters for one server, given as `host` or `host:port`."""
@@ -130,16 +156,19 @@ def _is_ip_address(name: str) -> bool:
     return True
 
 
-def _parse(url: str) -> tuple[tuple[str, ...], dict[str, Any]]:
+def _parse(url: str, settings: PgwireSettings) -> tuple[tuple[str, ...], dict[str, Any]]:
     """Return the servers of a URL, and its other parameters."""
     scheme, _, rest = url.strip().partition("://")
     default_port = _PORTS.get(scheme.lower())
     # With an unescaped @ or /, a part of the password would count as a host or database, and appear in messages.
     if default_port is None or re.match(r"([^/@]*@|[^?]*/)[^?]*@", rest):
         raise ValueError
-    url_parameters: dict[str, Any] = conninfo_to_dict("postgresql://" + _HINTS.sub("", rest))
-    if "service" in url_parameters:
-        raise SettingsError("a database URL cannot name a service: give the host, user and database")
+
+    url_parameters = _read_parameters(rest, settings)
+    has_only_port = "port" in url_parameters and not url_parameters.keys() & {"host", "hostaddr"}
+    if has_only_port and settings.hosts != type(settings)().hosts:
+        raise _refusal(settings, f"has a port, but no host: give the ports in store.{settings.backend}.hosts")
+
     names = url_parameters.pop("host", url_parameters.get("hostaddr", "")).split(",")
     ports = [int(port or default_port) for port in url_parameters.get("port", "").split(",")]
     url_parameters["port"] = ports[0]
@@ -147,3 +176,53 @@ def _parse(url: str) -> tuple[tuple[str, ...], dict[str, Any]]:
     return tuple(
         f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name, port in pairs if name
     ), url_parameters
+
+
+def _read_parameters(url_without_scheme: str, settings: PgwireSettings) -> dict[str, Any]:
+    """Return all parts of a URL by the names of libpq, and `schema` and `pgbouncer` if the URL has them."""
+    # For libpq, a question mark in the user or the password does not begin the query.
+    query = re.sub("^[^/@]*@", "", url_without_scheme).partition("?")[2]
+    given = parse_url_query(f"store.{settings.backend}.url", query, _URL_PARAMETERS, _URL_REMEDIES)
+    if not re.fullmatch("[1-9][0-9]*", given.get("connect_timeout", "1")):
+        raise _refusal(settings, "has an unsupported value for connect_timeout: use a whole number of seconds above 0")
+    if "schema" in given and not re.fullmatch(SCHEMA_PATTERN, given["schema"]):
+        raise _refusal(settings, "has an unsupported value for schema: use up to 63 letters, digits, _ and -")
+
+    parameters: dict[str, Any] = conninfo_to_dict("postgresql://" + url_without_scheme.removesuffix(query))
+    for item in filter(None, query.split("&")):
+        key = item.partition("=")[0]
+        # Let libpq decode its own parameters, because it does not read "+" as a space.
+        decoded = {key: given[key]} if key in ("schema", "pgbouncer") else conninfo_to_dict(f"postgresql:///?{item}")
+        for name, value in decoded.items():
+            if parameters.setdefault(name, value) != value:
+                raise _refusal(settings, f"has two values for {name}: keep only one")
+
+    if settings.schema and parameters.get("schema", settings.schema) != settings.schema:
+        raise _refusal(settings, f"has another schema than store.{settings.backend}.schema: keep only one")
+    return parameters
+
+
+def _check_tls(settings: PgwireSettings, url_parameters: dict[str, Any], parameters: dict[str, Any]) -> None:
+    """Refuse parameters for TLS that would have no effect. `parameters` includes the separate settings."""
+    names = ", ".join(name for name in url_parameters if name.startswith("ssl") and name != "sslmode")
+    if names and parameters["sslmode"] == "disable":
+        raise _refusal(settings, f"has {names}, but does not use TLS: set sslmode=verify-full")
+    if parameters["sslrootcert"] == "system" and url_parameters.get("sslmode", "verify-full") != "verify-full":
+        raise _refusal(settings, "has a weaker sslmode than sslrootcert=system allows: set sslmode=verify-full")
+
+
+def _check_options(settings: PgwireSettings, options: str, schema: str | None) -> None:
+    """Refuse variables in the parameter `options` that kvcore would overwrite after connecting."""
+    names = {name.lower().replace("-", "_") for name in _OPTION_NAME.findall(options)}
+    if not schema:
+        names.discard("search_path")  # it chooses the schema
+    if re.search(r"synchronous.commit=(on|remote_apply)\b", options):
+        names.discard("synchronous_commit")  # session.sql keeps these values
+
+    overwritten = ", ".join(sorted(names & (session_variables() | {"client_encoding"})))
+    if overwritten:
+        raise _refusal(settings, f"has options that kvcore sets itself: remove {overwritten}")
+
+
+def _refusal(settings: PgwireSettings, problem: str) -> SettingsError:
+    return SettingsError(f"store.{settings.backend}.url {problem}")

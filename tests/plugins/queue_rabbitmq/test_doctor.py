@@ -127,6 +127,9 @@ async def test_finds_queues_that_need_attention(settings: RabbitSettings) -> Non
 CONFIGURATION = """\
 default_user = {username}
 default_pass = {password}
+auth_mechanisms.1 = PLAIN
+auth_mechanisms.2 = EXTERNAL
+ssl_cert_login_from = common_name
 listeners.ssl.1 = {host}
 ssl_options.cacertfile = {folder}/ca.crt
 ssl_options.certfile = {folder}/server.crt
@@ -144,7 +147,9 @@ log.file = false
 
 
 class TlsNode(RabbitCluster):
-    """A node that requires a client certificate signed by `ca`."""
+    """A node that requires a client certificate signed by `ca`. The certificate `client` can also log in."""
+
+    username = "client"
 
     def __init__(self, certificates: Path) -> None:
         super().__init__()
@@ -153,6 +158,7 @@ class TlsNode(RabbitCluster):
         self.host = f"127.0.0.1:{free_port()}"
         user = {"username": self.username, "password": self.password}
         self._config.write_text(CONFIGURATION.format(host=self.host, folder=certificates, **user))
+        self._plugins.write_text("[rabbitmq_auth_mechanism_ssl].\n")
 
 
 @pytest.fixture(scope="module")
@@ -185,6 +191,21 @@ async def test_works_over_tls(tls_settings: RabbitSettings) -> None:
         async with connected_queue(settings) as queue:
             assert "RabbitMQ" in await queue.ping()
         assert await problems(settings, "host") == []
+
+
+@pytest.mark.servers
+async def test_logs_in_with_a_certificate(tls_settings: RabbitSettings, certificates: Path) -> None:
+    """No password is needed. If the certificate names no user, the doctor says so."""
+    files = f"cacertfile={certificates}/ca.crt&certfile={certificates}/client.crt&keyfile={certificates}/client.key"
+    by_url = RabbitSettings(url=Secret(f"amqps://{tls_settings.hosts[0]}?auth_mechanism=EXTERNAL&{files}"), replicas=1)
+    by_hosts = msgspec.structs.replace(tls_settings, auth_mechanism="external", password=None)
+    for settings in (by_url, by_hosts):
+        async with connected_queue(settings) as queue:
+            assert await accepts_write(queue)
+
+    unknown_user = with_files(by_hosts, {"tls_cert_file": "server.crt", "tls_key_file": "server.key"})
+    (finding,) = await problems(unknown_user, "host")
+    assert "ssl_cert_login_from" in finding.remedy
 
 
 @pytest.mark.servers

@@ -14,7 +14,7 @@ from kvcore_queue_rabbitmq import RabbitSettings
     [
         ("amqps://shop:a%40%2F%25+b@host/shop", ("host:5671", True, "shop", "shop", Secret("a@/%+b"))),
         ("amqp://host/", ("host:5672", False, "other", "guest", Secret("separate"))),
-        ("amqp://shop@[::1]:7/%2f?heartbeat=30", ("[::1]:7", False, "/", "shop", Secret("separate"))),
+        ("amqp://shop@[::1]:7/%2f?auth=PLAIN", ("[::1]:7", False, "/", "shop", Secret("separate"))),
     ],
 )
 def test_other_settings_fill_in_a_url(url: str, expected: tuple[object, ...]) -> None:

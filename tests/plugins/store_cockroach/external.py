@@ -29,7 +29,7 @@ class ExternalDatabase:
         options: dict[str, Any] = dict(self._target.parameters)
         self.hosts, self.user, self.password = self._target.hosts, options.pop("user"), options.pop("password")
         # Tests change the hosts, the login and the database, so those must not be in the URL.
-        rest = {name: value for name, value in options.items() if value and name != "dbname"}
+        rest = {name: value for name, value in options.items() if value and name not in ("dbname", "port")}
         self.options_url = Secret(f"postgres://?{urlencode(rest, quote_via=quote)}")
         self.kind = "cockroachdb" if "CockroachDB" in self.execute("SELECT version()") else "postgresql"
 

@@ -20,8 +20,8 @@ from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.calls import assert_unavailable, calls, postgresql_only, put, query
-from tests.support.fake_node import kvctl
 from tests.support.fixtures import required
+from tests.support.kvctl import kvctl
 
 Execute = Callable[[str], Awaitable[None]]
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import traceback
 
 import pytest
+from msgspec.structs import replace
 
 from kvcore.errors import SettingsError
 from kvcore.system.secret import Secret
 from kvcore_store_cockroach import CockroachSettings, PostgresSettings
+from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.target import Target
+from tests.plugins.store_cockroach.calls import local_only, postgresql_only
 
 
 @pytest.mark.parametrize(
@@ -64,9 +67,7 @@ async def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
     assert "hunter2" not in str([traceback.format_exception(caught.value), await diagnose(settings)])
 
 
-@pytest.mark.parametrize(
-    "query", ["", "?pgbouncer=true", "?connect_timeout=3&supa=base-pooler.x", "?schema=public&pgbouncer=true"]
-)
+@pytest.mark.parametrize("query", ["", "?pgbouncer=true", "?connect_timeout=3", "?schema=public&pgbouncer=true"])
 def test_a_url_without_a_host_and_with_hints_for_other_clients(query: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It means the local socket, and keeps the TLS settings of the environment."""
     monkeypatch.delenv("PGHOST", raising=False)
@@ -79,3 +80,14 @@ def test_a_url_without_a_host_and_with_hints_for_other_clients(query: str, monke
         "verify-full",
         "ca.pem",
     ]
+
+
+@postgresql_only
+@local_only
+async def test_parameters_take_effect_on_the_server(shared_db: CockroachSettings) -> None:
+    """This includes those that kvcore applies instead of libpq."""
+    query = "schema=shop&pgbouncer=true&fallback_application_name=a+b&options=-c%20work_mem%3D7MB"
+    settings = replace(shared_db, url=Secret(f"postgres:///?{query}&target_session_attrs=read-write"))
+    async with await connect(settings, settings.hosts[0]) as connection:
+        assert (connection.schema, connection.is_behind_pooler) == ("shop", True)
+        assert await connection.run_script("SHOW application_name; SHOW work_mem") == [[("a+b",)], [("7MB",)]]

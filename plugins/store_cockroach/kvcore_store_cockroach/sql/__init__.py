@@ -20,8 +20,26 @@ import psycopg
 from psycopg.adapt import AdaptersMap, Dumper
 from psycopg.pq import Format
 
-__all__ = ("ADAPTERS", "ByteaArray", "Int8Array", "TextArray", "is_write", "statement")
+__all__ = (
+    "ADAPTERS",
+    "COCKROACH_VARIABLES",
+    "ByteaArray",
+    "Int8Array",
+    "TextArray",
+    "is_write",
+    "session_variables",
+    "statement",
+)
 
+COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
+    # https://www.cockroachlabs.com/docs/stable/session-variables
+    "statement_timeout = '30s'",
+    # Unlike in PostgreSQL, a plain read waits for a writer of its row. After this time the statement fails and is sent
+    # again. Without the limit, the pool would take the silence for a failed server and replace all its connections.
+    "lock_timeout = '250ms'",
+    "default_transaction_isolation = 'serializable'",  # prefix fences and the purge rely on this level
+    "default_transaction_use_follower_reads = off",  # follower reads return data that is seconds old
+)
 _FOLDER: Final = resources.files(__package__)
 _MAX_HEX_BYTES: Final = 1024
 """Values up to this size are sent in hex, which the server parses faster. Larger values use the shorter base64."""
@@ -74,6 +92,13 @@ def statement(name: str, kind: str = "PostgreSQL") -> LiteralString:
 def is_write(name: str) -> bool:
     """Return True if the statement `<name>.sql` may change rows."""
     return re.search(r"\b(INSERT|UPDATE|DELETE)\b", statement(name)) is not None
+
+
+@cache
+def session_variables() -> frozenset[str]:
+    """Return the names of the variables that kvcore sets for its sessions, on either kind of server."""
+    on_postgresql = re.findall(r"^ +\('(\w+)',", statement("session"), re.MULTILINE)
+    return frozenset([*on_postgresql, *(assignment.split()[0] for assignment in COCKROACH_VARIABLES)])
 
 
 class TextArray(list[str | None]):
