@@ -8,6 +8,7 @@ import secrets
 import subprocess
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from kvcore.node.logs import hash_key
 from kvcore.node.runtime import open_node
 from kvcore.node.service import ReadResult
 from kvcore.registry import load_plugins
+from kvcore.testing.samples import make_key_of_size
 from kvcore.testing.waiting import eventually
 from kvcore_store_cockroach.store import PgwireStore
 from tests.support.fixtures import require_tool
@@ -153,6 +155,33 @@ def test_a_key_that_the_store_cannot_take_is_refused(proxy: httpx.Client) -> Non
     assert proxy.put("/kv?ack=stored", json={"data": {"key": "k" * max_key_bytes, "value": 1}}).status_code == 200
     too_long = proxy.put("/kv", json={"data": {"key": "k" * (max_key_bytes + 1), "value": 1}})
     assert too_long.json()["type"] == "/problems/key-too-long"
+
+
+@pytest.mark.slow
+def test_keys_of_64_kib_work_in_every_feature(topology: Topology, key: str) -> None:
+    """The keys differ only in their last byte, and take three times their size in a URL."""
+    prefix = f"history/{key}/"
+    stem = make_key_of_size(prefix, 65_535)
+    keys = [stem + tail for tail in "abcde"]
+    with Client(topology.proxy.url) as client:
+        cursor = client.changes(prefix).cursor
+        versions = [client.put(each, 1).version for each in keys]  # through the queue
+        assert sorted(change.key for change in islice(client.watch(prefix, after=cursor), 5)) == keys
+        assert sorted(change.key for change in islice(client.watch(stem, after="beginning"), 5)) == keys
+
+        assert [item.key for item in client.keys(prefix, page_size=2)] == keys
+        assert [item.key for item in client.keys(stem, page_size=2, reverse=True)] == keys[::-1]
+
+        client.put(keys[0], 2, if_match=versions[0])
+        client.revert(keys[0], versions[0])
+
+        deletion = client.delete_prefix(stem)
+        assert list(client.keys(prefix)) == []
+        assert deletion.deletion_id
+        assert client.undo(deletion.deletion_id).restored == 5
+        for from_store in (False, True):
+            values = [client.get(each, from_store=from_store) for each in keys]
+            assert [value and value.json() for value in values] == [1] * 5
 
 
 def test_every_node_is_healthy_and_takes_part(topology: Topology, proxy: httpx.Client) -> None:

@@ -5,6 +5,7 @@ LOCK TABLE kvcore_entries IN SHARE ROW EXCLUSIVE MODE;
 
 -- Compression would slow down large batches.
 ALTER TABLE kvcore_changes ALTER keys SET STORAGE EXTERNAL, ALTER versions SET STORAGE EXTERNAL;
+ALTER TABLE kvcore_entries ALTER long_key SET STORAGE EXTERNAL;
 
 -- A deleted key stays in the index for listings, and slows them down, until a vacuum removes it. By default, a vacuum
 -- starts only when a fifth of all rows are dead. It also skips the indexes if the dead rows are on few pages, as they
