@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from importlib import resources
-from typing import ClassVar
+from collections.abc import Awaitable, Callable
 
 import msgspec
 import pytest
 
-from deploy.servers import Database, PostgresServer
-from kvcore.backends import BackendFactory, Finding, RecordId, Store
+from deploy.servers import PostgresServer
+from kvcore.backends import Finding, RecordId
 from kvcore.system.secret import Secret
 from kvcore.testing import eventually
-from kvcore.testing.store.changes import ChangeLogTests
-from kvcore_store_cockroach import CockroachSettings, kvcore_stores
-from kvcore_store_cockroach.connection import Server, connect
+from kvcore_store_cockroach import CockroachSettings
+from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.doctor import diagnose
-from kvcore_store_cockroach.schema import migrate, migrations
-from kvcore_store_cockroach.sql import statement
+from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put
 from tests.support.fixtures import required
@@ -113,44 +109,3 @@ async def test_doctor_names_what_delays_the_feed(test_db: CockroachSettings, exe
         assert f"pg_terminate_backend({other.info.backend_pid})" in finding.remedy
     await execute("ALTER TABLE kvcore_entries DISABLE TRIGGER kvcore_log_updates")
     assert [finding.level for finding in await findings(test_db)] == ["error"]
-
-
-def _is_postgresql_only(name: str) -> bool:
-    folder = resources.files("kvcore_store_cockroach.sql")
-    return (folder / "postgresql" / f"{name}.sql").is_file() and not (folder / "cockroachdb" / f"{name}.sql").is_file()
-
-
-@postgresql_only
-@pytest.mark.slow
-class TestStatementsForCockroach(ChangeLogTests):
-    """PostgreSQL can run them too, so they are tested on machines without CockroachDB."""
-
-    factory: ClassVar[BackendFactory[Store]] = next(iter(kvcore_stores()))
-
-    @pytest.fixture
-    async def settings(
-        self, test_db: CockroachSettings, execute: Execute, monkeypatch: pytest.MonkeyPatch
-    ) -> msgspec.Struct:
-        """Return the settings of a database with partitions in a table, and without triggers."""
-        scripts = migrations(Server("CockroachDB", (21, 2)))
-        await execute(f"DROP FUNCTION kvcore_log_changes CASCADE; {scripts['0001_partitions']}")
-        monkeypatch.setattr(
-            "kvcore_store_cockroach.connection.statement",
-            lambda name, *_: statement(name, "PostgreSQL" if _is_postgresql_only(name) else "CockroachDB"),
-        )
-        return test_db
-
-    @pytest.fixture
-    async def replace_store(
-        self, database: Database, test_db: CockroachSettings
-    ) -> AsyncIterator[Callable[[], msgspec.Struct]]:
-        """Replace the database with a new one that has the table of partitions too."""
-        name = database.create_database()
-        settings = msgspec.structs.replace(test_db, database=name)
-        assert self.factory.migrate is not None
-        await self.factory.migrate(settings)
-        scripts = migrations(Server("CockroachDB", (21, 2)))
-        async with await connect(settings, settings.hosts[0]) as connection:
-            await connection.execute(scripts["0001_partitions"])
-        yield lambda: settings
-        database.drop_database(name)

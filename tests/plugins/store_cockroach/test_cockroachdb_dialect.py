@@ -22,7 +22,7 @@ from kvcore.model import ZERO
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import to_save
-from kvcore_store_cockroach import CockroachSettings, schema, sql
+from kvcore_store_cockroach import CockroachSettings, pool, schema, sql
 from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
@@ -83,6 +83,8 @@ def _disguise() -> Iterator[None]:
 def shared_db(database: Database, make_settings: SettingsFactory) -> CockroachSettings:
     """Replace the shared database, whose tables are those for PostgreSQL."""
     settings = make_settings(database.create_database())
+    # A transaction that reads a whole table would conflict with every writer.
+    database.execute(f"ALTER DATABASE {settings.database} SET enable_seqscan = off")
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         assert runner.run(migrate(settings)) == MIGRATIONS
     return settings
@@ -97,6 +99,14 @@ def _quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 class TestDialect(test_conformance.TestPgwireStore):
     """The conformance suite."""
+
+    @pytest.fixture(autouse=True)
+    def _more_attempts(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Retry more often, because PostgreSQL also reports conflicts between different keys on one page of an index.
+
+        See https://www.postgresql.org/docs/current/transaction-iso.html#XACT-SERIALIZABLE.
+        """
+        monkeypatch.setattr(pool, "_MAX_ATTEMPTS", 100)
 
 
 async def test_every_statement_runs(empty_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
