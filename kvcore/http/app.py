@@ -122,7 +122,7 @@ def _add_middleware(
         "instance": instance,
         "authorizer": authorizer,
         "limiter": limiter,
-        "metrics_page": MetricsPage(instance.metrics.registry),
+        "metrics_page": MetricsPage(instance),
     }
     return Middleware(app, instance, authorizer, limiter, routes=routes, dependencies=dependencies)
 

@@ -3,12 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
-__all__ = ("Cluster", "ClusterMetrics", "ClusterProcess", "ClusterServer", "ClusterTier", "ProcessMetrics", "quantile")
+__all__ = (
+    "PROCESS_STATUSES",
+    "ROLES",
+    "SERVER_STATUSES",
+    "Cluster",
+    "ClusterMetrics",
+    "ClusterProcess",
+    "ClusterServer",
+    "ClusterTier",
+    "ProcessMetrics",
+    "quantile",
+)
+
+ROLES: Final = ("node", "worker")
+PROCESS_STATUSES: Final = ("healthy", "degraded", "unhealthy", "starting", "draining", "stopped", "gone", "unknown")
+SERVER_STATUSES: Final = ("up", "degraded", "down")
 
 
 def _enum(*values: str) -> Meta:
@@ -30,8 +45,8 @@ class ProcessMetrics(msgspec.Struct, frozen=True, kw_only=True):
     """What one node or worker counted in the last `duration_s` seconds, and its present state.
 
     Counts: `requests` for keys by kind, their `errors` by status (5xx, except 501), `cache_reads` by result, the
-    `writes` that a node sent to the queue or the store, and the `cpu_s` used. `latency` counts the requests, and `lag`
-    the writes that a worker stored, by the upper bound of their bucket in seconds.
+    `writes` that a node sent to the queue or the store, `store_calls` by operation, and the `cpu_s` used. `latency`
+    counts the requests, and `lag` the writes that a worker stored, by the upper bound of their bucket in seconds.
 
     State: `oldest_write_s` is the age of the oldest write that a worker holds. `clock_ahead_s` is how far versions are
     ahead of the clock. Only a process that runs a worker knows `queue_messages` and `dead_letters`.
@@ -44,6 +59,7 @@ class ProcessMetrics(msgspec.Struct, frozen=True, kw_only=True):
     latency: dict[str, int] = {}
     lag: dict[str, int] = {}
     writes: int = 0
+    store_calls: dict[str, int] = {}
     cpu_s: float = 0.0
     oldest_write_s: float = 0.0
     clock_ahead_s: float = 0.0
@@ -68,6 +84,7 @@ class ProcessMetrics(msgspec.Struct, frozen=True, kw_only=True):
             latency=subtract(self.latency, before.latency),
             lag=subtract(self.lag, before.lag),
             writes=self.writes - before.writes,
+            store_calls=subtract(self.store_calls, before.store_calls),
             cpu_s=round(self.cpu_s - before.cpu_s, 3),
         )
 
@@ -112,14 +129,12 @@ class ClusterProcess(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     id: str
-    role: Annotated[str, _enum("node", "worker")]
+    role: Annotated[str, _enum(*ROLES)]
     host: str
     address: str
     scheme: Annotated[str, _enum("http", "https")] = "http"
     version: str
-    status: Annotated[
-        str, _enum("healthy", "degraded", "unhealthy", "starting", "draining", "stopped", "gone", "unknown")
-    ]
+    status: Annotated[str, _enum(*PROCESS_STATUSES)]
     detail: str
     age_s: float
     uptime_s: float
@@ -139,7 +154,7 @@ class ClusterServer(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     role: str
     version: str
-    status: Annotated[str, _enum("up", "degraded", "down")]
+    status: Annotated[str, _enum(*SERVER_STATUSES)]
     detail: str
 
 
@@ -150,7 +165,7 @@ class ClusterTier(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     backend: str
-    status: Annotated[str, _enum("up", "degraded", "down")]
+    status: Annotated[str, _enum(*SERVER_STATUSES)]
     detail: str
     servers: list[ClusterServer]
 

@@ -164,8 +164,15 @@ Each node and worker serves these metrics at `GET /metrics`, in the Prometheus t
 prometheus-client (`process_*`, `python_*`), and those of plugins, such as `kvcore_sqlite_backup_age_seconds`.
 
 Nodes and workers show the same names. Queue metrics change only where a worker runs, in `kvctl worker` or in a node with
-`worker.in_node`. For the whole cluster, add up the values of all processes. The exception is `kvcore_queue_*`: all workers report the
-same queue, so take the maximum.
+`worker.in_node`. For the whole cluster, add up the values of all processes. There are two exceptions, for which you take the maximum:
+all workers report the same `kvcore_queue_*`, and all nodes report the same `kvcore_cluster_*`.
+
+Through a load balancer such as NGINX, `/metrics` comes from one of the nodes. It has that node's latency by endpoint, and
+`kvcore_cluster_*` adds the hit rate, the workers' rate, the database operations and the health of the whole cluster. The rates are missing
+while the node cannot read the reports of the other processes, and a server that hangs can delay the response by three seconds.
+`GET /metrics/cluster` returns the traffic, latency and lag of the cluster as JSON.
+[Point Prometheus at each process](../../deploy/monitoring/README.md) instead of the load balancer, or it would mix the
+counters of different nodes.
 
 A label takes only the values in the table, so the number of series does not grow with your keys, clients or tokens. If the table lists
 all label values of a counter, the counter exists from the start with the value 0, so that `rate()` sees its first event.

@@ -74,6 +74,24 @@ def test_the_traffic_is_that_of_all_nodes(topology: Topology, wait_for: Wait) ->
         wait_until(lambda: all(map(shows_both, topology.urls)), timeout_s=30, what="both nodes show all traffic")
 
 
+def test_metrics_through_nginx_show_the_workers_and_the_servers(topology: Topology, wait_for: Wait) -> None:
+    """NGINX asks only nodes. They still respond while the store hangs, and name no address."""
+
+    def read(name: str) -> float:
+        text = httpx.get(f"{topology.proxy.url}/metrics", timeout=10).text  # the default timeout of Prometheus
+        assert "127.0.0.1" not in text
+        return float(text.partition(f"\nkvcore_cluster_{name} ")[2].split()[0])
+
+    assert httpx.put(f"{topology.proxy.url}/kv/cluster-view", json=1, timeout=30).status_code == 202
+    wait_until(lambda: read("worker_writes_per_second") > 0, timeout_s=30, what="the workers' rate rises")
+    assert read('processes{role="worker",status="healthy"}') == 2
+    assert read('servers{status="up",tier="queue"}') == 3
+
+    for process in topology.database.processes:
+        process.pause()
+    wait_until(lambda: read('tier_up{tier="store"}') == 0, timeout_s=30, what="the store is shown as down")
+
+
 def test_a_redis_failover_appears_within_seconds(topology: Topology, wait_for: Wait) -> None:
     """No node or worker is missing meanwhile."""
     master = topology.redis.current_master()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from litestar import Controller
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
+from kvcore.errors import UnavailableError
 from kvcore.http.endpoint import endpoint
 from kvcore.http.problems import problem
 from kvcore.http.rate_limit import RateLimit
@@ -31,15 +33,22 @@ class MetricsPage:
     Generating the text blocks other requests for milliseconds, and may need no token. So it has a rate limit.
     """
 
-    def __init__(self, registry: CollectorRegistry) -> None:
-        self._registry = registry
+    def __init__(self, instance: Instance) -> None:
+        self._metrics = instance.metrics
+        self._view = instance.cluster if isinstance(instance, Node) else None
         self._limit = RateLimit(_SCRAPES_PER_S, _SCRAPE_BURST)
         self._text = b""
 
-    def render(self) -> bytes:
+    async def render(self) -> bytes:
         """Return the current text, or the previous text if the rate limit is reached."""
+        cluster = None
+        if self._view is not None:
+            with suppress(UnavailableError):  # the node is stopping
+                cluster = await self._view.read()
+
         if not self._limit.take(""):
-            self._text = generate_latest(self._registry)
+            self._metrics.cluster.set(cluster)
+            self._text = generate_latest(self._metrics.registry)
         return self._text
 
 
@@ -93,7 +102,7 @@ class HealthController(Controller):
     )
     async def metrics(self, metrics_page: MetricsPage) -> Response:
         """Return the metrics in the Prometheus text format."""
-        return make_response(metrics_page.render(), CONTENT_TYPE_LATEST.encode(), NO_STORE)
+        return make_response(await metrics_page.render(), CONTENT_TYPE_LATEST.encode(), NO_STORE)
 
 
 class ClusterMetricsController(Controller):

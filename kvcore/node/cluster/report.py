@@ -80,6 +80,11 @@ def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]
         latency=add_up(latency),
         lag=_name_buckets(metrics.worker.lag.buckets()),
         writes=int(sum(counter.value for counter in metrics.writes.by_destination.values())),
+        store_calls=add_up(
+            {operation: histogram.count}
+            for (tier, operation, _), histogram in metrics.tiers.calls.items()
+            if tier == "store"
+        ),
         cpu_s=round(time.process_time(), 3),
         oldest_write_s=round(metrics.worker.oldest_s(), 3),
         clock_ahead_s=metrics.clock_ahead.value,

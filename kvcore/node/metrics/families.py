@@ -19,6 +19,7 @@ from kvcore import __version__
 from kvcore.backends import Capability, Channel, Kind, QueueStats, Status, require
 from kvcore.errors import ConditionFailedError, RequestError
 from kvcore.model import ApplyStatus, Version, version_ms
+from kvcore.node.metrics.cluster import ClusterGauges
 from kvcore.node.metrics.types import Counter, MetricFamilies, MetricInfo
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import CallOutcome, Tier
@@ -80,6 +81,7 @@ class Metrics:
         self.history = HistoryMetrics(families)
         self.tiers = TierMetrics(families)
         self.worker = WorkerMetrics(families)
+        self.cluster = ClusterGauges(families)
 
     def list_metrics(self) -> list[MetricInfo]:
         """Return all metrics of kvcore, by name."""
@@ -289,7 +291,7 @@ class TierMetrics:
             tier=kinds,
             operation=f"{operation}; `fill`: keys that were missing in the cache",
         )
-        self._calls = families.histogram(
+        self.calls = families.histogram(
             "kvcore_backend_call_duration_seconds",
             "Duration of bulk calls to a backend, by result. overloaded: it did nothing; timeout: no response within the deadline;"
             " fault: a bug in the backend; cancelled: the caller stopped waiting.",
@@ -340,7 +342,7 @@ class TierMetrics:
 
     def call_observer(self, tier: Kind, operation: str) -> Callable[[CallOutcome, float], None]:
         """Return the function that counts a call, given its outcome and duration in seconds."""
-        get_histogram = partial(self._calls.labels, tier, operation)
+        get_histogram = partial(self.calls.labels, tier, operation)
         observers: dict[CallOutcome, Callable[[float], None]] = {"ok": get_histogram("ok").observe}
 
         def on_call_end(outcome: CallOutcome, seconds: float) -> None:

@@ -88,6 +88,11 @@ class Histogram:
         self._counts = [0] * (len(bounds) + 1)
         self._sum: float = 0
 
+    @property
+    def count(self) -> int:
+        """The number of values so far."""
+        return sum(self._counts)
+
     def observe(self, value: float) -> None:
         """Add a value."""
         self._counts[bisect_left(self._bounds, value)] += 1

@@ -93,6 +93,11 @@ def test_a_panel_shows_what_was_selected(panel: dict[str, Any], target: dict[str
         assert set(re.findall(r"{{(\w+)}}", target["legendFormat"])) <= names.groupings - {"le"}
 
 
+def test_no_expression_adds_up_the_metrics_of_the_cluster() -> None:
+    """Every node shows the same `kvcore_cluster_*`, so a sum would count everything once for each node."""
+    assert [name for name, text in EXPRESSIONS.items() if re.search(r"\bsum\b.*kvcore_cluster_", text)] == []
+
+
 @pytest.mark.parametrize("record", ["kvcore:operations:rate5m", "kvcore:failed_operations:rate5m"])
 def test_failures_of_every_operation_count(record: str) -> None:
     """The ratio of failures is made of all operations for clients except watching, and none for operators."""

@@ -47,6 +47,14 @@ async def test_the_hit_rate_counts_missing_keys_too() -> None:
     ]
 
 
+async def test_the_first_scrape_shows_the_cluster() -> None:
+    """A node reads the cluster view for `/metrics`."""
+    async with serve_node() as (_, client):
+        lines = (await client.get("/metrics")).text.splitlines()
+    assert "kvcore_cluster_worker_writes_per_second 0.0" in lines
+    assert 'kvcore_cluster_tier_up{tier="store"} 1.0' in lines
+
+
 async def test_metrics_are_generated_ten_times_a_second_at_most() -> None:
     """Generating them blocks other requests, so more frequent scrapes get the last ones."""
     async with serve_node() as (_, client):

@@ -76,6 +76,11 @@ class Process:
         """Return the status of each process, as this one sees it."""
         return {process.id: process.status for process in (await self.view.read()).processes}
 
+    async def gauge(self, name: str, **labels: str) -> float | None:
+        """Return a metric of the cluster, as the `/metrics` of this process shows it."""
+        self.metrics.cluster.set(await self.view.read())
+        return self.metrics.registry.get_sample_value(f"kvcore_cluster_{name}", labels)
+
     async def _serve(self) -> None:
         while True:
             await asyncio.sleep(0.5)
@@ -99,6 +104,27 @@ async def running(servers: dict[Kind, Server], names: str = "ab") -> AsyncIterat
     finally:
         for process in processes:
             await process.crash()
+
+
+async def test_the_metrics_of_a_node_show_the_work_of_the_others() -> None:
+    """The node's own counters stay at 0, so a sum over all processes counts nothing twice."""
+    async with running({"cache": Server(), "store": Server()}, "abc") as (first, *others):
+        for process in others:
+            process.metrics.reads.results["hit"].inc()
+            for _ in range(55):
+                process.metrics.worker.lag.observe(0.01)
+                process.metrics.tiers.call_observer("store", "apply")("ok", 0.01)
+        await asyncio.sleep(3)
+
+        assert await first.gauge("worker_writes_per_second") == pytest.approx(10, rel=0.15)
+        assert await first.gauge("store_calls_per_second", operation="apply") == pytest.approx(10, rel=0.15)
+        assert await first.gauge("cache_hit_ratio") == 1
+        assert first.metrics.registry.get_sample_value("kvcore_lag_seconds_count") == 0
+
+        await others[0].crash()
+        await asyncio.sleep(20)
+        assert await first.gauge("store_calls_per_second", operation="apply") == 0
+        assert await first.gauge("processes", role="node", status="gone") == 1
 
 
 async def test_the_figures_are_those_of_all_nodes() -> None:
@@ -184,6 +210,17 @@ async def test_the_view_is_complete_while_one_tier_is_down(kind: Kind, fault: An
         assert first.tiers[kind].breaker.state == "closed"
 
 
+@pytest.mark.parametrize("fault", ["before", "hang"])
+async def test_each_scrape_shows_which_tier_is_down(fault: Any) -> None:
+    """Prometheus asks so rarely that no result of its previous request is recent."""
+    store = Server()
+    async with running({"cache": Server(), "store": store}) as (first, _):
+        store.faults.always = fault
+        for tier, value in [("store", 0), ("cache", 1)] * 3:
+            await asyncio.sleep(15)
+            assert await first.gauge("tier_up", tier=tier) == value
+
+
 async def test_nobody_is_gone_because_the_only_store_is_down() -> None:
     """That also holds just after the outage, when the reports are still old."""
     store = Server()
@@ -193,6 +230,7 @@ async def test_nobody_is_gone_because_the_only_store_is_down() -> None:
         await asyncio.sleep(30.5)
         assert await first.statuses() == {"a": "degraded", "b": "unknown"}
         assert (await first.view.metrics()).detail
+        assert await first.gauge("worker_writes_per_second") is None
         store.faults.heal()
         for _step in range(40):
             await asyncio.sleep(0.5)
