@@ -1,3 +1,6 @@
+# These tests pass on Prometheus 2 and 3. A range such as [5m] includes a sample that is exactly 5 minutes old only in Prometheus 2.
+# So keep samples less than half a range apart, allow an alert to begin one step earlier, and compare a summary only where
+# its value does not depend on that sample.
 rule_files:
   - alerts.yml
 
@@ -239,15 +242,19 @@ tests:
         values: '0+14x70 980+15x90 2330x60'
     alert_rule_test:
       - {eval_time: 70m, alertname: KvcoreRequestsFailing, exp_alerts: []}
-      - {eval_time: 99m, alertname: KvcoreRequestsFailing, exp_alerts: []}
-      - eval_time: 100m
+      - {eval_time: 98m, alertname: KvcoreRequestsFailing, exp_alerts: []}
+      - eval_time: 140m
         alertname: KvcoreRequestsFailing
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "1.445% of all operations failed in the last hour, and they still fail"
+              summary: "1.5% of all operations failed in the last hour, and they still fail"
               runbook_url: docs/operate/alerts.md#kvcorerequestsfailing
       - {eval_time: 162m, alertname: KvcoreRequestsFailing, exp_alerts: []}
+    promql_expr_test:
+      - eval_time: 100m
+        expr: count(ALERTS{alertname="KvcoreRequestsFailing", alertstate="firing"})
+        exp_samples: [{value: 1}]
 
   # Counts operations of batches, but not status 501.
   - interval: 1m
@@ -283,21 +290,33 @@ tests:
       - {eval_time: 90m, alertname: KvcoreRequestsFailing, exp_alerts: []}
 
   # Fires at 0.8 %, not at 0.5 %.
-  - interval: 5m
+  - interval: 1m
     input_series:
       - series: 'kvcore_http_request_duration_seconds_count{job="kvcore-node", instance="node-1:8000", operation="putValue", status="202"}'
-        values: '0+995x80 79600+992x80'
+        values: '0+995x400 398992+992x150'
       - series: 'kvcore_http_request_duration_seconds_count{job="kvcore-node", instance="node-1:8000", operation="putValue", status="503"}'
-        values: '0+5x80 400+8x80'
+        values: '0+5x400 2008+8x150'
     alert_rule_test:
       - {eval_time: 400m, alertname: KvcoreRequestsFailingForHours, exp_alerts: []}
-      - {eval_time: 540m, alertname: KvcoreRequestsFailingForHours, exp_alerts: []}
-      - eval_time: 545m
+      - {eval_time: 535m, alertname: KvcoreRequestsFailingForHours, exp_alerts: []}
+    promql_expr_test:
+      - eval_time: 540m
+        expr: count(ALERTS{alertname="KvcoreRequestsFailingForHours", alertstate="firing"})
+        exp_samples: [{value: 1}]
+
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_http_request_duration_seconds_count{job="kvcore-node", instance="node-1:8000", operation="putValue", status="202"}'
+        values: '0+992x20'
+      - series: 'kvcore_http_request_duration_seconds_count{job="kvcore-node", instance="node-1:8000", operation="putValue", status="503"}'
+        values: '0+8x20'
+    alert_rule_test:
+      - eval_time: 20m
         alertname: KvcoreRequestsFailingForHours
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "0.6167% of all operations failed in the last six hours, and they still fail"
+              summary: "0.8% of all operations failed in the last six hours, and they still fail"
               runbook_url: docs/operate/alerts.md#kvcorerequestsfailingforhours
 
   # Does not fire if all requests take less than a second.
@@ -602,7 +621,7 @@ tests:
         values: '30000-100x60 24000+100x60'
     alert_rule_test:
       - {eval_time: 60m, alertname: KvcoreQueueGrowing, exp_alerts: []}
-      - {eval_time: 78m, alertname: KvcoreQueueGrowing, exp_alerts: []}
+      - {eval_time: 77m, alertname: KvcoreQueueGrowing, exp_alerts: []}
       - eval_time: 79m
         alertname: KvcoreQueueGrowing
         exp_alerts:
