@@ -41,6 +41,11 @@ updates:
         update-types: ["version-update:semver-major", "version-update:semver-minor"]
       - dependency-name: rabbitmq
         update-types: ["version-update:semver-major", "version-update:semver-minor"]
+      # These stay on the release lines that the tests use.
+      - dependency-name: redis
+        update-types: ["version-update:semver-major", "version-update:semver-minor"]
+      - dependency-name: nginx
+        update-types: ["version-update:semver-major", "version-update:semver-minor"]
 
   - package-ecosystem: github-actions
     directory: /

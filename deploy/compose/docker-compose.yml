@@ -73,7 +73,7 @@ x-job: &job
 # Redis has no mem_limit, because CACHE_MAX_MEMORY already limits its memory.
 x-redis: &redis
   <<: *server
-  image: redis:8.10.2-trixie
+  image: redis:8.8.3-trixie
   user: redis
   environment:
     CACHE_MAX_MEMORY: ${CACHE_MAX_MEMORY}
@@ -97,6 +97,7 @@ x-sentinel: &sentinel
 # The nodes must not depend on each other: after a stop of the whole cluster, no node becomes healthy until a second node runs.
 x-rabbitmq: &rabbitmq
   <<: *server
+  # The tests run on 4.2, but only the newest release line of RabbitMQ gets free fixes.
   image: rabbitmq:4.3.8-management
   user: rabbitmq
   environment:
@@ -332,6 +333,8 @@ services:
       GF_SECURITY_ADMIN_PASSWORD__FILE: /run/secrets/grafana_password
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
+      # Grafana 13 updates its bundled plugins in place. On a read-only file system, it then loses the Prometheus data source.
+      GF_PLUGINS_PREINSTALL_AUTO_UPDATE: "false"
     volumes: ["config:/config:ro", "grafana-secrets:/run/secrets:ro", "grafana:/var/lib/grafana"]
     mem_limit: 512m
     healthcheck:

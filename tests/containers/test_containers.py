@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import uuid
-from pathlib import Path
 
 import httpx
 import pytest
@@ -57,7 +56,7 @@ def test_the_servers_fit_the_settings(stack: Stack) -> None:
 
 def test_the_image_has_the_tested_versions(stack: Stack) -> None:
     """The image contains kvcore with its plugins, and all other distributions in the versions of constraints.txt."""
-    lines = (Path(__file__).parents[3] / "constraints.txt").read_text().splitlines()
+    lines = (stack.folder / "constraints.txt").read_text().splitlines()
     constraints = dict(line.lower().replace("_", "-").split("==") for line in lines if "==" in line)
     versions: dict[str, str] = json.loads(stack.run_in("api-1", _LIST_DISTRIBUTIONS))
     assert {"kvcore", "redis", "aio-pika", "psycopg", "jinja2"} <= versions.keys()

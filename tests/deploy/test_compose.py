@@ -203,3 +203,17 @@ def test_versions_agree() -> None:
     text = "".join(path.read_text(encoding="utf-8") for path in files)
     versions = re.findall(r"(?:newTag: |ARG VERSION=|ARG IMAGE=kvcore:)([\w.]+)", text)
     assert versions == [__version__] * 4
+
+
+def test_compose_and_kubernetes_use_the_same_servers() -> None:
+    """Each official image has one version in all files."""
+    text = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("deploy/**/*.y*ml"))
+    images = set(re.findall(r"image: (nginx|postgres|rabbitmq|redis):([\d.]+)", text))
+    assert sorted(name for name, _ in images) == ["nginx", "postgres", "rabbitmq", "redis"]
+
+
+def test_no_test_looks_for_files_above_the_repository() -> None:
+    """Such a path would otherwise fail only at night, when the tests with containers run."""
+    for file in ROOT.glob("tests/**/*.py"):
+        for level in re.findall(r"Path\(__file__\)\.parents\[(\d)\]", file.read_text(encoding="utf-8")):
+            assert file.parents[int(level)].is_relative_to(ROOT), file

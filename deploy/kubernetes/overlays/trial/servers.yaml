@@ -11,7 +11,7 @@ metadata:
 spec:
   containers:
     - name: redis
-      image: redis:8.10.2-trixie
+      image: redis:8.8.3-trixie
       args: [--maxmemory, 100mb, --maxmemory-policy, volatile-ttl]
       resources:
         requests: {cpu: 100m, memory: 128Mi}
