@@ -20,3 +20,10 @@ scrape_configs:
   - job_name: rabbitmq
     static_configs:
       - targets: ["rabbitmq-1:15692", "rabbitmq-2:15692", "rabbitmq-3:15692"]
+
+  - job_name: rabbitmq-queues
+    metrics_path: /metrics/per-object
+    metric_relabel_configs:
+      - {action: keep, source_labels: [__name__], regex: "rabbitmq_raft_term(_total)?"}
+    static_configs:
+      - targets: ["rabbitmq-1:15692", "rabbitmq-2:15692", "rabbitmq-3:15692"]

@@ -124,9 +124,8 @@ class Topology(ServerGroup):
         self.database.start()
         self._on_progress("Migrating the database")
         migrate(self.service.config)
-        self.service.launch()  # nodes and workers need the tables, but can start before RabbitMQ is ready
         self._on_progress("Waiting for the RabbitMQ cluster")
-        self.rabbit.start()
+        self.rabbit.start()  # before kvcore, because a new queue gets replicas only on the brokers that have joined
         self._on_progress("Starting the workers, the nodes and NGINX")
         self.service.start()
         self.proxy.start()

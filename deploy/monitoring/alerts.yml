@@ -355,6 +355,20 @@ groups:
           summary: "{{ $value }} messages wait in the channel {{ $labels.channel }}. At queue.rabbitmq.max_length, writes are refused"
           runbook_url: docs/operate/alerts.md#kvcorequeuenearlyfull
 
+      - alert: KvcoreQueueReplicasMissing
+        # queue.rabbitmq.replicas is 3 by default, and queue.rabbitmq.prefix is kvcore.
+        # Each RabbitMQ node reports the Raft term of each replica that it runs. Before RabbitMQ 4.2, the name ends in _total.
+        expr: >-
+          count by (vhost, queue) (
+            rabbitmq_raft_term{job="rabbitmq-queues", queue=~"kvcore.*"}
+            or rabbitmq_raft_term_total{job="rabbitmq-queues", queue=~"kvcore.*"}
+          ) < 3
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} runs on only {{ $value }} of 3 RabbitMQ nodes"
+          runbook_url: docs/operate/alerts.md#kvcorequeuereplicasmissing
+
       - alert: KvcoreDeadLetters
         expr: max(kvcore_queue_dead_letters) > 0
         for: 1m

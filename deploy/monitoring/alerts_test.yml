@@ -791,3 +791,25 @@ tests:
             exp_annotations:
               summary: Workers could not update the cache about 500 times in the last ten minutes
               runbook_url: docs/operate/alerts.md#kvcorerefreshesdeferred
+
+  # Ends when the third replica appears. Counts both names of the metric, and ignores the queues of other programs.
+  - interval: 1m
+    input_series:
+      - series: 'rabbitmq_raft_term{job="rabbitmq-queues", instance="rabbit-1:15692", vhost="/", queue="kvcore.writes"}'
+        values: '1x10'
+      - series: 'rabbitmq_raft_term_total{job="rabbitmq-queues", instance="rabbit-2:15692", vhost="/", queue="kvcore.writes"}'
+        values: '1x10'
+      - series: 'rabbitmq_raft_term{job="rabbitmq-queues", instance="rabbit-3:15692", vhost="/", queue="kvcore.writes"}'
+        values: '_x6 1x4'
+      - series: 'rabbitmq_raft_term{job="rabbitmq-queues", instance="rabbit-1:15692", vhost="/", queue="orders"}'
+        values: '1x10'
+    alert_rule_test:
+      - {eval_time: 4m, alertname: KvcoreQueueReplicasMissing, exp_alerts: []}
+      - eval_time: 5m
+        alertname: KvcoreQueueReplicasMissing
+        exp_alerts:
+          - exp_labels: {vhost: /, queue: kvcore.writes, severity: warning}
+            exp_annotations:
+              summary: The queue kvcore.writes runs on only 2 of 3 RabbitMQ nodes
+              runbook_url: docs/operate/alerts.md#kvcorequeuereplicasmissing
+      - {eval_time: 6m, alertname: KvcoreQueueReplicasMissing, exp_alerts: []}

@@ -28,3 +28,11 @@ scrape_configs:
   - job_name: kvcore-worker
     static_configs:
       - targets: ["127.0.0.1:8001"]
+
+  # For the alert about missing replicas. List every RabbitMQ node, and enable its plugin rabbitmq_prometheus.
+  - job_name: rabbitmq-queues
+    metrics_path: /metrics/per-object
+    metric_relabel_configs:
+      - {action: keep, source_labels: [__name__], regex: "rabbitmq_raft_term(_total)?"}
+    static_configs:
+      - targets: ["127.0.0.1:15692"]

@@ -144,6 +144,7 @@ def test_selectors_match_pods(overlay: list[Resource]) -> None:
     """Each Service, budget, policy and monitor selects at least one pod."""
     labels = [pod["metadata"]["labels"].items() for pod in pods(overlay)]
     specs = [item["spec"] for item in overlay if "spec" in item]
+    specs = [spec for spec in specs if "namespaceSelector" not in spec]  # an operator creates the pods of RabbitMQ
     selectors = [spec[name] for spec in specs for name in ("selector", "podSelector") if name in spec]
     assert selectors
     assert [item for item in selectors if not any(item.get("matchLabels", item).items() <= pod for pod in labels)] == []

@@ -6,6 +6,12 @@ spec:
   replicas: 3
   image: rabbitmq:4.3.8-management
   persistence: {storage: 50Gi} # holds the accepted writes while the database is down
+  rabbitmq:
+    # A new queue gets replicas only on the nodes that have joined. Add the missing replicas when a node joins, and check every minute.
+    additionalConfig: |
+      quorum_queue.continuous_membership_reconciliation.enabled = true
+      quorum_queue.continuous_membership_reconciliation.target_group_size = 3
+      quorum_queue.continuous_membership_reconciliation.interval = 60000
   resources:
     requests: {cpu: "1", memory: 4Gi}
     limits: {memory: 4Gi}

@@ -53,6 +53,8 @@ def samples() -> dict[str, Mapping[str, LabelValues]]:
     for family in REGISTRY.collect():  # those of the process and of Python
         labels_by_sample |= {sample.name: dict.fromkeys(sample.labels, "any") for sample in family.samples}
     labels_by_sample |= {rule["record"]: {} for rule in rules() if "record" in rule}
+    for name in ("rabbitmq_raft_term", "rabbitmq_raft_term_total"):  # tests/deploy/test_replicas.py reads them
+        labels_by_sample[name] = {"vhost": "any", "queue": "any"}
     for metric in Metrics().list_metrics():
         labels = dict(metric.labels)
         if metric.name.startswith("kvcore_http_") and "operation" in labels:
