@@ -134,6 +134,7 @@ services:
       CHOSEN_DATABASE: ${KVCORE_DATABASE}
       CHOSEN_TRANSPORT: ${KVCORE_TRANSPORT}
       CHOSEN_WORKERS: ${KVCORE_WORKERS}
+      DATABASE: ${KVCORE_DATABASE:-cockroach}
       TRANSPORT: ${KVCORE_TRANSPORT:-plain}
     volumes:
       - config:/config
@@ -163,6 +164,17 @@ services:
       test: [CMD, sh, /config/scripts/nginx.sh, reload_and_check]
       interval: 5s
       start_period: 300s
+    depends_on:
+      record-database: {condition: service_completed_successfully}
+
+  # Once NGINX runs, clients can write. So this job first records the database, and from then on `setup` refuses the other one.
+  record-database:
+    <<: *job
+    user: root # the owner of the volume
+    working_dir: /config
+    volumes: ["config:/config"]
+    entrypoint: [sh, -c, 'echo "$$1" >.database.new && sync .database.new && mv .database.new database', record]
+    command: ["${KVCORE_DATABASE:-cockroach}"]
     depends_on:
       api-1: {condition: service_healthy}
       api-2: {condition: service_healthy}

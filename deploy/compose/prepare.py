@@ -48,6 +48,7 @@ def main() -> None:
     Raises:
         SettingsError: a check failed.
     """
+    _check_database(os.environ["DATABASE"])
     _check_limits(os.environ)
     nodes = _list_nodes(os.environ["PROFILES"])
     nginx_files = _build_nginx_files(os.environ, nodes)
@@ -61,7 +62,31 @@ def main() -> None:
         for file in _NGINX.iterdir():
             if file.name not in nginx_files:
                 file.unlink()
+    if not (_CONFIG / "ready").exists():
+        _finish_first_run()
+
+
+def _finish_first_run() -> None:
+    """Record that the stack has no data yet, and let the servers start."""
+    _write(_CONFIG / "database", b"")
+
+    # With `docker compose up`, the containers of the servers have started already, and wait for the file `ready`.
+    # production.sh would report them as outdated if their files were newer than that start.
+    for file in _CONFIG.rglob("*"):
+        os.utime(file, (0, 0))
     _write(_CONFIG / "ready", b"")
+
+
+def _check_database(chosen: str) -> None:
+    """Refuse any other database than the one that the job `record-database` has recorded."""
+    record = _CONFIG / "database"
+    existing = record.read_text(encoding="utf-8").strip() if record.exists() else ""
+    if existing and existing != chosen:
+        raise SettingsError(
+            f"this stack keeps its data in {existing}, and would start empty with {chosen}.\n"
+            f"Set KVCORE_DATABASE={existing} in .env, and run: docker compose up -d --remove-orphans\n"
+            "To change the database, see docs/deploy/compose.md"
+        )
 
 
 def _check_limits(environment: Mapping[str, str]) -> None:

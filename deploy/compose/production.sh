@@ -30,6 +30,7 @@ cd -P -- "$(dirname -- "$0")/../.."
 # ---- Arguments ----
 
 action=up folder='' nodes='' restart_servers='' take_over='' confirmed='' volumes=''
+arguments=${1:+ $*}
 
 # Usage: check_number OPTION VALUE MIN MAX
 check_number() {
@@ -70,6 +71,13 @@ $usage" ;;
     shift
 done
 
+# The commands that this script prints must work in the folder of the caller.
+enter=
+[ "$(cd -P -- "$caller" 2>/dev/null && pwd)" = "$PWD" ] || enter="cd $(quote "$PWD") && "
+script="$enter./start.sh production"
+retry=$script$arguments
+[ "$action" != restore ] || retry="$script restore $(quote "$folder")${take_over:+ --take-over}"
+
 # ---- Settings ----
 
 # Each node after the third is a profile of Compose.
@@ -105,15 +113,17 @@ print_addresses() {
     url=http://$address:$(published_port nginx 8080)
     token=$(in_setup cat api_token </dev/null)
     curl="curl -H 'Authorization: Bearer $token'"
+    kvctl="${enter}docker compose exec --env KVCORE_TOKEN=$token api-1 kvctl"
     case $(setting TRANSPORT) in
     open)
         url=http://localhost:$(published_port nginx 8080)
-        url=${url%:80} curl=curl token='none. Only this machine can connect. To require tokens: ./start.sh production --plain'
+        url=${url%:80} curl=curl token="none. Only this machine can connect. To require tokens: $script --plain"
+        kvctl="${enter}docker compose exec api-1 kvctl"
         ;;
     tls) # --cacert and --resolve make the command work with a private CA, and before the name is in DNS
         authority=$(setting TLS_NAME):$(published_port nginx 8443)
         url=https://${authority%:443}
-        curl="$curl --cacert '$PWD/deploy/compose/secrets/tls_certificate' --resolve '$authority:$address'"
+        curl="$curl --cacert $(quote "$PWD/deploy/compose/secrets/tls_certificate") --resolve '$authority:$address'"
         ;;
     esac
     echo "
@@ -128,8 +138,10 @@ RabbitMQ     http://127.0.0.1:$(published_port rabbitmq-1 15672)/  user: kvcore,
         echo "Grafana      http://127.0.0.1:$(published_port grafana 3000)/  user: admin, secret: grafana_password"
     fi
     echo "
-To show a secret: docker compose run --rm setup cat rabbitmq_password
-To stop everything and keep the data: ./start.sh production down
+To show a secret: ${enter}docker compose run --rm setup cat rabbitmq_password && echo
+To show the cluster: $kvctl status
+To show the metrics: $curl '$url/metrics'
+To stop everything and keep the data: $script down
 
 Write a key, and read it:
 
@@ -149,7 +161,8 @@ prepare() {
     check_ports
     say "checking the settings"
     [ "$(setting TRANSPORT)" != tls ] || mkdir -p deploy/compose/secrets # otherwise Docker creates it, owned by root
-    in_setup python -m deploy.compose.prepare --keep-nginx </dev/null || fail "the check failed, see above. No container was changed"
+    in_setup python -m deploy.compose.prepare --keep-nginx </dev/null || fail "the check failed, see above. No container was changed.
+Fix the cause, and run: $retry"
     save_settings
     claim_stack
 }
@@ -157,7 +170,11 @@ prepare() {
 serve() {
     update_nodes
     say "testing"
-    docker compose --progress quiet run --rm -T --no-deps smoke-test >&2 </dev/null || fail_with_logs "the test failed, see above"
+    if ! docker compose --progress quiet run --rm -T --no-deps smoke-test >&2 </dev/null; then
+        failures "$servers|$processes|nginx" | show_logs
+        fail_step "the test failed, see above. For the logs of kvcore: ${enter}docker compose logs api-1 worker"
+    fi
+    existing=$database # clients may write from now on
     remove_old_images
     report_outdated_servers
     warn_about_licence # the first warning has scrolled away
@@ -167,7 +184,7 @@ serve() {
 down() {
     docker compose --profile '*' down --remove-orphans $volumes >&2
     if [ -z "$volumes" ]; then
-        say "the data is still there. To delete it: ./start.sh production down --volumes"
+        say "the data is still there. To delete it: $script down --volumes"
     else # Compose removes only the volumes of the chosen database
         docker volume rm --force "${project}_clone" $(docker volume ls --quiet --filter "$project_filter") >/dev/null
     fi

@@ -35,8 +35,8 @@ class Stack:
         output: Standard output of the last start.
     """
 
-    def __init__(self, parent: Path) -> None:
-        self.folder = parent / "kvcore-test"
+    def __init__(self, parent: Path, *, project: str = "kvcore-test", network: str = "172.30.78") -> None:
+        self.folder = parent / project
         self.database = os.environ.get("COMPOSE_TEST_DATABASE", "cockroach")
         self.output = ""
         for name in _FOLDERS:
@@ -45,7 +45,7 @@ class Stack:
         for name in (*_FILES, "README.md"):
             shutil.copy(REPOSITORY / name, self.folder)
         settings = [f"{name}={free_port()}" for name in _PORTS]  # the machine may use the default ports
-        settings += ["KVCORE_NETWORK=172.30.78", "KVCORE_ADDRESS=127.0.0.1"]
+        settings += [f"KVCORE_NETWORK={network}", "KVCORE_ADDRESS=127.0.0.1"]
         (self.folder / ".env").write_text("\n".join(settings) + "\n")
         self.check("chmod -R go= .")
 

@@ -15,6 +15,7 @@ import pytest
 import trustme
 import yaml
 
+from deploy.compose import prepare
 from deploy.compose.certificate import read_certificate
 from kvcore import __version__
 from kvcore.config import resolve
@@ -56,9 +57,11 @@ def start(folder: Path, *arguments: str, **variables: str) -> subprocess.Complet
 echo "$*" >>'{folder}/calls'
 case $* in
 version) exit "${{ENGINE_STATUS:-0}}" ;;
-'compose version --short') echo "${{COMPOSE_VERSION:-2.24.0}}" ;;
+'compose version'*) echo "${{COMPOSE_VERSION:-2.24.0}}" ;;
 'compose config') printf 'name: kvcore\\nservices:\\n  setup:\\n      CHOSEN_DATABASE: %s\\n' "${{KVCORE_DATABASE-}}" ;;
 info*) echo "${{MEMORY_BYTES:-3900000000}}" ;;
+'volume inspect kvcore_config' | 'volume inspect kvcore_cockroach-1') [ -n "${{RECORD+set}}" ] ;;
+run*/config/database) [ "$RECORD" != unreadable ] && echo "$RECORD" ;;
 *' inspect '* | 'compose build'*) exit 1 ;;
 esac
 """)
@@ -75,6 +78,9 @@ esac
         ("", {"COMPOSE_VERSION": "v2.23.3"}, "2.24 or later"),
         ("", {"MEMORY_BYTES": "2000000000"}, "./start.sh production --postgres"),
         ("--postgres", {"MEMORY_BYTES": "1000000000"}, "needs 1500 MB"),
+        ("", {"COMPOSE_VERSION": "podman-compose version 1.6.0"}, "podman-compose cannot"),
+        ("--postgres", {"RECORD": "cockroach"}, "would start empty"),
+        ("--postgres", {"RECORD": "unreadable"}, "would start empty"),
         ("dwon", {}, "Usage"),
         ("--nodes 9", {}, "from 3 to 8"),
         ("--workers", {}, "from 1 to 16"),
@@ -97,6 +103,30 @@ def test_4_gb_are_enough_and_cockroachdb_needs_a_licence(tmp_path: Path) -> None
     for arguments, has_warning in (([], True), (["--postgres"], False)):
         messages = start(tmp_path, *arguments).stderr
         assert ("building the image" in messages, "7 days" in messages) == (True, has_warning)
+
+
+@pytest.mark.parametrize("record", ["", "postgres"])
+def test_an_unused_volume_of_cockroachdb_does_not_prevent_postgres(tmp_path: Path, record: str) -> None:
+    """A failed first start leaves such a volume, and so does a refused `docker compose up`."""
+    assert "building the image" in start(tmp_path, "--postgres", RECORD=record).stderr
+
+
+def test_a_failed_step_names_the_next_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command works in the caller's folder. PostgreSQL is offered only while the stack has no data."""
+    monkeypatch.chdir(tmp_path)
+    for record, offers_postgres in (("", True), ("cockroach", False)):
+        advice = start(tmp_path, "--workers", "3", RECORD=record).stderr.partition("could not build")[2]
+        assert f"run: cd '{ROOT.resolve()}' && ./start.sh production --workers 3\n" in advice
+        assert ("--postgres" in advice) == offers_postgres
+
+
+def test_setup_refuses_another_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This protects those who run `docker compose up` without the script."""
+    monkeypatch.setattr(prepare, "_CONFIG", tmp_path)
+    monkeypatch.setenv("DATABASE", "cockroach")
+    (tmp_path / "database").write_text("postgres\n")
+    with pytest.raises(SettingsError, match="Set KVCORE_DATABASE=postgres"):
+        prepare.main()
 
 
 def test_compose_may_have_no_version_number(tmp_path: Path) -> None:

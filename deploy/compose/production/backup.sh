@@ -47,13 +47,13 @@ check_backup() {
     [ ! -f "$folder/postgres.dump" ] || saved=postgres
     [ ! -d "$folder/cockroach" ] || saved=cockroach
     { [ -n "$saved" ] && tar -tf "$folder/tokens.tar" >/dev/null; } || fail "$folder is not a backup of ./start.sh production backup"
-    case $saved in postgres) other=cockroach-1 ;; *) other=postgresql ;; esac
-    ! has_volume "$other" ||
+    find_data
+    [ "${existing:-$saved}" = "$saved" ] ||
         fail "the backup is from $saved, and this stack uses the other database. To delete its data: ./start.sh production down --volumes"
     export KVCORE_DATABASE="$saved"
     read_config
     choose_database
-    [ -z "$confirmed" ] && { has_volume postgresql || has_volume cockroach-1; } || return 0
+    [ -z "$confirmed" ] && [ -n "$existing" ] || return 0
     [ -t 0 ] || fail "a restore replaces all keys and tokens of the stack \"$project\". To confirm that, add --yes"
     printf 'Replace all keys and tokens of the stack "%s" with those of the backup? [y/N] ' "$project" >&2
     read -r reply
@@ -89,5 +89,6 @@ restore() {
     esac || fail "could not switch to the backup, see above. Fix the cause, and run the command again"
     in_setup tar --extract --directory=/secrets --no-same-owner <"$folder/tokens.tar"
     run_job migrate
-    quietly docker compose run --rm -T --no-deps worker store accept --yes
+    accept_database
+    existing=$database
 }

@@ -8,7 +8,17 @@ Without Docker, the same servers can run as processes (docs/deploy/local.md):
     ./start.sh local"
 }
 
+uses_podman_compose() {
+    if command -v docker >/dev/null; then
+        docker compose version 2>&1 | grep -qE 'podman-composer? version' # Podman can install itself as `docker`
+    else
+        command -v podman-compose >/dev/null
+    fi
+}
+
 check_docker() {
+    ! uses_podman_compose || no_docker "podman-compose cannot read the files of this stack.
+Install Docker with Docker Compose 2.24 or later: https://docs.docker.com/engine/install/"
     command -v docker >/dev/null || no_docker "install Docker: https://docs.docker.com/engine/install/"
     docker version >/dev/null 2>&1 || no_docker "Docker is not running, or you may not use it: $(docker version 2>&1 >/dev/null | tail -n 1)"
     version=$(docker compose version --short 2>/dev/null || true)
@@ -36,11 +46,20 @@ claim_stack() {
     docker volume create --label "folder=$PWD" "${project}_clone" >/dev/null
 }
 
-# The volumes say which database has the data, even if .env is lost. The other database would start empty.
-choose_database() {
+# Set $existing to the database with the data, even if .env is lost. It is empty if the stack has never served clients.
+# If the record of the job `record-database` cannot be read, assume that each database with a volume has data.
+find_data() {
+    if has_volume config && existing=$(docker run --rm --pull never --volume "${project}_config:/config:ro" --entrypoint sh \
+        "$image" -c '[ ! -e /config/ready ] || cat /config/database' 2>/dev/null); then
+        return
+    fi
     existing=
     ! has_volume postgresql || existing=postgres
     ! has_volume cockroach-1 || existing=${existing:+$existing }cockroach
+}
+
+choose_database() {
+    find_data
     database=$(setting CHOSEN_DATABASE)
     : "${database:=${existing:-cockroach}}"
     [ "$database" != 'postgres cockroach' ] ||
@@ -99,8 +118,10 @@ check_ports() {
 }
 
 warn_about_licence() {
-    [ "$database" != cockroach ] || [ -n "$(setting HAS_LICENSE)" ] ||
-        say "COCKROACH_LICENSE is not set. After 7 days without a licence key, CockroachDB runs only 5 transactions at once, and
+    [ "$database" = cockroach ] && [ -z "$(setting HAS_LICENSE)" ] || return 0
+    advice="press Ctrl-C, and run: $script --postgres"
+    [ -z "$existing" ] || advice="see \"Change the database\" in docs/deploy/compose.md"
+    say "COCKROACH_LICENSE is not set. After 7 days without a licence key, CockroachDB runs only 5 transactions at once, and
 the others fail. Get a key (https://www.cockroachlabs.com/docs/stable/licensing-faqs).
-PostgreSQL needs no key: export your keys, run ./start.sh production down --volumes, and start with --postgres"
+To use PostgreSQL, which needs no key, $advice"
 }

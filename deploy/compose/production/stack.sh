@@ -10,6 +10,11 @@ fail() {
     exit 1
 }
 
+# Print a text as one word of a shell command.
+quote() {
+    printf "'%s'" "$(printf %s "$1" | sed "s/'/'\\\\''/g")"
+}
+
 # Run a command, and show its output only if it fails.
 quietly() {
     output=$("$@" 2>&1 </dev/null) && return

@@ -7,11 +7,11 @@ processes='api-[0-9]|worker'
 
 fetch_images() {
     for name in $(docker compose config --images | sort -u | grep -vxF "$image"); do
-        docker image inspect "$name" >/dev/null 2>&1 || docker pull "$name" >&2 || fail "could not download $name, see above"
+        docker image inspect "$name" >/dev/null 2>&1 || docker pull "$name" >&2 || fail_step "could not download $name, see above"
     done
     say "building the image"
     # An attestation has a time, so each build would make a new image.
-    BUILDX_NO_DEFAULT_ATTESTATIONS=1 docker compose build migrate >&2 || fail "could not build the image, see above"
+    BUILDX_NO_DEFAULT_ATTESTATIONS=1 docker compose build migrate >&2 || fail_step "could not build the image, see above"
 }
 
 remove_old_images() {
@@ -43,23 +43,52 @@ outdated_servers() {
 report_outdated_servers() {
     names=$(outdated_servers | paste -s -d ' ' -)
     [ -z "$names" ] || say "these servers still run with their old settings: $names.
-To restart them one at a time: ./start.sh production --servers"
+To restart them one at a time: $script --servers"
 }
 
-# Show the logs of containers that are not ready, and exit.
-fail_with_logs() {
-    statuses '.*' | grep -v -e '(healthy)' -e ' Exited (0) ' -e ' Created$' | while read -r _ name status; do
-        say "$name: $status. Last lines of its log:"
+# A first start may fail after the job `record-database`, for example in its test. Nobody has been given the address then, so
+# shut clients out again, and leave the choice of the database open.
+undo_first_start() {
+    statuses record-database | grep -q ' Exited (0) ' || return 0
+    remove $(containers 'nginx|record-database')
+    in_setup truncate --size=0 /config/database </dev/null
+}
+
+# Say what has failed and which command to run next, and exit.
+fail_step() {
+    [ -n "$existing" ] || undo_first_start
+    say "$1
+Fix the cause, and run: $retry"
+    if [ "$action:$database" = up:cockroach ] && [ -z "$existing" ]; then
+        echo "The stack has no data yet. To use PostgreSQL instead of CockroachDB: $script --postgres" >&2
+    fi
+    [ -z "$(containers '.*')" ] || echo "To stop the other containers: $script down" >&2
+    exit 1
+}
+
+# Read lines of `statuses`, and show the logs of these containers.
+show_logs() {
+    while read -r _ name status; do
+        say "$name: $status. Last lines of \`docker logs $name\`:"
         docker logs --tail 20 "$name" 2>&1 | sed 's/^/    /' >&2
     done
-    fail "$1. The other containers keep running. Fix the cause, and run the command again"
+}
+
+# Print the lines of `statuses` for the containers that have failed. A container that is still starting has not.
+failures() {
+    statuses "$1" | grep -e unhealthy -e ' Exited (' -e ' Restarting '
 }
 
 wait_until_healthy() {
     deadline=$(($(date +%s) + 600))
     while waiting=$(statuses "$1" | grep -v '(healthy)'); do
-        case $waiting in *unhealthy* | *' Exited ('* | *' Restarting '*) fail_with_logs "a container failed" ;; esac
-        [ "$(date +%s)" -lt "$deadline" ] || fail_with_logs "a container is not ready after 10 minutes"
+        if failed=$(failures "$1"); then
+            echo "$failed" | show_logs
+            fail_step "a container failed, see above"
+        elif [ "$(date +%s)" -ge "$deadline" ]; then
+            echo "$waiting" | show_logs
+            fail_step "a container is not ready after 10 minutes, see above"
+        fi
         sleep 1 # between two checks
     done
 }
@@ -71,7 +100,7 @@ start() {
     set -- $(services "$1")
     case " $* " in *' worker '*) set -- --scale "worker=$workers" "$@" ;; esac
     { quietly docker compose create --no-build --no-recreate "$@" && quietly docker start $(containers "$names"); } ||
-        fail_with_logs "could not start a container, see above"
+        fail_step "could not start a container, see above"
 }
 
 remove() {
@@ -99,11 +128,24 @@ replace() {
 run_job() {
     remove $(containers "$1")
     start "$1"
-    [ "$(docker wait $(containers "$1"))" = 0 ] || fail_with_logs "$1 failed"
+    [ "$(docker wait $(containers "$1"))" != 0 ] || return 0
+
+    failures 'cockroach-[0-9]|postgresql' | show_logs # a job fails if its database has crashed
+    statuses "$1" | show_logs
+    fail_step "the job $1 failed, see above"
+}
+
+# Tell the cache and the queues that this database replaces the one that they have served.
+accept_database() {
+    quietly docker compose run --rm -T --no-deps worker store accept --yes || fail_step "could not switch to this database, see above"
 }
 
 start_servers() {
     [ -n "$(containers "$servers")" ] || say "starting the servers, which takes a minute or two"
+    case $database in # a failed or refused start may have left the other database running
+    postgres) remove $(containers 'cockroach-[a-z0-9]+') ;;
+    cockroach) remove $(containers postgresql) ;;
+    esac
     remove_broken "$servers"
     [ "$database" != cockroach ] || run_job cockroach-certificates
     start "$servers"
@@ -133,6 +175,11 @@ update_nodes() {
     fi
     say "migrating the database, and starting nodes and workers"
     run_job migrate
+    # If a first start has failed on the other database, its nodes may have claimed the cache and the queues.
+    if [ -z "$existing" ] && has_volume postgresql && has_volume cockroach-1; then
+        remove $(containers "$processes")
+        accept_database
+    fi
     wanted=$(configured "$processes")
     remove_broken "$wanted"
     start "$wanted"
@@ -143,11 +190,12 @@ update_nodes() {
     done
 
     run_job setup # only now does NGINX learn of new nodes
+    run_job record-database
     [ -z "$nginx" ] || ! has_other_ports "$nginx" || remove "$nginx"
     remove_broken nginx
     start nginx
     wait_until_healthy nginx
-    quietly docker exec $(containers nginx) sh /config/scripts/nginx.sh reload || fail "NGINX refuses its new configuration, see above"
+    quietly docker exec $(containers nginx) sh /config/scripts/nginx.sh reload || fail_step "NGINX refuses its new configuration, see above"
     remove $(statuses '.*' | grep -vE "^($(configured '.*')) " | cut -d ' ' -f 2)
 
     [ -z "$restart_servers" ] || replace $(outdated_servers)
