@@ -67,8 +67,8 @@ def main() -> None:
 
 
 def _finish_first_run() -> None:
-    """Record that the stack has no data yet, and let the servers start."""
-    _write(_CONFIG / "database", b"")
+    """Record that the stack has no data yet, unless production.sh has found some, and let the servers start."""
+    (_CONFIG / "database").touch()
 
     # With `docker compose up`, the containers of the servers have started already, and wait for the file `ready`.
     # production.sh would report them as outdated if their files were newer than that start.

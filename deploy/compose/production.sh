@@ -76,6 +76,8 @@ enter=
 [ "$(cd -P -- "$caller" 2>/dev/null && pwd)" = "$PWD" ] || enter="cd $(quote "$PWD") && "
 script="$enter./start.sh production"
 retry=$script$arguments
+use_postgres="$script --postgres"
+[ "$action" != up ] || use_postgres="$retry --postgres"
 [ "$action" != restore ] || retry="$script restore $(quote "$folder")${take_over:+ --take-over}"
 
 # ---- Settings ----
@@ -159,6 +161,8 @@ prepare() {
     warn_about_licence
     fetch_images
     check_ports
+    # If only the volume `config` is lost, `setup` would take the stack for a new one without data.
+    if [ -n "$existing" ] && ! has_volume config; then record_database; fi
     say "checking the settings"
     [ "$(setting TRANSPORT)" != tls ] || mkdir -p deploy/compose/secrets # otherwise Docker creates it, owned by root
     in_setup python -m deploy.compose.prepare --keep-nginx </dev/null || fail "the check failed, see above. No container was changed.

@@ -61,8 +61,9 @@ version) exit "${{ENGINE_STATUS:-0}}" ;;
 'compose config') printf 'name: kvcore\\nservices:\\n  setup:\\n      CHOSEN_DATABASE: %s\\n' "${{KVCORE_DATABASE-}}" ;;
 info*) echo "${{MEMORY_BYTES:-3900000000}}" ;;
 'volume inspect kvcore_config' | 'volume inspect kvcore_cockroach-1') [ -n "${{RECORD+set}}" ] ;;
-run*/config/database) [ "$RECORD" != unreadable ] && echo "$RECORD" ;;
-*' inspect '* | 'compose build'*) exit 1 ;;
+run*/config/database*) [ "$RECORD" != unreadable ] && echo "$RECORD" ;;
+'volume inspect kvcore_postgresql' | 'compose build'*) [ -n "${{LOST_CONFIG-}}" ] ;;
+*' inspect '* | *deploy.compose.prepare*) exit 1 ;;
 esac
 """)
     (folder / "docker").chmod(0o755)
@@ -118,6 +119,13 @@ def test_a_failed_step_names_the_next_command(tmp_path: Path, monkeypatch: pytes
         advice = start(tmp_path, "--workers", "3", RECORD=record).stderr.partition("could not build")[2]
         assert f"run: cd '{ROOT.resolve()}' && ./start.sh production --workers 3\n" in advice
         assert ("--postgres" in advice) == offers_postgres
+        assert ("--workers 3 --postgres" in advice) == offers_postgres
+
+
+def test_a_lost_record_of_the_database_is_written_again(tmp_path: Path) -> None:
+    """Only the volume of the database is left. The record must exist before `setup` runs."""
+    start(tmp_path, "--postgres", LOST_CONFIG="true")
+    assert re.search(r"record-database\n.*deploy.compose.prepare", (tmp_path / "calls").read_text())
 
 
 def test_setup_refuses_another_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ clear_extern() {
 
 back_up() {
     [ ! -e "$folder" ] || fail "$folder exists. Name a new folder"
-    statuses 'postgresql|cockroach-1' | grep -q '(healthy)' || fail "the database is not running. Start it with ./start.sh production"
+    statuses 'postgresql|cockroach-1' | grep -q '(healthy)' || fail "the database is not running. Start it with: $script"
     umask 077
     # Write to a temporary folder, so that an incomplete backup never has the final name.
     mkdir -p -- "$(dirname -- "$folder")"
@@ -49,7 +49,7 @@ check_backup() {
     { [ -n "$saved" ] && tar -tf "$folder/tokens.tar" >/dev/null; } || fail "$folder is not a backup of ./start.sh production backup"
     find_data
     [ "${existing:-$saved}" = "$saved" ] ||
-        fail "the backup is from $saved, and this stack uses the other database. To delete its data: ./start.sh production down --volumes"
+        fail "the backup is from $saved, and this stack uses the other database. To delete its data: $script down --volumes"
     export KVCORE_DATABASE="$saved"
     read_config
     choose_database
@@ -87,8 +87,8 @@ restore() {
         ;;
     cockroach) in_cockroach use_backup ;;
     esac || fail "could not switch to the backup, see above. Fix the cause, and run the command again"
+    record_database
     in_setup tar --extract --directory=/secrets --no-same-owner <"$folder/tokens.tar"
     run_job migrate
     accept_database
-    existing=$database
 }

@@ -50,7 +50,7 @@ claim_stack() {
 # If the record of the job `record-database` cannot be read, assume that each database with a volume has data.
 find_data() {
     if has_volume config && existing=$(docker run --rm --pull never --volume "${project}_config:/config:ro" --entrypoint sh \
-        "$image" -c '[ ! -e /config/ready ] || cat /config/database' 2>/dev/null); then
+        "$image" -c 'cat /config/database || [ ! -e /config/ready ]' 2>/dev/null); then
         return
     fi
     existing=
@@ -68,7 +68,7 @@ choose_database() {
     *"$database"*) ;;
     *) fail "this stack keeps its data in $existing, and would start empty with $database.
 To keep the data, set KVCORE_DATABASE=$existing. To change the database, export the keys with kvctl,
-run ./start.sh production down --volumes, start again, and import them" ;;
+run $script down --volumes, start again, and import them" ;;
     esac
     export KVCORE_DATABASE="$database"
     read_config
@@ -80,7 +80,7 @@ check_memory() {
     memory_mb=$(($(docker info --format '{{.MemTotal}}') / 1000000))
     advice="Give Docker more memory"
     case $database in
-    cockroach) needed_mb=3500 advice="$advice, or use PostgreSQL, which needs 1500 MB: ./start.sh production --postgres" ;;
+    cockroach) needed_mb=3500 advice="$advice, or use PostgreSQL, which needs 1500 MB: $use_postgres" ;;
     *) needed_mb=1500 advice="$advice, or run one node on SQLite: ./start.sh" ;;
     esac
     [ "$memory_mb" -ge "$needed_mb" ] || fail "Docker has $memory_mb MB of memory, and the stack needs $needed_mb MB with $database.
@@ -91,7 +91,7 @@ check_network() {
     subnet=$(setting NETWORK).0/24
     if current=$(docker network inspect --format '{{range .IPAM.Config}}{{.Subnet}} {{end}}' "${project}_default" 2>/dev/null); then
         case $current in *"$subnet "*) return ;; esac
-        fail "the stack uses the addresses ${current% }. To change KVCORE_NETWORK, first run ./start.sh production down"
+        fail "the stack uses the addresses ${current% }. To change KVCORE_NETWORK, first run $script down"
     fi
     docker network rm "${project}_check" >/dev/null 2>&1 || true # an interrupted check may have left it
     quietly docker network create --subnet "$subnet" "${project}_check" ||
@@ -119,7 +119,7 @@ check_ports() {
 
 warn_about_licence() {
     [ "$database" = cockroach ] && [ -z "$(setting HAS_LICENSE)" ] || return 0
-    advice="press Ctrl-C, and run: $script --postgres"
+    advice="press Ctrl-C, and run: $use_postgres"
     [ -z "$existing" ] || advice="see \"Change the database\" in docs/deploy/compose.md"
     say "COCKROACH_LICENSE is not set. After 7 days without a licence key, CockroachDB runs only 5 transactions at once, and
 the others fail. Get a key (https://www.cockroachlabs.com/docs/stable/licensing-faqs).

@@ -46,8 +46,9 @@ report_outdated_servers() {
 To restart them one at a time: $script --servers"
 }
 
-# A first start may fail after the job `record-database`, for example in its test. Nobody has been given the address then, so
-# shut clients out again, and leave the choice of the database open.
+# A first start may fail after the job `record-database`, for example in its test. Shut clients out again, and leave
+# the choice of the database open. The token has not been printed yet, but with --open a client on this machine may have
+# written during the test. Such keys stay in the volume of this database.
 undo_first_start() {
     statuses record-database | grep -q ' Exited (0) ' || return 0
     remove $(containers 'nginx|record-database')
@@ -60,7 +61,7 @@ fail_step() {
     say "$1
 Fix the cause, and run: $retry"
     if [ "$action:$database" = up:cockroach ] && [ -z "$existing" ]; then
-        echo "The stack has no data yet. To use PostgreSQL instead of CockroachDB: $script --postgres" >&2
+        echo "The stack has no data yet. To use PostgreSQL instead of CockroachDB: $use_postgres" >&2
     fi
     [ -z "$(containers '.*')" ] || echo "To stop the other containers: $script down" >&2
     exit 1
@@ -133,6 +134,12 @@ run_job() {
     failures 'cockroach-[0-9]|postgresql' | show_logs # a job fails if its database has crashed
     statuses "$1" | show_logs
     fail_step "the job $1 failed, see above"
+}
+
+# Record that this database has data, without waiting for healthy nodes.
+record_database() {
+    existing=$database
+    quietly docker compose run --rm -T --no-deps record-database || fail_step "could not record the database, see above"
 }
 
 # Tell the cache and the queues that this database replaces the one that they have served.
