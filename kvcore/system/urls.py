@@ -27,12 +27,14 @@ def parse_url_query(
         SettingsError: A parameter is not supported, is repeated, or has a wrong value. The message repeats no value.
     """
     parameters: dict[str, str] = {}
-    for name, value in parse_qsl(query, keep_blank_values=True):
+    for position, (name, value) in enumerate(parse_qsl(query, keep_blank_values=True), start=1):
         if name not in supported:
             # In "password=sword&fish", the unknown name is the rest of a password with an unescaped character.
             may_be_secret = any("password" in earlier for earlier in parameters) or not re.fullmatch("[A-Za-z_]+", name)
-            label = "one of its parameters" if may_be_secret else f"the parameter {name}"
-            remedy = remedies.get(name, f"remove it. The supported parameters are {', '.join(supported)}")
+            label = f"its parameter number {position}" if may_be_secret else f"the parameter {name}"
+            remedy = remedies.get(name, "replace it with a parameter from the plugin's README, or remove it")
+            if may_be_secret:
+                remedy += ". If it is a part of the password, write the & before it as %26"
             raise SettingsError(f"{setting} cannot have {label}: {remedy}")
         if name in parameters:
             raise SettingsError(f"{setting} has the parameter {name} twice: keep only one")

@@ -51,7 +51,7 @@ def test_a_worker_needs_a_choice_of_cache() -> None:
         ("redis://h?db=", "no value for the parameter db"),
         ("redis://h/1?db=2", "two values for db"),
         ("redis://:sesame@h?password=other", "two values for password"),
-        ("redis://h?password=open&sesame", "one of its parameters"),
+        ("redis://h?password=open&sesame", "parameter number 2.*%26"),
         ("redis://h?password=open#sesame", "must have the form"),
         ("redis://h?username=shop", "no password"),
         ("redis://h?ssl_ca_certs=ca.crt", "does not use TLS"),
@@ -67,6 +67,7 @@ def test_a_worker_needs_a_choice_of_cache() -> None:
         ("amqps://h?auth=external", "needs TLS and a client certificate"),
         ("amqps://shop:sesame@h?auth=external&certfile=a", "does not send"),
         ("postgres://h/d?connection_limit=1", "the parameter connection_limit"),
+        ("postgres://h/d?sslaccept=strict", "set sslmode=verify-full"),
         ("postgres://h/d?service=a", "give the host"),
         ("postgres://h/d?target_session_attrs=standby", "value for target_session_attrs"),
         ("postgres://h/d?client_encoding=LATIN1", "value for client_encoding"),
@@ -86,6 +87,11 @@ def test_a_parameter_that_would_have_no_effect_is_refused(url: str, reason: str)
     with pytest.raises(SettingsError, match=reason) as caught:
         read_url(url)
     assert "sesame" not in str(caught.value)
+
+
+def test_a_url_may_say_that_it_has_no_pooler() -> None:
+    """That is the default."""
+    assert not Target.from_settings(PostgresSettings(url=Secret("postgres://h/d?pgbouncer=false"))).has_pooler
 
 
 def read_url(url: str) -> object:

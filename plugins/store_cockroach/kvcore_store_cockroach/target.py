@@ -43,11 +43,13 @@ _URL_PARAMETERS: Final[dict[str, tuple[str, ...] | None]] = {
     "target_session_attrs": ("any", "primary", "read-write"),
     "load_balance_hosts": ("random",),
     # Hosting providers add these for Prisma. libpq does not know them, so kvcore applies them itself.
-    "pgbouncer": ("true",),
+    "pgbouncer": ("true", "false"),
     "schema": None,
 }
 _URL_REMEDIES: Final = {
     "service": "give the host, user and database instead",
+    "sslaccept": "to verify the server, set sslmode=verify-full instead, and give a private authority as sslrootcert",
+    "sslidentity": "give the client certificate as sslcert and its key as sslkey instead",
     "supa": "remove it, because it is only a label of the hosting provider",
 }
 _OPTION_NAME: Final = re.compile(r"(?:^|\s)(?:-c\s*|--)([\w.-]+)=")
@@ -105,7 +107,7 @@ class Target(msgspec.Struct, frozen=True):
 
         timeout_s = float(url_parameters.pop("connect_timeout", settings.connect_timeout_s))
         schema = url_parameters.pop("schema", settings.schema)
-        has_pooler = bool(url_parameters.pop("pgbouncer", ""))
+        has_pooler = url_parameters.pop("pgbouncer", "false") == "true"
         parameters["application_name"] = url_parameters.get("fallback_application_name", "kvcore")
         parameters |= url_parameters | _REQUIRED
         _check_tls(settings, url_parameters, parameters)
