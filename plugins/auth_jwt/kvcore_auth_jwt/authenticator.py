@@ -169,6 +169,10 @@ class JwtAuthenticator:
         except jwt.InvalidAudienceError:
             reason = "its claim aud is %.200r, but auth.jwt.audience is %r"
             raise _RefusalError(reason, _read_claim(token, "aud"), self._settings.audience) from None
+        except jwt.exceptions.InvalidSubjectError:
+            raise _RefusalError("its claim sub is not a string") from None
+        except jwt.exceptions.InvalidJTIError:
+            raise _RefusalError("its claim jti is not a string") from None
         except (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError) as error:
             # The message of the error could quote the token.
             raise _RefusalError("it is malformed (%s)", type(error).__name__) from None

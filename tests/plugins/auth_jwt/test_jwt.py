@@ -291,6 +291,8 @@ async def test_the_log_says_why_a_token_is_refused(
         "expired 30 s ago": key.sign({"exp": NOW - 30}),
         "nbf is 30 s ahead": key.sign({"nbf": NOW + 30}),
         "exp is not a Unix time": key.sign({"exp": 1000 * NOW}),
+        "sub is not a string": key.sign({"sub": 42}),
+        "jti is not a string": key.sign({"jti": 42}),
         "name_claim": key.sign({"sub": None}),
     }
     for reason, token in tokens.items():
