@@ -369,6 +369,19 @@ groups:
           summary: "The queue {{ $labels.queue }} runs on only {{ $value }} of 3 RabbitMQ nodes"
           runbook_url: docs/operate/alerts.md#kvcorequeuereplicasmissing
 
+      - alert: KvcoreQueueReplicasUnknown
+        # Without any series, KvcoreQueueReplicasMissing has nothing to count.
+        expr: >-
+          count(up{job="rabbitmq-queues"}) unless count(
+            rabbitmq_raft_term{job="rabbitmq-queues", queue=~"kvcore.*"}
+            or rabbitmq_raft_term_total{job="rabbitmq-queues", queue=~"kvcore.*"}
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No RabbitMQ node reports a replica of kvcore's queues to Prometheus
+          runbook_url: docs/operate/alerts.md#kvcorequeuereplicasunknown
+
       - alert: KvcoreDeadLetters
         expr: max(kvcore_queue_dead_letters) > 0
         for: 1m

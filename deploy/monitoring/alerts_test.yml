@@ -813,3 +813,20 @@ tests:
               summary: The queue kvcore.writes runs on only 2 of 3 RabbitMQ nodes
               runbook_url: docs/operate/alerts.md#kvcorequeuereplicasmissing
       - {eval_time: 6m, alertname: KvcoreQueueReplicasMissing, exp_alerts: []}
+
+  # Ends when a node reports a replica, not as soon as the node responds.
+  - interval: 1m
+    input_series:
+      - series: 'up{job="rabbitmq-queues", instance="rabbit-1:15692"}'
+        values: '0x2 1x7'
+      - series: 'rabbitmq_raft_term{job="rabbitmq-queues", instance="rabbit-1:15692", vhost="/", queue="kvcore.writes"}'
+        values: '_x6 1x4'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: KvcoreQueueReplicasUnknown
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: No RabbitMQ node reports a replica of kvcore's queues to Prometheus
+              runbook_url: docs/operate/alerts.md#kvcorequeuereplicasunknown
+      - {eval_time: 6m, alertname: KvcoreQueueReplicasUnknown, exp_alerts: []}

@@ -30,9 +30,10 @@ scrape_configs:
       - targets: ["127.0.0.1:8001"]
 
   # For the alert about missing replicas. List every RabbitMQ node, and enable its plugin rabbitmq_prometheus.
+  # A node that is not listed counts as a missing replica. Remove this job if you run no RabbitMQ cluster.
   - job_name: rabbitmq-queues
     metrics_path: /metrics/per-object
     metric_relabel_configs:
       - {action: keep, source_labels: [__name__], regex: "rabbitmq_raft_term(_total)?"}
     static_configs:
-      - targets: ["127.0.0.1:15692"]
+      - targets: ["rabbit-1:15692", "rabbit-2:15692", "rabbit-3:15692"]

@@ -164,12 +164,17 @@ Each node and worker serves these metrics at `GET /metrics`, in the Prometheus t
 prometheus-client (`process_*`, `python_*`), and those of plugins, such as `kvcore_sqlite_backup_age_seconds`.
 
 Nodes and workers show the same names. Queue metrics change only where a worker runs, in `kvctl worker` or in a node with
-`worker.in_node`. For the whole cluster, add up the values of all processes. There are two exceptions, for which you take the maximum:
-all workers report the same `kvcore_queue_*`, and all nodes report the same `kvcore_cluster_*`.
+`worker.in_node`. For the whole cluster, add up the values of all processes. Do not add up `kvcore_queue_*` or `kvcore_cluster_*`,
+because each process already reports the total. Take their maximum instead. For `kvcore_cluster_tier_up`, take the minimum, because a
+node whose link to a tier is cut reports 0 while the other nodes report 1.
 
 Through a load balancer such as NGINX, `/metrics` comes from one of the nodes. It has that node's latency by endpoint, and
 `kvcore_cluster_*` adds the hit rate, the workers' rate, the database operations and the health of the whole cluster. The rates are missing
-while the node cannot read the reports of the other processes, and a server that hangs can delay the response by three seconds.
+while the node cannot read the reports of the other processes.
+
+To check the servers for `/metrics`, a node connects to the brokers and databases, at most once in five seconds. A server that hangs can
+delay the response by three seconds, so keep the scrape timeout at five seconds or more.
+
 `GET /metrics/cluster` returns the traffic, latency and lag of the cluster as JSON.
 [Point Prometheus at each process](../../deploy/monitoring/README.md) instead of the load balancer, or it would mix the
 counters of different nodes.
