@@ -16,7 +16,7 @@ from psycopg.sql import Identifier
 from kvcore.plugin import Diagnosis, Finding, IdentityTracker, SettingsError
 from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.dangers import describe_dangers
-from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, classify_error
+from kvcore_store_cockroach.errors import CHANGED_TABLE, NO_FREE_CONNECTION, StandbyError, classify_error
 from kvcore_store_cockroach.schema import check_privileges, tables
 from kvcore_store_cockroach.servers import describe_mismatch, identify, observe
 from kvcore_store_cockroach.settings import PgwireSettings
@@ -79,10 +79,7 @@ _STATEMENT_ERRORS: Final = (
         "the database is read-only: check that its disk is not full, then run `SET default_transaction_read_only = off` "
         "and `ALTER ROLE {user} IN DATABASE {database} SET default_transaction_read_only = off`",
     ),
-    (
-        "(relation|column) .* does not exist",
-        "a table was dropped or changed: restore a backup, or start again with another store.{backend}.schema",
-    ),
+    ("(relation|column) .* does not exist", CHANGED_TABLE),
 )
 
 

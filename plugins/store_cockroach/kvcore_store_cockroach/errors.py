@@ -18,6 +18,7 @@ from psycopg_pool import TooManyRequests
 from kvcore.plugin import OverloadedError, UnavailableError
 
 __all__ = (
+    "CHANGED_TABLE",
     "MIGRATE_REMEDY",
     "NO_FREE_CONNECTION",
     "Failure",
@@ -30,6 +31,10 @@ __all__ = (
     "unavailable",
 )
 
+CHANGED_TABLE: Final = (
+    "a table was dropped or changed: if an older version of kvcore created it, export the keys with that version, and "
+    "import them into a new schema. Otherwise restore a backup"
+)
 MIGRATE_REMEDY: Final = "run `kvctl store migrate`, or read its error if it has already run"
 NO_FREE_CONNECTION: Final = "too many (clients|connections)|connection slots|no more connections"
 """Matches the message of a server or pooler that is at its connection limit. A failed login has no SQLSTATE."""
@@ -93,7 +98,7 @@ _SQLSTATE_RULES: Final = (
     (Retry.REFUSED, "the database does not accept the data", "22 23 54"),
     (Retry.NEVER, "the login failed: check the user name and the password", "28"),
     (Retry.NEVER, "the database does not exist: run CREATE DATABASE, then `kvctl store migrate`", "3D 57P04"),
-    (Retry.NEVER, "a table was dropped or changed: restore a backup, or start with another schema", "3F 42P01 42703"),
+    (Retry.NEVER, CHANGED_TABLE, "3F 42P01 42703"),
     (Retry.NEVER, "the schema is too new: update kvcore", "42P16"),  # see `schema`
     (Retry.NEVER, "the user lacks privileges: see `kvctl doctor`", "42501"),
     (Retry.NEVER, "the server has no connection, memory or disk space left", "53"),

@@ -48,11 +48,12 @@ _COLUMNS: Final = {
 """The columns that each table has in all versions."""
 _DUPLICATE_NAME_SQLSTATES: Final = ("42P07", "42701", "42710", "42723", "23505")
 _ADVISORY_LOCK_ID: Final = int.from_bytes(b"kvcore")
-_MAX_ATTEMPTS: Final = 20
+_MAX_ATTEMPTS: Final = 3
 _LOCK_RETRY_DELAY_S: Final = 1.0
 _CONFLICT_SQLSTATES: Final = ("40", "55", "CR000")
 """Class 40 asks for a retry. CockroachDB uses class 55 for a table or index that is still being changed."""
-_CONFLICT_TIMEOUT_S: Final = 15.0
+_CONFLICT_TIMEOUT_S: Final = 3.0
+"""This and `_MAX_ATTEMPTS` are small, because the caller repeats the migration for as long as it wants to wait."""
 _MAX_OTHER_ERRORS: Final = 6
 _REFUSED_CONNECTION: Final = re.compile(
     "password|authentication failed|does not exist|no such (database|user)|permission|not permitted|pg_hba|certificate"
@@ -144,7 +145,7 @@ async def migrate(settings: PgwireSettings) -> Sequence[str]:
         try:
             connection, *_ = await stack.enter_async_context(connect_to_primaries(settings))
         except UnavailableError as error:
-            if _REFUSED_CONNECTION.search(str(error)):
+            if _is_refused(str(error), Target.from_settings(settings).hosts):
                 raise
             raise NotReadyError(str(error), outcome=error.outcome) from error
 
@@ -165,6 +166,14 @@ def _step(description: str) -> Iterator[None]:
     except psycopg.Error as error:
         error.add_note(description)
         raise
+
+
+def _is_refused(message: str, hosts: Sequence[str]) -> bool:
+    """Return True if waiting cannot repair a failed connection. Ignore names, such as the host "permissions-db"."""
+    for host in hosts:
+        message = re.sub(rf" {re.escape(host)}(:| \()", " ", message)
+    without_quoted_names = re.sub(r"""["'][^\s"']*["']""", "", message)
+    return bool(_REFUSED_CONNECTION.search(without_quoted_names))
 
 
 def _is_conflict(error: psycopg.Error) -> bool:
@@ -249,6 +258,8 @@ async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings)
             is_new = await _retry(connection, partial(_record, connection, name, script))
         if is_new:
             applied.append(name)
+
+    await _retry(connection, partial(_check_entries, connection))
     return applied
 
 

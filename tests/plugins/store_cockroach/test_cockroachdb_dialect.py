@@ -216,3 +216,11 @@ async def test_a_failed_migration_explains_itself_and_can_be_repeated(
         await assert_unavailable(store, "read its error")
         assert await migrate(empty_db) == MIGRATIONS
         assert await store.ping()
+
+
+@pytest.mark.usefixtures("_quick_retries")
+async def test_a_changed_table_is_not_called_up_to_date(test_db: CockroachSettings, execute: Execute) -> None:
+    """All migrations are recorded, but a table is missing."""
+    await execute("ALTER TABLE kvcore_entries RENAME TO other")
+    with pytest.raises(UnavailableError, match="a table was dropped or changed"):
+        await migrate(test_db)

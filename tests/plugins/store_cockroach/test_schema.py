@@ -154,3 +154,9 @@ async def test_a_changed_table_is_not_called_up_to_date(
     for call in (store.ping, partial(migrate, test_db)):
         with pytest.raises(UnavailableError, match=r"a table was dropped or changed.*long_key"):
             await call()
+
+
+async def test_a_migration_waits_whatever_the_host_is_called() -> None:
+    """A word in the name of a host or socket is not a reason for the failure."""
+    with pytest.raises(NotReadyError):
+        await migrate(CockroachSettings(hosts=("/missing/permissions-db",)))
