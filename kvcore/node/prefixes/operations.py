@@ -99,6 +99,8 @@ class PrefixOperations:
         self._committer = committer
         self._deletions = deletions
         self._scanner = Scanner(store)
+        # A deletion gets more time than a listing, so that it can remove the keys that make listings too slow.
+        self._deletion_scanner = Scanner(store.without_breaker(), deadline_s=_PREFIX_TIMEOUT_S)
         self._guarded_fence = store.without_breaker().guarded("fence", self._fence_store, deadline_s=_PREFIX_TIMEOUT_S)
 
     # --- listing ------------------------------------------------------------------------------------------------------
@@ -202,7 +204,7 @@ class PrefixOperations:
         if self._checks is None:
             return
         pages = 0
-        async for page in self._scanner.pages(key_range):
+        async for page in self._deletion_scanner.pages(key_range):
             check_requester(get_requester())
             self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
             if (pages := pages + 1) == _CHECKED_PAGES:
@@ -213,7 +215,7 @@ class PrefixOperations:
 
     async def _scan_for_deletion(self, key_range: KeyRange, limit: int) -> ScanPage:
         """List the next keys to delete. End the page early if too many have a history for one commit."""
-        page = await self._scan(key_range, limit)
+        page = await self._deletion_scanner.page(key_range, limit)
         keys = [metadata.key for metadata in page.items]
         surplus = self._committer.filter_history_keys(keys)[self._committer.max_history_keys :]
         return page.first(keys.index(surplus[0])) if surplus else page

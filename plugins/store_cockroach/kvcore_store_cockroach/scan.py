@@ -80,7 +80,9 @@ async def _next_rows(database: Database, key_range: KeyRange, count: int) -> tup
             },
         )
         if rows:
-            return rows, limit in (len(part), len(rows))
+            index_may_have_more = len(part) == limit
+            part_may_have_more = len(rows) == limit
+            return rows, index_may_have_more or part_may_have_more
 
         # All these keys share their head with a bound of the range, but lie outside of the range.
         index_range = index_range.after(lowest if key_range.reverse else highest)

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvcore.backends import Channel, Message
+from kvcore.backends import Channel, KeyRange, Message
 from kvcore.backends.slots import Lease
 from kvcore.config.settings import HistorySettings, LimitSettings, StoreSettings
 from kvcore.errors import (
@@ -493,6 +493,21 @@ async def test_a_deletion_by_prefix_that_fails_says_whether_it_has_begun(tier: s
     cluster.fail(**{tier: fault})
     assert await write_status(cluster.service.batch.delete_prefix("a/", limit=10, undo=False)) == outcome
     assert bool(cluster.store.prefix_fences) is (outcome == "unknown")
+
+
+async def test_keys_that_are_too_slow_to_list_can_be_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PostgreSQL lists long keys slowly if many of them begin alike."""
+    cluster = FakeCluster()
+    await cluster.service.put("a/key", b"value", ack="stored")
+    scan = cluster.store.scan
+
+    async def scan_slowly(key_range: KeyRange, limit: int) -> object:
+        await asyncio.sleep(1.5)  # of virtual time
+        return await scan(key_range, limit)
+
+    monkeypatch.setattr(cluster.store, "scan", scan_slowly)
+    await cluster.service.batch.delete_prefix("a/", limit=10)
+    assert cluster.store.entries["a/key"].value is None
 
 
 # --- limits -----------------------------------------------------------------------------------------------------------
