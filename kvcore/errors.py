@@ -36,6 +36,7 @@
         ├── NotReadyError           a migration must wait for its server
         ├── ReadOnlyError           the backend can read, but not write
         │   └── DiskFullError       the store can read and delete
+        ├── DamagedStoreError       a part of the store is damaged: repair it
         ├── BackendError            a bug in a backend
         ├── VersionNotReachedError  `min_version` did not arrive in time
         └── ClockSkewError          the clock of the node is wrong
@@ -61,6 +62,7 @@ __all__ = (
     "ConditionFailedError",
     "CounterOverflowError",
     "CursorExpiredError",
+    "DamagedStoreError",
     "DiskFullError",
     "FailedCondition",
     "ForbiddenError",
@@ -272,7 +274,7 @@ class ValueGoneError(KvcoreError):
 
 
 class UnreadableValueError(KvcoreError):
-    """The key exists, but the node cannot decode its value, because of damage or a wrong encryption key."""
+    """The node cannot read stored data that the request needs, because of damage or a wrong encryption key."""
 
 
 class CursorExpiredError(KvcoreError):
@@ -336,6 +338,16 @@ class ReadOnlyError(UnavailableError):
 
 class DiskFullError(ReadOnlyError):
     """A store has no space for new values. It can still read, and apply a call that has only deletes."""
+
+    default_outcome = "not-applied"
+
+
+class DamagedStoreError(UnavailableError):
+    """A call has met a damaged part of a store, such as a page or an index. The message names the remedy.
+
+    Calls for other keys may work, so this error opens no circuit breaker, and the node repeats the other writes of the
+    same commit. Waiting does not help, so a client gets `UnreadableValueError`, which it does not retry.
+    """
 
     default_outcome = "not-applied"
 

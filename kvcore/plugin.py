@@ -72,6 +72,7 @@ from kvcore.backends.wrapper import UnreadableEntry, iter_wrappers, strip_labels
 from kvcore.errors import (
     ClockSkewError,
     ConditionFailedError,
+    DamagedStoreError,
     DiskFullError,
     FailureOutcome,
     ForbiddenError,
@@ -165,6 +166,7 @@ __all__ = (
     "ConditionFailedError",
     "ConfigFile",
     "Connection",
+    "DamagedStoreError",
     "DeadLetter",
     "Delivery",
     "Diagnosis",

@@ -12,6 +12,7 @@ from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
     CursorExpiredError,
+    DamagedStoreError,
     FailedCondition,
     FailureOutcome,
     ForbiddenError,
@@ -285,9 +286,9 @@ _TYPES: Final = (
         "unreadable-value",
         500,
         "Unreadable value",
-        "The key exists, but the node cannot decode its value, because the value is damaged or the node lacks the"
+        "The node cannot read stored data that the request needs, because the data is damaged or the node lacks the"
         " encryption key. Nothing was changed, unless `outcome` is `unknown`. `detail` says what to correct. Other keys"
-        " work, and so does replacing or deleting this one.",
+        " work. If only a value is unreadable, you can still replace or delete its key.",
         UnreadableValueError,
     ),
     ProblemType(
@@ -334,7 +335,7 @@ PROBLEMS: Final = {type_.name: type_ for type_ in _TYPES}
 """All types of problems, by name."""
 
 _BY_URI: Final = {type_.uri: type_ for type_ in _TYPES}
-_BY_ERROR: Final = {type_.error: type_.name for type_ in reversed(_TYPES)}
+_BY_ERROR: Final = {type_.error: type_.name for type_ in reversed(_TYPES)} | {DamagedStoreError: "unreadable-value"}
 
 ProblemName = Literal[
     "malformed-http",

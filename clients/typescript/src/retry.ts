@@ -38,6 +38,7 @@ export function isRetryable(error: unknown, effect: Effect): error is Unavailabl
   return (
     error instanceof UnavailableError &&
     error.type !== "/problems/version-not-reached" && // the node has already waited
+    error.type !== "/problems/unreadable-value" && // an operator must repair the store
     (effect !== "unsafe" || error.outcome === "not-applied")
   );
 }

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
 from kvcore.backends import KeyRange
+from kvcore.backends.wrapper import is_damaged
 from kvcore.config.settings import MAX_VERSIONS, LimitSettings
-from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError, copy_error
+from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
 from kvcore.node.history.rows import (
     CommitBuilder,
@@ -21,6 +21,7 @@ from kvcore.node.history.rows import (
 )
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
+from kvcore.node.tiers.poison import bisect, split_on_damage
 from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("Versions",)
@@ -88,23 +89,21 @@ class Versions:
         results: list[ApplyResult | KvcoreError] = []
         page_keys = self._store.committer.max_history_keys
         for start in range(0, len(mutations), page_keys):
-            results += await self._restore_page(mutations[start : start + page_keys], author)
+            page = mutations[start : start + page_keys]
+            results += await bisect(partial(self._restore_page, author), page, _split_page)
         return results
 
-    async def _restore_page(self, page: Sequence[Mutation], author: str) -> Sequence[ApplyResult | KvcoreError]:
-        """Store entries in one commit, or in several if the values that they replace are too large to read together."""
+    async def _restore_page(self, author: str, page: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
         keys = [mutation.key for mutation in page]
         commit = partial(self._store.commit, partial(_apply, page), client_keys=keys, read_values=keys, author=author)
-        try:
-            if len(page) == 1:
-                return await commit()
-            with suppress(ResponseTooLargeError):
-                return await commit(max_bytes=self._max_bytes)
-        except KvcoreError as error:
-            return [copy_error(error) for _ in page]
+        return await (commit() if len(page) == 1 else commit(max_bytes=self._max_bytes))
 
-        middle = len(page) // 2
-        return [*await self._restore_page(page[:middle], author), *await self._restore_page(page[middle:], author)]
+
+async def _split_page(page: Sequence[Mutation], error: KvcoreError) -> Sequence[ApplyResult | KvcoreError] | None:
+    """Let `bisect` use several commits if the replaced values are too large to read together, or after damage."""
+    if isinstance(error, ResponseTooLargeError) and len(page) > 1:
+        return None
+    return await split_on_damage(page, error)
 
 
 def _find_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:
@@ -123,6 +122,7 @@ def _apply(mutations: Sequence[Mutation], builder: CommitBuilder) -> list[ApplyR
     for mutation in mutations:
         current = builder.snapshot.entries.get(mutation.key)
         results.append(evaluate_mutation(mutation, current, builder.now_ms))
-        if results[-1].status is ApplyStatus.APPLIED and (current is None or current.version != mutation.version):
+        is_stored = current is not None and current.version == mutation.version and not is_damaged(current)
+        if results[-1].status is ApplyStatus.APPLIED and not is_stored:
             builder.writes.append(mutation)
     return results

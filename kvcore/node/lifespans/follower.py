@@ -12,6 +12,7 @@ are conditional, so only one follower can take over, and a former owner learns a
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
@@ -21,15 +22,18 @@ from typing import Final
 import msgspec
 
 from kvcore.backends.authenticator import SYSTEM_PREFIX
-from kvcore.backends.wrapper import find_unreadable
+from kvcore.backends.wrapper import find_unreadable, is_damaged
 from kvcore.errors import ConditionFailedError, CursorExpiredError, KvcoreError
 from kvcore.model import Entry, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
+from kvcore.node.logs import log_fields
 from kvcore.node.service import ABSENT, Condition, Get, KeyValueService, Write
 from kvcore.wire.decoding import json_decoder
 
 __all__ = ("ChangeHandler", "Follower")
+
+logger = logging.getLogger(__name__)
 
 ChangeHandler = Callable[[Mapping[str, Entry]], Awaitable[None]]
 
@@ -133,8 +137,13 @@ class Follower:
             ) from None
         # Saving a cursor is a change too. If handlers got it, followers of all keys would wake each other without end.
         changes = {change.key: change.entry for change in page.changes if not change.key.startswith(_KEY_PREFIX)}
-        for key, entry in changes.items():
-            if error := find_unreadable(key, entry):  # skipping it would lose the change
+        for key, entry in list(changes.items()):
+            if is_damaged(entry):  # waiting would not bring the value back, and would hold up all other keys
+                logger.error(
+                    "%s misses a change, because the value is damaged", self._caller, extra=log_fields(key=key)
+                )
+                del changes[key]
+            elif error := find_unreadable(key, entry):  # the right settings make it readable, so do not skip it
                 raise error
         if changes:
             if not await self._save(self._id):  # this also saves the cursor of the previous page

@@ -14,7 +14,14 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from kvcore.backends import RefreshRequest, Store
-from kvcore.errors import BackendError, KvcoreError, RejectedByStoreError, UnavailableError, copy_error
+from kvcore.errors import (
+    BackendError,
+    DamagedStoreError,
+    KvcoreError,
+    RejectedByStoreError,
+    UnavailableError,
+    copy_error,
+)
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.logs import log_fields
 from kvcore.node.tiers.tier import Tier
@@ -28,6 +35,7 @@ __all__ = (
     "isolated_apply",
     "isolated_refresh",
     "result_of_repeat",
+    "split_on_damage",
 )
 
 logger = logging.getLogger(__name__)
@@ -62,6 +70,13 @@ async def bisect(
     middle = len(items) // 2
     first = await bisect(call, items[:middle], recover)
     return first if len(first) < middle else [*first, *await bisect(call, items[middle:], recover)]
+
+
+async def split_on_damage(part: Sequence[object], error: KvcoreError) -> Sequence[KvcoreError] | None:
+    """A `recover` for `bisect`: damage in the store fails only the items that meet it. Other errors fail all items."""
+    if isinstance(error, DamagedStoreError) and error.outcome == "not-applied" and len(part) > 1:
+        return None
+    return [copy_error(error) for _ in part]
 
 
 def isolated(call: BulkCall[Item, Result]) -> BulkCall[Item, Result | KvcoreError]:

@@ -27,6 +27,7 @@ from kvcore.backends.tracer import REQUEST_CONTEXT, Tracer, is_sampled, start_sp
 from kvcore.config.settings import StoreSettings, TierSettings
 from kvcore.errors import (
     BackendError,
+    DamagedStoreError,
     DiskFullError,
     KvcoreError,
     OverloadedError,
@@ -131,7 +132,7 @@ class Tier(Generic[B]):
         timeout_s = max(deadline_s, self.settings.deadline_s)
         timed_call = call if timeout_s == math.inf else _Timeouts(timeout_s).limit(call)
         on_call_end = self._call_observer(operation)
-        responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, *refusals)
+        responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, DamagedStoreError, *refusals)
 
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
             self.breaker.acquire()
@@ -149,7 +150,7 @@ class Tier(Generic[B]):
                 ) from None
             except responses as error:
                 outcome = _classify_response(error)
-                self.breaker.record_success()  # a full or read-only tier can still serve reads
+                self.breaker.record_success()  # a full, read-only or damaged tier can still serve reads
                 raise
             except UnavailableError:
                 outcome = "unavailable"

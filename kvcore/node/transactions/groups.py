@@ -36,7 +36,7 @@ from kvcore.node.history.rows import CommitBuilder
 from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.poison import bisect
+from kvcore.node.tiers.poison import bisect, split_on_damage
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.evaluation import (
     Deferral,
@@ -307,7 +307,7 @@ class TransactionPath:
             for pending in group:
                 pending.in_doubt = True
             return None
-        return [copy_error(error) for _ in group]
+        return await split_on_damage(group, error)
 
     async def _reserve_and_commit(self, group: _Group) -> _GroupResults:
         """Find the cached versions of a group's keys, and run the group. This may return only the first results."""

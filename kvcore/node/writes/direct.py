@@ -14,7 +14,7 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.poison import BulkCall, isolated_apply
+from kvcore.node.tiers.poison import BulkCall, bisect, isolated_apply, split_on_damage
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import WriteObserver, apply_all
 
@@ -63,10 +63,15 @@ class DirectWriter:
         is_large = any(map(_is_large, writes))
         return (self._large_batcher if is_large else self._batcher).many(writes, deadline_at, requesters)
 
-    async def _apply_batch(
+    def _apply_batch(
+        self, apply: BulkCall[Mutation, ApplyResult], writes: Sequence[Mutation]
+    ) -> Awaitable[Sequence[ApplyResult | KvcoreError]]:
+        return bisect(partial(self._commit, apply), writes, split_on_damage)
+
+    async def _commit(
         self, apply: BulkCall[Mutation, ApplyResult], writes: Sequence[Mutation]
     ) -> Sequence[ApplyResult | KvcoreError]:
-        """Apply a batch, and refresh the cache. If the disk is full, apply the deletes alone: they free space."""
+        """Apply writes, and refresh the cache. If the disk is full, apply the deletes alone: they free space."""
         try:
             results = await apply_all(apply, writes)
         except UnavailableError as error:

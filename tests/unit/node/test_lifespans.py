@@ -18,7 +18,17 @@ from kvcore.errors import PluginError
 from kvcore.node.clock import HybridClock
 from kvcore.node.lifespans.follower import Follower
 from kvcore.node.runtime import Node, open_node, open_worker, run_plugins
-from kvcore.plugin import BackendFactory, Entry, Get, Patch, PluginContext, SettingsError, Write, hookimpl
+from kvcore.plugin import (
+    BackendFactory,
+    Entry,
+    Get,
+    Patch,
+    PluginContext,
+    SettingsError,
+    UnreadableEntry,
+    Write,
+    hookimpl,
+)
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin, FakeSettings
 from tests.support.fakes import ChangeLogStore, loop_ms
@@ -222,6 +232,21 @@ async def test_each_change_is_handled_once_across_processes_restarts_and_failure
     async with recorder.open():
         await recorder.wait_for("while stopped", timeout_s=2)
     assert recorder.keys == ["a", "b", "while stopped"]
+
+
+async def test_a_damaged_value_holds_up_no_other_change(caplog: pytest.LogCaptureFixture) -> None:
+    """The follower skips it, and says so."""
+    recorder = Recorder()
+    recorder.faults = [lambda: asyncio.sleep(5)]
+    async with recorder.open() as node:
+        await node.service.transact([Write("a", b"1")])
+        await asyncio.sleep(2)  # in virtual time; the handler is now busy
+        await node.service.transact([Write("b", b"1"), Write("c", b"1")])
+        entries = recorder.store.entries
+        entries["b"] = UnreadableEntry(entries["b"].version, b"", "@damaged:0 text/plain", is_damaged=True)
+        await recorder.wait_for("c")
+    assert recorder.keys == ["a", "c"]
+    assert "the value is damaged" in caplog.text
 
 
 async def test_another_process_takes_over_after_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:

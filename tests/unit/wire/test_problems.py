@@ -11,6 +11,7 @@ import pytest
 from kvcore.errors import (
     AccessError,
     ConditionFailedError,
+    DamagedStoreError,
     FailedCondition,
     KeyTooLongError,
     KvcoreError,
@@ -19,6 +20,7 @@ from kvcore.errors import (
     PluginError,
     SettingsError,
     UnavailableError,
+    UnreadableValueError,
     ValueGoneError,
     ValueTooLargeError,
 )
@@ -45,9 +47,10 @@ def round_trip(error: KvcoreError) -> KvcoreError:
 
 @pytest.mark.parametrize("error_class", sorted(set(iter_subclasses(KvcoreError)) - NEVER_SENT, key=str))
 def test_a_client_raises_the_error_of_the_node(error_class: type[KvcoreError]) -> None:
-    """An error without a problem of its own becomes the nearest error above it that has one."""
+    """An error without a problem of its own becomes the nearest error above it that has one. Damage is not retried."""
     client_error = round_trip(error_class("why"))
-    assert type(client_error) is next(base for base in error_class.__mro__ if base in ERRORS)
+    nearest_class = next(base for base in error_class.__mro__ if base in ERRORS)
+    assert type(client_error) is (UnreadableValueError if error_class is DamagedStoreError else nearest_class)
     assert str(client_error) == "why"
 
 
