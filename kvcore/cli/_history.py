@@ -57,7 +57,7 @@ def undo(
     The keys come back with their media types and expiry times. Keys that have since been written or deleted, or have
     expired, are skipped and printed. If the command is interrupted, undo the same id again.
 
-    The exit code is 3 if the deletion is no longer kept, and 1 if the node refuses to write a key.
+    The exit code is 3 if the deletion is no longer kept, and 1 if a key is damaged or the node refuses to write it.
 
     \b
     kvctl undo
@@ -86,7 +86,11 @@ def undo(
             raise
     show(counts, _format_counts(counts, dry_run=dry_run), as_json=as_json)
     if counts.refused:
-        print_message(f"a plugin or a limit refuses {counts.refused:,} of the skipped keys")
+        print_message(f"{counts.refused:,} of the skipped keys are damaged, or refused by a plugin or a limit")
+    missing = deletion.keys - counts.restored - counts.already_restored - counts.skipped
+    if missing > 0:
+        print_message("the history no longer has all keys of this deletion, because of damage or an erasure")
+    if counts.refused or missing > 0:
         raise typer.Exit(ExitCode.FAILED)
 
 

@@ -135,7 +135,9 @@ class UndoCounts(msgspec.Struct, frozen=True, kw_only=True):
     restored: int
     already_restored: Annotated[int, Meta(description="Keys that an earlier request has restored.")]
     skipped: int
-    refused: Annotated[int, Meta(description="How many of the skipped keys a plugin or a limit has refused.")]
+    refused: Annotated[
+        int, Meta(description="How many of the skipped keys are damaged, or refused by a plugin or a limit.")
+    ]
     skipped_keys: Annotated[Sequence[SkippedKey], Meta(description="Empty if the token lacks the scope `read`.")]
 
 

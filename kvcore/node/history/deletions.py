@@ -20,10 +20,11 @@ purge keeps them until then: see `kvcore.backends.Store.purge`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
 from typing import Final, Literal, NamedTuple
+from zlib import crc32
 
 import msgspec
 
@@ -41,7 +42,7 @@ from kvcore.errors import (
     UnreadableValueError,
     outcome_not_applied,
 )
-from kvcore.model import ZERO, Entry, Mutation, Version, successor
+from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.rows import (
     DELETIONS,
@@ -55,6 +56,7 @@ from kvcore.node.history.rows import (
     max_added_bytes,
     put_deletion,
     put_page,
+    read_deletion,
     read_keys,
     read_page,
 )
@@ -72,6 +74,8 @@ _LISTED_ROWS: Final = 1000
 _MEASURE_S: Final = 3.0
 """After this time, a deletion stops measuring its keys and begins. It then finds out page by page whether it fits."""
 _OPT_OUT: Final = "send it with undo=false"
+_DAMAGED_VALUE: Final = "its value is damaged"
+_DAMAGED_PAGE: Final = "this list of deleted keys is damaged, so its keys cannot be restored or named"
 
 _SkipReason = Literal["changed", "expired", "refused"]
 
@@ -84,12 +88,16 @@ class KeptPage(NamedTuple):
         keys: All keys of the page.
         entries: The entries that the undo may bring back, without those that have expired or are back already.
         after: Where the undo continues. None: this is the last page.
+        damaged: The keys whose kept values are damaged.
+        has_lost_keys: The page exists, but its list of keys is damaged or was removed by a repair.
     """
 
     name: PageName | None
     keys: Sequence[str]
     entries: Mapping[str, Entry]
     after: str | None
+    damaged: Collection[str] = ()
+    has_lost_keys: bool = False
 
 
 class UndoResult(msgspec.Struct):
@@ -187,7 +195,7 @@ class Deletions:
             entries = [(key, builder.snapshot.entries.get(key, Entry(ZERO))) for key in keys]
             count = self._count_fitting(kept_bytes(key, old.media_type, len(old.value or b"")) for key, old in entries)
             existing = [(key, old) for key, old in entries[:count] if old.value is not None]
-            kept = [item for key, old in existing if (item := _delete_key(builder, record, key, old))]
+            kept = [_delete_key(builder, record, key, old) for key, old in existing]
             if kept:
                 page_bytes = put_page(builder, page, kept, record)
                 builder.added_bytes += page_bytes
@@ -241,8 +249,8 @@ class Deletions:
             return [], None
         await wait_for_memory(2 * len(ids) * MAX_KEY_BYTES)  # a record is mostly its prefix
         stored = await self._store.read([DELETIONS + deletion_id for deletion_id in ids])
-        records = [(deletion_id, stored.read(DELETIONS + deletion_id, DeletionRecord)) for deletion_id in ids]
-        found = [(deletion_id, record) for deletion_id, record in records if record and record.keys]
+        records = [(deletion_id, read_deletion(stored, deletion_id)) for deletion_id in ids]
+        found = [(deletion_id, record) for deletion_id, record in records if record]
         return found, ids[-1] if has_more else None
 
     async def get(self, deletion_id: str) -> DeletionRecord:
@@ -267,14 +275,19 @@ class Deletions:
         await wait_for_memory(3 * sum(row.size_bytes for row in listed.items if row.key in page.rows))
         stored = await self._store.read(page.rows)
         kept = read_page(stored, page)
+        damaged = {item.key for item, value in kept if not item.matches(value)}
         entries = {
             item.key: entry
             for item, value in kept
             if (entry := Entry(item.tombstone, value, item.media_type, item.expires_at_ms)).is_live(stored.now_ms)
             and not item.is_undone
+            and item.key not in damaged
         }
-        is_last = listed.after is None and len(listed.items) <= 2
-        return KeptPage(page, [item.key for item, _ in kept], entries, None if is_last else page.stamp)
+
+        is_last = listed.after is None and listed.items[-1].key in page.rows
+        has_lost_keys = not kept and any(map(stored.has, page.rows))
+        keys = [item.key for item, _ in kept]
+        return KeptPage(page, keys, entries, None if is_last else page.stamp, damaged, has_lost_keys)
 
     async def undo_page(
         self, found: KeptPage, refusals: Mapping[str, RequestError], *, author: str, is_dry_run: bool
@@ -286,23 +299,23 @@ class Deletions:
         """
         if (page := found.name) is None:
             return UndoResult(found.after)
+        if found.has_lost_keys:
+            name = page.keys_row.replace(RESERVED_PREFIX, "history:")
+            return UndoResult(found.after, skipped=[(name, "refused", _DAMAGED_PAGE)])
 
         def decide(builder: CommitBuilder) -> UndoResult:
             record, result = _read_record(builder, page.deletion_id), UndoResult(found.after)
             # Read the keys again, because another undo or an erasure may have changed the page since `find_page`.
             items = read_keys(builder, page)
             for item in items:
-                entry, current = found.entries.get(item.key), builder.snapshot.entries.get(item.key)
                 if item.is_undone:
                     result.already_undone += 1
-                elif current is None or current.version != item.tombstone:
-                    result.skipped.append((item.key, "changed", ""))
-                elif entry is None or not entry.is_live(builder.now_ms):
-                    result.skipped.append((item.key, "expired", ""))
+                elif obstacle := _find_obstacle(builder, found, item):
+                    result.skipped.append((item.key, *obstacle))
                 elif item.key in refusals:
                     result.skipped.append((item.key, "refused", str(refusals[item.key])))
                 else:
-                    _bring_back(builder, item, entry)
+                    _bring_back(builder, item, found.entries[item.key])
                     result.undone += 1
             if result.undone:
                 record.undone_keys += result.undone
@@ -318,8 +331,8 @@ class Deletions:
         return result
 
 
-def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: Entry) -> tuple[KeptKey, bytes] | None:
-    """Write the tombstone of a key. Return what the page keeps of the key and its value, or None if it is damaged.
+def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: Entry) -> tuple[KeptKey, bytes]:
+    """Write the tombstone of a key. Return what the page keeps of the key and its value.
 
     Suppose that the key has version 4, the prefix fence is 10, and a write with version 11 is on its way to the queue.
     A tombstone with a new timestamp, 12, would discard that write, and no undo could bring it back. So the tombstone is
@@ -331,9 +344,23 @@ def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: E
     stamp, value = builder.stamp(above=old.version), old.value or b""
     tombstone = successor(old.version, stamp) if record.is_fenced else stamp
     builder.writes.append(Mutation(key, Entry(tombstone, expires_at_ms=record.expires_at_ms)))
-    if is_damaged(old):
-        return None
-    return KeptKey(key, tombstone, len(value), old.media_type, old.expires_at_ms), value
+    if is_damaged(old):  # keep only the name, so that an undo reports the key
+        return KeptKey(key, tombstone, 0, "", None), b""
+    return KeptKey(key, tombstone, len(value), old.media_type, old.expires_at_ms, checksum=crc32(value)), value
+
+
+def _find_obstacle(stored: SnapshotReader, page: KeptPage, item: KeptKey) -> tuple[_SkipReason, str] | None:
+    """Return the reason and the detail if an undo must skip a key."""
+    entry, current = page.entries.get(item.key), stored.snapshot.entries.get(item.key)
+    if is_damaged(current):
+        return "refused", _DAMAGED_VALUE
+    if current is None or current.version != item.tombstone:
+        return "changed", ""
+    if item.key in page.damaged:
+        return "refused", _DAMAGED_VALUE
+    if entry is None or not entry.is_live(stored.now_ms):
+        return "expired", ""
+    return None
 
 
 def _bring_back(builder: CommitBuilder, item: KeptKey, entry: Entry) -> None:
@@ -350,7 +377,7 @@ def _bring_back(builder: CommitBuilder, item: KeptKey, entry: Entry) -> None:
 
 
 def _read_record(stored: SnapshotReader, deletion_id: str) -> DeletionRecord:
-    record = stored.read(DELETIONS + deletion_id, DeletionRecord)
+    record = read_deletion(stored, deletion_id)
     if record is None:
         raise NotInHistoryError("there is no such deletion, or it has expired (history.undo_s) or was erased")
     return record

@@ -34,6 +34,7 @@ from kvcore.node.history.rows import (
     list_name,
     put_deletion,
     put_page,
+    read_deletion,
     read_keys,
     read_page,
 )
@@ -92,9 +93,8 @@ class Eraser:
                 names[-1],
             )
         async for names in self._list_rows(PAGES, after):
-            for name in names:
-                if name == (page := PageName.parse(name)).keys_row:
-                    yield await self._erase_from_page(page, text, is_prefix), name
+            for page in dict.fromkeys(map(PageName.parse, names)):  # after a repair, a page may have only one row
+                yield await self._erase_from_page(page, text, is_prefix), page.values_row
 
     async def _list_rows(self, prefix: str, after: str) -> AsyncIterator[Sequence[str]]:
         async for page in self._store.scanner.pages(KeyRange().with_prefix(prefix).after(after), _STEP_ROWS):
@@ -104,7 +104,7 @@ class Eraser:
     async def _erase_from_page(self, page: PageName, text: str, is_prefix: bool) -> int:
         """Erase the matching keys of a page of a deletion, and return their number."""
         name = DELETIONS + page.deletion_id
-        record = (await self._store.read([name])).read(name, DeletionRecord) if text else None
+        record = read_deletion(await self._store.read([name]), page.deletion_id) if text else None
         if record is None or (is_prefix and record.prefix.startswith(text)):
             # The record still exists if the deletion began after the first step of this erasure.
             await self._store.commit(partial(_remove_deletions, [name], text), read_values=[name])
@@ -128,19 +128,23 @@ class Eraser:
 
     async def _remove_keys(self, page: PageName, matches: Callable[[str], bool]) -> int:
         """Write a page again without the keys that match. The others can still be brought back."""
-        erased = [item for item in await self._read_keys(page) if matches(item.key)]
+        items = await self._read_keys(page)
+        if not items:  # the list of keys is damaged, so no undo can use the values, and any of them may match
+            return await self._remove_page(page)
+
+        erased = [item for item in items if matches(item.key)]
         name = DELETIONS + page.deletion_id
 
         def decide(builder: CommitBuilder) -> None:
             _release_tombstones(builder, erased)
             for row in page.rows:
                 builder.remove(row)
-            if (record := builder.read(name, DeletionRecord)) is None:
+            if (record := read_deletion(builder, page.deletion_id)) is None:
                 return
             others = []
             for item, value in read_page(builder, page):
                 if matches(item.key):
-                    record.keys -= 1
+                    record.keys = max(0, record.keys - 1)
                     record.undone_keys -= item.is_undone
                     record.size_bytes = max(0, record.size_bytes - kept_bytes(item.key, item.media_type, len(value)))
                 else:

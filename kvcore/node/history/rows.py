@@ -21,6 +21,7 @@ from collections.abc import Collection, Mapping, Sequence
 from hashlib import blake2b
 from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeVar
+from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
@@ -51,6 +52,7 @@ __all__ = (
     "max_added_bytes",
     "put_deletion",
     "put_page",
+    "read_deletion",
     "read_keys",
     "read_page",
     "read_records",
@@ -132,7 +134,11 @@ class DeletionRecord(msgspec.Struct, array_like=True):
 
 
 class KeptKey(msgspec.Struct, array_like=True, gc=False):
-    """A key in a page of a deletion. `tombstone` is the version that the deletion has given it."""
+    """A key in a page of a deletion. `tombstone` is the version that the deletion has given it.
+
+    `checksum` is the CRC-32 of the value, or None if the value was damaged and is not kept. All values of a page share
+    one row, so without this checksum one flipped bit would cost them all.
+    """
 
     key: str
     tombstone: Version
@@ -140,6 +146,11 @@ class KeptKey(msgspec.Struct, array_like=True, gc=False):
     media_type: str
     expires_at_ms: int | None
     is_undone: bool = False
+    checksum: int | None = None
+
+    def matches(self, value: bytes) -> bool:
+        """Return True if `value` is the intact value of this key."""
+        return len(value) == self.size_bytes and crc32(value) == self.checksum
 
 
 class PageName(NamedTuple):
@@ -317,16 +328,32 @@ def put_page(
     return key_bytes + builder.put(page.values_row, b"".join(value for _, value in kept), record.expires_at_ms)
 
 
+def read_deletion(stored: SnapshotReader, deletion_id: str) -> DeletionRecord | None:
+    """Return the record of a deletion, or None if it is gone. May raise `UnreadableValueError`.
+
+    The pages of a deletion do not depend on its record. So a damaged record is replaced by a record with the empty
+    prefix, which lets a token for all keys undo the deletion.
+    """
+    name = DELETIONS + deletion_id
+    if stored.has(name) and is_damaged(entry := stored.snapshot.entries[name]):
+        expires_at_ms = entry.expires_at_ms or stored.now_ms + int(1000 * HistorySettings().undo_s)
+        return DeletionRecord("", "(damaged record)", expires_at_ms, is_fenced=False)
+    return stored.read(name, DeletionRecord)
+
+
 def read_keys(stored: SnapshotReader, page: PageName) -> list[KeptKey]:
-    """Return the keys of a page, or nothing if the page is gone. May raise `UnreadableValueError`."""
+    """Return the keys of a page, or nothing if their row is gone or damaged. May raise `UnreadableValueError`."""
+    if is_damaged(stored.snapshot.entries.get(page.keys_row)):
+        return []
     return stored.read(page.keys_row, list[KeptKey]) or []
 
 
 def read_page(stored: SnapshotReader, page: PageName) -> list[tuple[KeptKey, bytes]]:
-    """Return the keys of a page with their values, or nothing if the page is gone. May raise `UnreadableValueError`."""
-    items, values = read_keys(stored, page), stored.value(page.values_row)
-    if values is None:
-        return []
+    """Return the `read_keys` of a page with their values. Check each value with `KeptKey.matches` before using it."""
+    items = read_keys(stored, page)
+    row = stored.snapshot.entries.get(page.values_row, Entry(ZERO))
+    values = (row.value if is_damaged(row) else stored.value(page.values_row)) or b""
+
     ends = accumulate(item.size_bytes for item in items)
     return [(item, values[end - item.size_bytes : end]) for item, end in zip(items, ends, strict=True)]
 
