@@ -54,6 +54,9 @@ def export(
     the order of the keys' bytes. An export is not a snapshot: keys that change meanwhile may be exported with their old
     or new value. A regular FILE is called FILE.part until it is complete.
 
+    A value that the node cannot read is left out and named. The exit code is then 1, and if FILE exists, the export
+    goes to FILE.incomplete instead.
+
     \b
     kvctl export --prefix session/ > sessions.jsonl
     kvctl export --output backup.jsonl.zst
@@ -82,6 +85,9 @@ def export(
         print_message(_format_export_summary(summary))
     else:
         show({"file": str(output), "summary": summary}, _format_export_summary(summary), as_json=as_json)
+    if summary.unreadable:
+        print_message(f"the export is incomplete. Unreadable values: {summary.unreadable:,}")
+        raise typer.Exit(ExitCode.FAILED)
     if not summary.keys:
         hint_at_pattern(prefix)
 

@@ -7,25 +7,30 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
+from kvcore.cli._output import print_message
 from kvcore.cli.files import can_replace, fsync_path, move_into_place, open_output, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import encode_line
 from kvcore.cli.transfer.reader import zstd
 from kvcore.client import Client, ListedKey
-from kvcore.errors import SettingsError
+from kvcore.errors import SettingsError, UnreadableValueError
 from kvcore.wire.decoding import json_decoder
 
 __all__ = ("ExportSummary", "export", "export_file")
 
+_PAGE_KEYS: Final = 1000
+
 
 class ExportSummary(msgspec.Struct, kw_only=True):
-    """How many keys were exported, and the size of their lines."""
+    """How many keys were exported, the size of their lines, and how many keys were left out as unreadable."""
 
     keys: int = 0
     bytes: int = 0
     seconds: float = 0.0
+    unreadable: int = 0
 
 
 class _Progress(msgspec.Struct, forbid_unknown_fields=True):
@@ -45,6 +50,8 @@ def export(
 ) -> ExportSummary:
     """Export the keys that begin with a prefix. `write` is called with the lines of each page.
 
+    A key whose value the node cannot read is left out, named on stderr, and counted in the summary.
+
     Raises:
         KvcoreError: the node is unavailable, or refuses the request.
     """
@@ -58,6 +65,8 @@ def export_file(
 
     The file is called `FILE.part` until it is complete, so a failed export does not destroy an old backup. With
     `resume`, an interrupted export continues. A pipe or a device is written directly, and cannot be resumed.
+
+    An export that lacks unreadable values does not replace an existing file either, and becomes `FILE.incomplete`.
 
     Raises:
         KvcoreError: the node is unavailable, or refuses the request.
@@ -87,6 +96,9 @@ def export_file(
         os.truncate(part_path, progress.file_bytes)
         summary = _export(client, progress, write, on_progress)
         progress_path.unlink(missing_ok=True)
+        if summary.unreadable and target.exists() and target.stat().st_size:
+            target = Path(f"{target}.incomplete")
+            print_message(f"{path} was not replaced, because it may have the missing values. The export is in {target}")
         move_into_place(part_path, target)
     return summary
 
@@ -95,9 +107,20 @@ def _export(
     client: Client, progress: _Progress, write: Callable[[bytes], object], on_progress: ProgressCallback
 ) -> ExportSummary:
     started_at, summary = time.monotonic(), progress.summary
+    limit = _PAGE_KEYS
     while True:
-        page = client.page(progress.prefix, values=True, cursor=progress.cursor)
-        lines = [line for entry in page.items if (line := _export_line(client, entry))]
+        # One unreadable value fails its whole page, so halve the page until only that key is left. A single key is
+        # listed without its value. If even that fails, the listing itself is damaged, and the export cannot go on.
+        try:
+            page = client.page(progress.prefix, values=limit > 1, limit=limit, cursor=progress.cursor)
+        except UnreadableValueError:
+            if limit == 1:
+                raise
+            limit //= 2
+            continue
+        limit = min(2 * limit, _PAGE_KEYS)
+
+        lines = [line for entry in page.items if (line := _export_line(client, entry, summary))]
         progress.cursor = page.cursor
         summary.keys += len(lines)
         summary.bytes += sum(map(len, lines))
@@ -108,11 +131,16 @@ def _export(
             return summary
 
 
-def _export_line(client: Client, entry: ListedKey) -> bytes | None:
-    """Return a key as a line, or None if it was deleted since it was listed."""
+def _export_line(client: Client, entry: ListedKey, summary: ExportSummary) -> bytes | None:
+    """Return a key as a line, or None if it is unreadable or was deleted since it was listed."""
     value = entry.value
     if value is None or len(value.data) != entry.size_bytes:  # a listing leaves out white space around JSON
-        value = client.get(entry.key, from_store=True)
+        try:
+            value = client.get(entry.key, from_store=True)
+        except UnreadableValueError as error:
+            print_message(f"not exported: {error}")
+            summary.unreadable += 1
+            return None
     return encode_line(entry.key, value) if value else None
 
 
