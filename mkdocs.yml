@@ -109,6 +109,7 @@ nav:
   - Operate:
       - docs/operate/troubleshooting.md
       - docs/operate/operations.md
+      - docs/operate/damage.md
       - docs/operate/alerts.md
       - docs/operate/security.md
       - docs/operate/logs.md

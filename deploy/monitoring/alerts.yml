@@ -278,7 +278,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.tier }} has a second primary, or a setting that can lose data"
+          summary: "The {{ $labels.tier }} reports damage, a problem with backups, or another danger to its data"
           runbook_url: docs/operate/alerts.md#kvcoreserverdanger
 
       - alert: KvcoreBackendErrors

@@ -213,7 +213,7 @@ tests:
         exp_alerts:
           - exp_labels: {tier: store, severity: warning}
             exp_annotations:
-              summary: The store has a second primary, or a setting that can lose data
+              summary: The store reports damage, a problem with backups, or another danger to its data
               runbook_url: docs/operate/alerts.md#kvcoreserverdanger
       - {eval_time: 18m, alertname: KvcoreServerDanger, exp_alerts: []}
 

@@ -54,7 +54,7 @@ def kvcore_lifespan(context: PluginContext, settings: Settings) -> None:
     store = cast("SqliteStore", context.store)
     store.set_deadline(settings.store.deadline_s)
     if store.settings.backup_folder:
-        context.start_task(BackupSchedule(store.settings, store.read_seed(), context).run)
+        context.start_task(BackupSchedule(store, context).run)
 
 
 @hookimpl

@@ -1,10 +1,14 @@
-"""Scheduled backups. The node copies and checks its database in a child process, which runs this module.
+"""Scheduled backups: when to make them, which to keep, and what to report.
 
-A thread would compete with requests for the GIL while it verifies the checksums, and could not be stopped. It would
-also release the node's lock when it closes the database file: see `locking`.
+The schedule follows from the names in the folder, so it continues across restarts. A name has the id of a *series* and
+the time at which the backup began. A backup is only ever displaced by an intact backup of the same series.
 
-The folder is the only state. A file gets its final name, with the time at which the backup began, only after it has
-passed the check. So the schedule continues across restarts, and a failed backup never displaces a good one.
+A new database begins a new series, and so does a repaired database. So does a database that is behind its own backups,
+for example because it was moved without its -wal file. Comparing it with the backups each time would not be enough: if
+the backups have 200 commits and the database has 50, it would look fine again after 150 new commits.
+
+The node warns about the backups of any other series, unless an operator has restored or repaired the database since
+they were made.
 """
 
 from __future__ import annotations
@@ -13,46 +17,70 @@ import asyncio
 import glob
 import logging
 import math
-import os
-import secrets
-import sys
+import re
+import threading
 import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from prometheus_client import Gauge
 
 from kvcore.plugin import KvcoreError
-from kvcore_store_sqlite.copies import back_up, check_database, read_database, sync_folder
-from kvcore_store_sqlite.settings import SqliteSettings
+from kvcore_store_sqlite.backup_process import STALL_S, BackupProcess
+from kvcore_store_sqlite.changelog import read_last_number
+from kvcore_store_sqlite.copies import read_database
+from kvcore_store_sqlite.damage import DAMAGE_WARNING
 
 if TYPE_CHECKING:
     from kvcore.plugin import PluginContext
+    from kvcore_store_sqlite.store import SqliteStore
 
 __all__ = ("AGE_METRIC", "BackupSchedule")
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 AGE_METRIC: Final = "kvcore_sqlite_backup_age_seconds"
-_TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+_NAME: Final = re.compile(r"(?P<series>.+-[0-9a-f]{8})-(?P<time>\d{8}T\d{6}Z)(?P<damaged>\.damaged)?\.db")
 _RETRY_S: Final = 300.0
-_POLL_S: Final = 60.0
-"""The folder is read this often, because the clock may jump, or somebody may remove the backups."""
+_POLL_S: Final = 10.0
+"""The folder is read this often, because the clock may jump, or somebody may mount a disk or remove backups."""
 _MAX_LOGGED_CHARACTERS: Final = 2000
+
+_FAILED: Final = "the last backup has failed, see the log"
+_HANGS: Final = "backups fail, because their folder does not respond: check its disk"
+_NO_FOLDER: Final = "backups fail, because store.sqlite.backup_folder does not exist: mount its disk, or create it"
+_OVERDUE: Final = "the backup is overdue, because it takes longer than store.sqlite.backup_interval_s: check its disk"
+_OTHER_SERIES: Final = (
+    "some backups belong to another database, or are ahead of this database, so data may be lost. Restore the backup"
+    " that the log names with `kvctl sqlite restore`, or move these backups out of store.sqlite.backup_folder"
+)
+
+
+class _Backup(NamedTuple):
+    began_at: float
+    series: str
+    is_damaged: bool
+    file: Path
 
 
 class BackupSchedule:
-    """Keeps the newest backups of a database in `settings.backup_folder`, and reports their age through `context`."""
+    """Keeps the newest backups of a store. It reports their age through `context`, and problems through the store."""
 
-    def __init__(self, settings: SqliteSettings, seed: int, context: PluginContext) -> None:
-        from prometheus_client import Gauge  # noqa: PLC0415 - the child process does not need it
+    def __init__(self, store: SqliteStore, context: PluginContext) -> None:
+        self._store, self._settings = store, store.settings
+        self._database = Path(store.settings.path).resolve()
+        self._folder = Path(store.settings.backup_folder).absolute()
+        self._known_files: set[Path] = set()  # made by this process, or compared with the database
+        self._newest_at = self._retry_at = -math.inf
+        self._logged: dict[str, tuple[str, str]] = {}
 
-        self._settings, self._context = settings, context
-        self._database, self._folder = Path(settings.path).resolve(), Path(settings.backup_folder).absolute()
-        # If the database is lost, the node starts with an empty one. Each database has its own random seed, so the new
-        # backups never displace the backups of the lost database.
-        self._prefix = f"{Path(settings.path).stem}-{seed & 0xFFFFFFFF:08x}-"
-        self._newest_at = -math.inf
         description = "The age of the newest checked backup. Infinite if there is none."
         Gauge(AGE_METRIC, description, registry=context.metrics).set_function(self._age_s)
         context.info["sqlite_backup_age_s"] = lambda: None if math.isinf(age_s := self._age_s()) else round(age_s, 1)
@@ -62,93 +90,140 @@ class BackupSchedule:
         interval_s = self._settings.backup_interval_s
         while True:
             try:
-                self._newest_at = max(await asyncio.to_thread(self._list_backups), default=-math.inf)
-                if self._age_s() >= interval_s:
+                await self._inspect_folder()
+                if self._age_s() < interval_s:
+                    self._report("failure", "")
+                elif time.monotonic() >= self._retry_at:
                     await self._make_backup()
             except (KvcoreError, OSError) as error:
-                logger.error("the backup has failed: %s", str(error)[:_MAX_LOGGED_CHARACTERS])  # noqa: TRY400 - not a bug
-                # Anybody may read /health, and the error may name keys.
-                self._context.problem = "the last backup has failed, see the log"
-                await asyncio.sleep(min(interval_s, _RETRY_S))
-            else:
-                self._context.problem = ""
-                await asyncio.sleep(min(interval_s - self._age_s(), _POLL_S))
+                is_missing = isinstance(error, FileNotFoundError) and str(error.filename) == str(self._folder)
+                self._report("failure", _NO_FOLDER if is_missing else _FAILED, str(error))
+
+            due_in_s = interval_s - self._age_s()
+            await asyncio.sleep(min(due_in_s if due_in_s > 0 else interval_s, _POLL_S))
 
     def _age_s(self) -> float:
         return time.time() - self._newest_at
 
-    def _list_backups(self) -> dict[float, Path]:
-        """Return the backups by their Unix time.
+    def _read_series(self) -> str:
+        return f"{Path(self._settings.path).stem}-{self._store.read_backup_series().id}"
+
+    def _report(self, topic: str, warning: str, detail: str = "") -> None:
+        """Set or clear a warning. Only the log gets `detail`, because anybody may be allowed to read `/health`."""
+        if warning and self._logged.get(topic) != (warning, detail):
+            logger.error("%s (%s)", warning.removesuffix(", see the log"), detail[:_MAX_LOGGED_CHARACTERS])
+        self._logged[topic] = warning, detail
+        self._store.backup_warnings[topic] = warning
+
+    async def _inspect_folder(self) -> None:
+        """Find the newest good backup, and update the warnings about the other files."""
+        backups = await self._in_thread(self._list_backups)
+        await self._leave_series_if_behind(backups)
+        series, restored_at = self._read_series(), self._store.read_backup_series().restored_at
+
+        own = [backup for backup in backups if backup.series == series]
+        self._newest_at = max((backup.began_at for backup in own if not backup.is_damaged), default=-math.inf)
+        if own and own[-1].is_damaged and own[-1].began_at > restored_at:
+            self._report("damage", DAMAGE_WARNING, "found by a backup")
+        else:
+            self._report("damage", "")
+
+        if others := [backup for backup in backups if backup.series != series and backup.began_at > restored_at]:
+            newest = {backup.series: str(backup.file) for backup in others}
+            self._report("series", _OTHER_SERIES, ", ".join(newest.values()))
+        else:
+            self._report("series", "")
+
+    async def _leave_series_if_behind(self, backups: Iterable[_Backup]) -> None:
+        series, restored_at = self._read_series(), self._store.read_backup_series().restored_at
+        own_number = self._store.change_number_at_start
+        files = {backup.file for backup in backups if backup.series == series and backup.began_at > restored_at}
+
+        for file in sorted(files - self._known_files, reverse=True):
+            if own_number is not None and await self._in_thread(partial(_read_change_number, file)) > own_number:
+                logger.error("the database has lost writes: its backup %s is ahead of it", file)
+                await self._store.begin_backup_series()
+                break
+        self._known_files |= files
+
+    async def _make_backup(self) -> None:
+        series, interval_s = self._read_series(), self._settings.backup_interval_s
+        target = self._folder / f"{series}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
+        damaged_target = target.with_suffix(".damaged.db")
+        self._known_files |= {target, damaged_target}
+
+        try:
+            await self._in_thread(partial(self._remove_partial_files, series))
+            with BackupProcess(self._database, target, damaged_target=damaged_target) as process:
+                damage = await self._in_thread(process.wait, max(interval_s, 2 * STALL_S), _OVERDUE)
+        finally:
+            self._retry_at = time.monotonic() + min(interval_s, _RETRY_S)
+
+        if damage:
+            logger.error("the backup %s is damaged: %s", damaged_target, "; ".join(damage)[:_MAX_LOGGED_CHARACTERS])
+        else:
+            logger.info("wrote and checked the backup %s", target)
+            self._retry_at = -math.inf
+        await self._in_thread(partial(self._remove_old_backups, series))
+        await self._inspect_folder()
+        self._report("failure", "")
+
+    async def _in_thread(self, work: Callable[[], T], late_s: float = 0, warning: str = _HANGS) -> T:
+        """Run work that uses the disk for backups, and report `warning` if it takes more than `late_s` or `STALL_S`.
+
+        The thread is a daemon. With `asyncio.to_thread`, a disk that hangs would keep the node from stopping.
+        """
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(work())
+            except Exception as error:  # noqa: BLE001 - the caller gets it
+                future.set_exception(error)
+
+        threading.Thread(target=run, name="kvcore-backup", daemon=True).start()
+        timer = asyncio.get_running_loop().call_later(
+            late_s or STALL_S, self._report, "failure", warning, str(self._folder)
+        )
+        try:
+            return await asyncio.wrap_future(future)
+        finally:
+            timer.cancel()
+
+    # --- in a thread --------------------------------------------------------------------------------------------------
+
+    def _list_backups(self) -> list[_Backup]:
+        """Return the backups of all series, oldest first. The folder is never created: its disk may not be mounted.
 
         A backup from the future, made while the clock was wrong, is left out, because it would postpone all others.
         """
-        backups = {}
-        for file in self._folder.glob(f"{glob.escape(self._prefix)}*.db"):
-            with suppress(ValueError):  # not one of our files
-                began_at = datetime.strptime(file.stem.removeprefix(self._prefix), _TIME_FORMAT).replace(tzinfo=UTC)
-                if began_at.timestamp() <= time.time():
-                    backups[began_at.timestamp()] = file
-        return backups
+        backups = []
+        for file in self._folder.iterdir():
+            if name := _NAME.fullmatch(file.name):
+                with suppress(ValueError):  # not a date, so not one of our files
+                    began_at = datetime.fromisoformat(name["time"]).timestamp()
+                    backups.append(_Backup(began_at, name["series"], bool(name["damaged"]), file))
+        return sorted(backup for backup in backups if backup.began_at <= time.time())
 
-    async def _make_backup(self) -> None:
-        began_at = datetime.now(UTC).replace(microsecond=0)
-        target = self._folder / f"{self._prefix}{began_at:{_TIME_FORMAT}}.db"
-        # The name is random because the child process of a killed node may still be writing its own file.
-        partial = self._folder / f"{self._prefix}{secrets.token_hex(4)}.partial"
-        await asyncio.to_thread(self._prepare_folder)
-        try:
-            await _run_child(self._database, partial)
-            await asyncio.to_thread(self._publish, partial, target)
-        finally:
-            await asyncio.to_thread(self._remove_partial_files)
-        self._newest_at = began_at.timestamp()
-        logger.info("wrote and checked the backup %s", target)
-
-    def _prepare_folder(self) -> None:
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._remove_partial_files()
-
-    def _remove_partial_files(self) -> None:
-        for file in self._folder.glob(f"{glob.escape(self._prefix)}{'[0-9a-f]' * 8}.partial*"):
+    def _remove_partial_files(self, series: str) -> None:
+        for file in self._folder.glob(f"{glob.escape(series)}-*.partial*"):
             file.unlink(missing_ok=True)
 
-    def _publish(self, partial: Path, target: Path) -> None:
-        """Give a checked backup its name. Remove the oldest backups only when that name is on the disk."""
-        partial.replace(target)
-        sync_folder(self._folder)
-        for _, file in sorted(self._list_backups().items())[: -self._settings.backups_kept]:
-            file.unlink()
+    def _remove_old_backups(self, series: str) -> None:
+        """Keep the newest good backups, and two damaged copies: the first has the least damage, the last all writes."""
+        own = [backup for backup in self._list_backups() if backup.series == series]
+        good = [backup for backup in own if not backup.is_damaged]
+        damaged = [backup for backup in own if backup.is_damaged]
+
+        surplus = set(damaged[1:-1])
+        if len(good) >= self._settings.backups_kept:
+            surplus.update(own[: own.index(good[-self._settings.backups_kept])])
+        for backup in surplus:
+            backup.file.unlink(missing_ok=True)
 
 
-async def _run_child(database: Path, target: Path) -> None:
-    """Run `_main` in a child process. Raise `KvcoreError` if it fails."""
-    # With -P, Python imports nothing from the working folder.
-    command = [sys.executable, "-P", "-m", __name__, str(database), str(target)]
-    child = await asyncio.create_subprocess_exec(
-        *command, stdin=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE
-    )
-    try:
-        _, errors = await child.communicate()
-    finally:
-        if child.returncode is None:  # the node is stopping
-            with suppress(ProcessLookupError):
-                child.kill()
-            await child.wait()
-    if child.returncode:
-        raise KvcoreError(errors.decode(errors="replace").strip() or f"its process ended with {child.returncode}")
-
-
-def _main(database: Path, target: Path) -> None:
-    """Copy a database, and check the copy."""
-    try:
-        back_up(database, target)
-        # Only the check yields to requests. The copy must be quick, because no checkpoint can finish while it reads.
-        os.nice(10)
-        with read_database(target) as connection:
-            check_database(database, connection)
-    except KvcoreError as error:
-        sys.exit(str(error))
-
-
-if __name__ == "__main__":
-    _main(Path(sys.argv[1]), Path(sys.argv[2]))
+def _read_change_number(backup: Path) -> int:
+    with suppress(KvcoreError), read_database(backup) as connection:
+        return read_last_number(connection)
+    return 0

@@ -10,9 +10,11 @@ import apsw
 import msgspec
 
 from kvcore.plugin import ChangeRecord, ChangeRecordHeader, json_decoder
+from kvcore_store_sqlite.damage import KnownDamage
+from kvcore_store_sqlite.errors import REPAIR
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("append", "read_header", "read_record", "shorten")
+__all__ = ("append", "read_header", "read_last_number", "read_record", "shorten")
 
 _RECORD_DECODER: Final = json_decoder(ChangeRecord)
 _SHORTEN_BYTES: Final = 64 << 10
@@ -32,10 +34,20 @@ def read_header(connection: apsw.Connection, number: int) -> ChangeRecordHeader 
     return None if row is None else ChangeRecordHeader(*row)
 
 
-def read_record(connection: apsw.Connection, number: int) -> ChangeRecord | None:
+def read_last_number(connection: apsw.Connection) -> int:
+    """Return the number of the newest record. It grows with every commit that changes a key."""
+    return connection.execute("SELECT max(number) FROM kvcore_changes").get or 0
+
+
+def read_record(connection: apsw.Connection, number: int, damage: KnownDamage) -> ChangeRecord | None:
     """Return a record, if it exists. A damaged record counts as missing, so the cursors that need it expire."""
     checksum, encoded = connection.execute(statement("log_record"), (number,)).get or (None, b"")
-    return _RECORD_DECODER.decode(encoded) if checksum == crc32(encoded) else None
+    if checksum == crc32(encoded or b""):
+        record: ChangeRecord = _RECORD_DECODER.decode(encoded)
+        return record
+    if checksum is not None:
+        damage.add(f"a record of the change log is damaged: {REPAIR}")
+    return None
 
 
 def shorten(connection: apsw.Connection) -> bool:

@@ -21,9 +21,7 @@ from kvcore.plugin import Entry, UnreadableEntry, Version, version_at
 
 __all__ = ("compute_checksums", "damaged_entry", "verify_metadata", "verify_value")
 
-_DAMAGED: Final = (
-    "it is damaged in the database. Overwrite or delete the key. `kvctl sqlite check` lists all damaged keys"
-)
+_DAMAGED: Final = "it is damaged in the database. `kvctl sqlite check` lists all damage, and says how to repair it"
 
 
 def compute_checksums(key: str, entry: Entry) -> tuple[int, int | None]:
@@ -46,8 +44,9 @@ def verify_value(entry: Entry, value_checksum: int | None) -> Entry:
     """Return a result of `verify_metadata`, or an `UnreadableEntry` if its value is damaged."""
     if value_checksum == (None if entry.value is None else crc32(entry.value)) or isinstance(entry, UnreadableEntry):
         return entry
+    media_type = f"@damaged:0 {entry.media_type}"
     return UnreadableEntry(
-        entry.version, b"", f"@damaged:0 {entry.media_type}", entry.expires_at_ms, _DAMAGED, is_damaged=True
+        entry.version, entry.value or b"", media_type, entry.expires_at_ms, _DAMAGED, is_damaged=True
     )
 
 

@@ -1,4 +1,4 @@
-"""`kvctl sqlite`: check, back up and restore a database file."""
+"""`kvctl sqlite`: check, back up, restore and repair a database file."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ DatabaseOption = Annotated[
 # `kvctl --help` imports this module even if the driver is not installed, so the code that needs it is imported later.
 _check = LazyImport("kvcore_store_sqlite.maintenance:check", extra="embedded")
 _backup = LazyImport("kvcore_store_sqlite.maintenance:backup", extra="embedded")
+_repair = LazyImport("kvcore_store_sqlite.maintenance:repair", extra="embedded")
 _restore = LazyImport("kvcore_store_sqlite.maintenance:restore", extra="embedded")
 
 
@@ -26,13 +27,14 @@ def commands() -> typer.Typer:
     """Return the group of commands "sqlite"."""
     group = typer.Typer(
         name="sqlite",
-        help="Check, back up and restore the database file of the SQLite store.",
+        help="Check, back up, restore and repair the database file of the SQLite store.",
         no_args_is_help=True,
         rich_markup_mode=None,
     )
     group.command()(check)
     group.command()(backup)
     group.command()(restore)
+    group.command()(repair)
     return group
 
 
@@ -54,6 +56,9 @@ def backup(
 ) -> None:
     """Copy a database and check the copy. A node may be using the database.
 
+    If the database is damaged, the copy stays, but the exit code is 1. A backup that makes no progress for 30 seconds
+    is abandoned.
+
     \b
     kvctl sqlite backup /backup/kvcore.db
     kvctl sqlite backup /backup/kvcore.db --config /etc/kvcore.toml
@@ -63,6 +68,13 @@ def backup(
 
 def restore(
     file: Annotated[Path, typer.Argument(help="The backup.")],
+    allow_damaged: Annotated[
+        bool,
+        typer.Option(
+            "--allow-damaged",
+            help="If the backup is damaged, restore its intact keys and list the others, as `repair` does.",
+        ),
+    ] = False,
     path: DatabaseOption = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
@@ -74,4 +86,16 @@ def restore(
     \b
     kvctl sqlite restore /backup/kvcore.db
     """
-    _restore(file, path, config, as_json)
+    _restore(file, allow_damaged, path, config, as_json)
+
+
+def repair(path: DatabaseOption = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
+    """Replace a damaged database with a copy of its intact keys. No node may be using the database.
+
+    The old database is kept under a new name in the same folder. If keys were lost, the command lists them, and the
+    exit code is 1 although the new database is in place. A database that is not damaged stays as it is.
+
+    \b
+    kvctl sqlite repair
+    """
+    _repair(path, config, as_json)

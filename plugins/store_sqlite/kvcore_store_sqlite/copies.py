@@ -3,28 +3,35 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
 import apsw
+import msgspec
 
-from kvcore.plugin import RESERVED_PREFIX, KvcoreError, SettingsError, UnreadableEntry
+from kvcore.plugin import SettingsError, UnreadableEntry
 from kvcore_store_sqlite.checksums import verify_metadata, verify_value
-from kvcore_store_sqlite.errors import translate_errors
+from kvcore_store_sqlite.damage import describe_key
+from kvcore_store_sqlite.errors import DAMAGE_ERRORS, translate_errors
 from kvcore_store_sqlite.locking import lock_for_reading
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.schema import schema_version
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("back_up", "check_database", "copy_database", "read_database", "sync_folder")
+__all__ = ("CheckResult", "check_database", "connect", "copy_database", "read_database", "sync_folder")
 
 _BUSY_TIMEOUT_MS: Final = 10_000
-_REMEDY: Final = (
-    "Overwrite or delete each damaged key, and check again. If damage remains, `kvctl sqlite restore` goes back to a"
-    " backup, and keeps this file, which has the writes since that backup"
-)
+_PAGES_PER_STEP: Final = 256
+
+
+class CheckResult(msgspec.Struct):
+    """The number of keys in a database, including recently deleted keys, and a line for each damage."""
+
+    keys: int = 0
+    damage: list[str] = []
 
 
 @contextmanager
@@ -45,21 +52,14 @@ def read_database(path: Path) -> Iterator[apsw.Connection]:
             raise SettingsError(f"cannot read {path} ({error.strerror})") from error
         # `immutable` ignores the write-ahead log, so it is only correct if there is none.
         options = "vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
-        yield stack.enter_context(_connect(path, options if is_unused else ""))
+        yield stack.enter_context(connect(path, options if is_unused else ""))
 
 
-def back_up(path: Path, target: Path) -> None:
-    """Copy a database to a new file. A node may use the database, or start, meanwhile.
+def copy_database(connection: apsw.Connection, target: Path, on_progress: Callable[[], object] = lambda: None) -> None:
+    """Write a consistent copy of a database to a new file, and flush it to the disk. Leave no file after an error.
 
-    Raises:
-        SettingsError: the database cannot be read, or `target` exists or cannot be written.
+    Damage is copied too, so check the copy. `on_progress` is called during steps that SQLite's progress handler misses.
     """
-    with _connect(path) as connection:
-        copy_database(connection, target)
-
-
-def copy_database(connection: apsw.Connection, target: Path) -> None:
-    """Write a consistent copy of a database to a new file, and flush it to the disk. Leave no file after an error."""
     try:
         file = os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
@@ -70,7 +70,11 @@ def copy_database(connection: apsw.Connection, target: Path) -> None:
         ) from error
     try:
         with translate_errors(lambda reason: SettingsError(f"cannot copy {connection.filename} to {target}: {reason}")):
-            connection.execute("VACUUM INTO ?", (str(target.absolute()),))
+            try:
+                connection.execute("VACUUM INTO ?", (str(target.absolute()),))
+            except (apsw.CorruptError, apsw.ConstraintError):
+                os.ftruncate(file, 0)
+                _copy_pages(connection, target, on_progress)
         os.fsync(file)
         sync_folder(target.parent)
     except BaseException as error:  # remove the partial file after Ctrl-C too
@@ -82,26 +86,34 @@ def copy_database(connection: apsw.Connection, target: Path) -> None:
         os.close(file)
 
 
-def check_database(path: Path, connection: apsw.Connection) -> int:
-    """Check the structure and the entries of a database. Return the number of keys, including recently deleted ones.
+def _copy_pages(connection: apsw.Connection, target: Path, on_progress: Callable[[], object]) -> None:
+    """Copy all pages without interpreting them, so that `restore --allow-damaged` later finds every intact row."""
+    with connection, closing(apsw.Connection(str(target))) as copy:
+        connection.pragma("schema_version")  # begins the snapshot; otherwise each write would restart the copy
+        with copy.backup("main", connection, "main") as backup:
+            while not backup.step(_PAGES_PER_STEP):
+                on_progress()
+        copy.pragma("journal_mode", "delete")  # see `open_files.is_backup`
 
-    Raises:
-        KvcoreError: the database is damaged. The message lists all damaged keys.
-    """
-    keys, damage = 0, []
+
+def check_database(connection: apsw.Connection) -> CheckResult:
+    """Check the structure of a database, and all checksums in it."""
+    result = CheckResult()
     try:
         for table in TABLES:
             for key, *columns, value_checksum in connection.execute(statement("check", table)):
-                keys += 1
+                result.keys += 1
                 if isinstance(verify_value(verify_metadata(key or b"", *columns), value_checksum), UnreadableEntry):
-                    name = (key or b"").decode(errors="replace").replace(RESERVED_PREFIX, "history:")
-                    damage.append(f"damaged key: {name!r}")
-        damage += [error for (error,) in connection.execute("PRAGMA integrity_check") if error != "ok"]
-    except apsw.CorruptError as error:
-        damage.append(f"a damaged page has stopped the check ({error})")
-    if damage:
-        raise KvcoreError("\n".join([f"{path} is damaged. {_REMEDY}", *damage]))
-    return keys
+                    result.damage.append(f"damaged key: {describe_key(key or b'')!r}")
+
+        for name, checksum, data in connection.execute(statement("check_records")):
+            if checksum != crc32(data or b""):
+                result.damage.append(f"damaged {name}")
+        result.damage += [f"damaged {name}" for (name,) in connection.execute(statement("check_versions"))]
+        result.damage += [error for (error,) in connection.execute("PRAGMA integrity_check") if error != "ok"]
+    except (*DAMAGE_ERRORS, apsw.TooBigError) as error:
+        result.damage.append(f"a damaged page has stopped the check ({error})")
+    return result
 
 
 def sync_folder(folder: Path) -> None:
@@ -114,7 +126,7 @@ def sync_folder(folder: Path) -> None:
 
 
 @contextmanager
-def _connect(path: Path, options: str = "") -> Iterator[apsw.Connection]:
+def connect(path: Path, options: str = "") -> Iterator[apsw.Connection]:
     """Connect to a database for reading. `options` are the parameters of its URI, and turn off SQLite's locks."""
     if not path.stat().st_size:  # SQLite would delete a write-ahead log that it finds beside an empty file
         raise SettingsError(f"{path}: this database is empty")
@@ -133,4 +145,4 @@ def _connect(path: Path, options: str = "") -> Iterator[apsw.Connection]:
             yield connection
     # The path may be an argument of a command, so the message must not name the setting.
     except SettingsError as error:
-        raise SettingsError(str(error).removeprefix("store.sqlite.path: ")) from error
+        raise error.with_message(str(error).removeprefix("store.sqlite.path: ")) from error

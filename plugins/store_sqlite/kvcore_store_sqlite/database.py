@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Final
 import apsw
 
 from kvcore.plugin import ReadOnlyError
+from kvcore_store_sqlite.damage import KnownDamage
 from kvcore_store_sqlite.disk_reserve import DiskReserve
 from kvcore_store_sqlite.errors import describe_error, translate_errors
 from kvcore_store_sqlite.locking import lock, open_locked, path_error
@@ -25,6 +27,8 @@ __all__ = ("DatabaseFile", "make_folder", "read_schema_version")
 logger = logging.getLogger(__name__)
 
 _BUSY_TIMEOUT_MS: Final = 10_000
+_IDLE_S: Final = 2.0
+_MAX_WAL_AGE_S: Final = 60.0
 _MISSING_DATABASE: Final = (
     "the database is missing, but its log {wal} exists. Put the database back, or restore a backup with"
     " `kvctl sqlite restore`, which keeps the log. To start with an empty database, choose another path"
@@ -42,6 +46,7 @@ class DatabaseFile:
 
     Attributes:
         checkpoint_problem: Why checkpoints fail, or an empty string.
+        damage: The damage that this process has met.
 
     Raises:
         SettingsError: the path cannot be used, or another process uses the database.
@@ -50,6 +55,10 @@ class DatabaseFile:
     def __init__(self, path: Path) -> None:
         _validate_path(path)
         self.checkpoint_problem = ""
+        self.damage = KnownDamage()
+        # How many rows the writer has changed. Pings write to the WAL too, but change no row.
+        self._changes = self._checkpointed_changes = 0
+        self._changed_at = self._checkpointed_at = time.monotonic()
         # Resolve links, because SQLite derives the name of the WAL from the path that it is given.
         real_path = Path(os.path.realpath(path))
         with ExitStack() as stack:
@@ -100,17 +109,24 @@ class DatabaseFile:
         self._files.check_file()
         self.writer.execute("BEGIN IMMEDIATE")
 
-    def check_checkpoints(self) -> None:
-        """Update `checkpoint_problem`. Call this outside a transaction, after `begin` has checked the files.
+    def checkpoint_if_due(self) -> None:
+        """Move old writes into the database file, and update `checkpoint_problem`. Call this outside a transaction.
 
-        SQLite runs a checkpoint after a commit, but ignores its errors. So if a checkpoint is overdue, run it here to
-        see the error.
+        SQLite itself runs a checkpoint only when the WAL is full, which can take months on a quiet node. Whoever then
+        moves the database file without its WAL loses all these writes. SQLite also ignores the errors of its
+        checkpoints, so an overdue checkpoint is repeated here to see the error.
         """
+        if not (self.is_in_place() and self._can_checkpoint()):
+            return
+
         problem = ""
         try:
             pages, copied_pages = self.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            if pages >= self._checkpoint_pages and copied_pages < pages:
-                self.writer.wal_checkpoint()
+            is_due = self._has_old_writes() or pages >= self._checkpoint_pages
+            if is_due and copied_pages < pages:
+                pages, copied_pages = self._checkpoint()
+            if copied_pages == pages:  # a reader, such as a backup, can hold back some pages
+                self._checkpointed_changes, self._checkpointed_at = self._changes, time.monotonic()
         except apsw.BusyError:  # another program is running a checkpoint
             return
         except apsw.Error as error:
@@ -131,6 +147,21 @@ class DatabaseFile:
         self._close()
         if _size(self._wal):
             logger.warning("%s remains, and may have the latest writes: keep it with the database", self._wal)
+
+    def _has_old_writes(self) -> bool:
+        """Return True if writes are waiting for a checkpoint, and the node is idle or they have waited too long."""
+        now, changes = time.monotonic(), self.writer.total_changes()
+        if changes != self._changes:
+            self._changes, self._changed_at = changes, now
+
+        is_idle = now - self._changed_at >= _IDLE_S
+        return changes != self._checkpointed_changes and (is_idle or now - self._checkpointed_at >= _MAX_WAL_AGE_S)
+
+    def _checkpoint(self) -> tuple[int, int]:
+        with suppress(apsw.FullError):
+            return self.writer.wal_checkpoint()
+        self.space.truncate_wal()  # this takes the space from the disk reserve, but hides errors
+        return self.writer.wal_checkpoint()
 
     def _skip_unsafe_checkpoint(self) -> None:
         """Skip SQLite's checkpoint on close if a file was replaced or truncated, since it would mix two databases."""
@@ -226,7 +257,7 @@ def _prepare(path: Path, file: int, connection: apsw.Connection, version: int) -
         raise path_error(path, "the file system does not support a write-ahead log; use a local disk")
     lock(path, file)  # SQLite may have released our lock before it was in WAL mode: see `locking`
     migrate_schema(connection, version)
-    with suppress(apsw.Error):  # the WAL still has everything, and `check_checkpoints` reports a lasting failure
+    with suppress(apsw.Error):  # the WAL still has everything, and `checkpoint_if_due` reports a lasting failure
         connection.wal_checkpoint()
     # From now on the event loop uses this connection, so SQLite must not block on a lock. `DiskWriter` waits.
     connection.set_busy_timeout(0)

@@ -8,11 +8,27 @@ from typing import Final
 
 import apsw
 
-from kvcore.plugin import DiskFullError, FailureOutcome, KvcoreError, ReadOnlyError, UnavailableError
+from kvcore.plugin import DamagedStoreError, DiskFullError, FailureOutcome, KvcoreError, ReadOnlyError, UnavailableError
 
-__all__ = ("describe_error", "disk_full", "read_only", "to_write_error", "translate_errors", "unavailable")
+__all__ = (
+    "DAMAGE_ERRORS",
+    "DRIVER_ERRORS",
+    "REPAIR",
+    "damaged",
+    "describe_error",
+    "disk_full",
+    "read_only",
+    "to_write_error",
+    "translate_errors",
+    "unavailable",
+)
 
-_REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
+REPAIR: Final = "stop the node, and run `kvctl sqlite repair`"
+DRIVER_ERRORS: Final = (apsw.Error, UnicodeDecodeError)
+DAMAGE_ERRORS: Final = (apsw.CorruptError, apsw.FormatError, UnicodeDecodeError)
+"""The driver raises `UnicodeDecodeError` for text in which a bit has flipped."""
+
+_REASONS: Final[tuple[tuple[tuple[type[Exception], ...], str], ...]] = (
     ((apsw.FullError,), "the disk is full: free some space"),
     ((apsw.IOError,), "the disk returned an error: check its free space and the system log"),
     ((apsw.NoMemError, apsw.TooBigError), "there is not enough memory"),
@@ -24,11 +40,8 @@ _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
         (apsw.CantOpenError, apsw.PermissionsError, apsw.ReadOnlyError, apsw.AuthError),
         "the file cannot be opened for writing: correct the permissions of the file and its folder",
     ),
-    ((apsw.NotADBError,), "the file is not an SQLite database"),
-    (
-        (apsw.CorruptError, apsw.FormatError),
-        "the database is damaged: run `kvctl sqlite check`",
-    ),
+    ((apsw.NotADBError,), "the file is not an SQLite database. If it was one, run `kvctl sqlite repair`"),
+    (DAMAGE_ERRORS, f"the database is damaged: {REPAIR}"),
     ((apsw.ConnectionClosedError, apsw.CursorClosedError, apsw.VFSFileClosedError), "the store has been closed"),
     ((apsw.NoLFSError, apsw.VFSNotImplementedError), "the file system does not support SQLite: use a local disk"),
     ((apsw.AbortError, apsw.InterruptError), "the work was interrupted"),
@@ -60,7 +73,7 @@ _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
 )
 
 
-def describe_error(error: apsw.Error) -> str:
+def describe_error(error: Exception) -> str:
     """Return what an exception means and what to do about it, with the message of the driver."""
     # SQLite rolls back after some errors. The rollback of a `with` block then fails too, and hides the first error.
     if isinstance(error, apsw.SQLError) and isinstance(error.__context__, apsw.Error):
@@ -86,8 +99,13 @@ def translate_errors(make_error: Callable[[str], KvcoreError]) -> Iterator[None]
     """Translate exceptions of the driver with `make_error`, which gets the reason."""
     try:
         yield
-    except apsw.Error as error:
+    except DRIVER_ERRORS as error:
         raise make_error(describe_error(error)) from error
+
+
+def damaged(error: Exception, outcome: FailureOutcome = "not-applied") -> DamagedStoreError:
+    """Translate one of the `DAMAGE_ERRORS`."""
+    return DamagedStoreError(describe_error(error), outcome=outcome)
 
 
 def disk_full() -> DiskFullError:
@@ -98,10 +116,12 @@ def disk_full() -> DiskFullError:
     )
 
 
-def to_write_error(error: apsw.Error, outcome: FailureOutcome) -> KvcoreError:
+def to_write_error(error: Exception, outcome: FailureOutcome) -> KvcoreError:
     """Translate an exception of the write connection.
 
     A full disk always means "not-applied", whatever `outcome` is: the last page of the commit did not reach the
     write-ahead log, so SQLite will ignore the transaction even when it recovers the log after a crash.
     """
+    if isinstance(error, DAMAGE_ERRORS):
+        return damaged(error, outcome)
     return disk_full() if isinstance(error, apsw.FullError) else read_only(outcome)(describe_error(error))

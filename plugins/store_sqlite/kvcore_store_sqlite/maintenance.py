@@ -1,23 +1,31 @@
-"""Checks, backs up and restores a database file, for `kvctl sqlite`."""
+"""Checks, backs up, restores and repairs a database file, for `kvctl sqlite`."""
 
 from __future__ import annotations
 
 import os
+from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import typer
 
-from kvcore.plugin import KvcoreError, SettingsError, load_settings, show
-from kvcore_store_sqlite.copies import back_up, check_database, read_database
+from kvcore.plugin import KvcoreError, SettingsError, load_settings, print_message, progress_bar, show
+from kvcore_store_sqlite.backup_process import BackupProcess
+from kvcore_store_sqlite.copies import CheckResult, check_database, copy_database, read_database
+from kvcore_store_sqlite.errors import REPAIR
+from kvcore_store_sqlite.locking import lock_for_reading
 from kvcore_store_sqlite.open_files import is_backup
 from kvcore_store_sqlite.restore import replace_database
+from kvcore_store_sqlite.salvage import Salvage
+from kvcore_store_sqlite.schema import NewerSchemaError
 from kvcore_store_sqlite.settings import SqliteSettings
 
-__all__ = ("backup", "check", "restore")
+__all__ = ("backup", "check", "repair", "restore")
 
 _TOMBSTONE_NOTE: Final = ". This number also counts recently deleted keys, which stay deleted"
+_ALLOW_DAMAGED: Final = "`kvctl sqlite restore --allow-damaged` restores its intact keys"
 _FILE_COPY_WARNING: Final = (
     "a file that was copied while a node was running lacks the latest writes, or all of them: use `kvctl sqlite backup`"
 )
@@ -27,7 +35,11 @@ def check(path: Path | None, config: Path | None, as_json: bool) -> None:
     """Check a database for damage, and print the result."""
     path = _resolve_path(path, config)
     with read_database(path) as connection:
-        keys = check_database(path, connection)
+        result = check_database(connection)
+    if result.damage:
+        raise _damage_error(f"{path} is damaged: {REPAIR}. If the file is a backup, {_ALLOW_DAMAGED}", result.damage)
+
+    keys = result.keys
     text = f"{path} is not damaged. It has {keys} keys{_TOMBSTONE_NOTE if keys else f'; {_FILE_COPY_WARNING}'}"
     show({"path": str(path), "keys": keys}, text, as_json=as_json)
 
@@ -35,30 +47,37 @@ def check(path: Path | None, config: Path | None, as_json: bool) -> None:
 def backup(target: Path, path: Path | None, config: Path | None, as_json: bool) -> None:
     """Copy a database to `target`, check the copy, and print the result."""
     path = _resolve_path(path, config)
-    back_up(path, target)
-    with read_database(target) as connection:
-        try:
-            check_database(path, connection)
-        except KvcoreError as error:  # the copy stays, because its other keys may be all that is left of the database
-            raise KvcoreError(f"wrote {target}, but it cannot be restored: {error}") from error
+    with BackupProcess(path, target, damaged_target=target) as process:
+        damage = process.wait()
+    if damage:
+        raise _damage_error(f"{path} is damaged: {REPAIR}. The copy {target} is damaged too; {_ALLOW_DAMAGED}", damage)
+
     size = target.stat().st_size
     document = {"path": str(target), "size_bytes": size, "database": str(path)}
     show(document, f"copied {path} to {target} ({size} bytes)", as_json=as_json)
 
 
-def restore(file: Path, path: Path | None, config: Path | None, as_json: bool) -> None:
+def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | None, as_json: bool) -> None:
     """Replace a database with the backup `file`, and print the result."""
     path = Path(os.path.realpath(path or _get_configured_path(config)))
     if not file.is_file():
         raise SettingsError(f"the backup {file} does not exist")
     if path.exists() and file.samefile(path):
         raise SettingsError(f"{file} is the database itself; choose a backup")
-    archive_path, source = Path(f"{path}.{datetime.now(UTC):replaced-%Y%m%dT%H%M%SZ}"), file.resolve()
+    source = file.resolve()
+    result = _examine(source)
+    if result.damage and allow_damaged:
+        _replace_with_intact_keys(path, source, as_json)
+        return
+    if result.damage:
+        summary = f"{file} is damaged or unreadable. Choose another backup, or {_ALLOW_DAMAGED}"
+        raise _damage_error(summary, result.damage)
+    if not result.keys:
+        raise SettingsError(f"{file} has no keys and was not restored; {_FILE_COPY_WARNING}")
+
+    keys, archive_path = result.keys, _name_archive(path)
     with read_database(source) as connection:
-        keys = check_database(source, connection)
-        if not keys:
-            raise SettingsError(f"{file} has no keys and was not restored; {_FILE_COPY_WARNING}")
-        is_archived = replace_database(path, connection, archive_path)
+        is_archived = replace_database(path, partial(copy_database, connection), archive_path)
     with source.open("rb") as header:
         if not is_backup(header.fileno()) and not Path(f"{source}-wal").exists():
             typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_FILE_COPY_WARNING}", err=True)
@@ -67,6 +86,70 @@ def restore(file: Path, path: Path | None, config: Path | None, as_json: bool) -
     show(
         {"path": str(path), "keys": keys, "replaced": str(archive_path) if is_archived else None}, text, as_json=as_json
     )
+
+
+def repair(path: Path | None, config: Path | None, as_json: bool) -> None:
+    """Replace a damaged database with its intact keys, and print what was lost."""
+    path = _resolve_path(path, config)
+    if _examine(path).damage:
+        _replace_with_intact_keys(path, path, as_json)
+    else:
+        document: dict[str, object] = {"path": str(path), "replaced": None, "lost_keys": [], "complete": True}
+        show(document, f"{path} is not damaged, and was not changed", as_json=as_json)
+
+
+def _examine(path: Path) -> CheckResult:
+    try:
+        with read_database(path) as connection:
+            return check_database(connection)
+    except NewerSchemaError:
+        raise
+    except SettingsError as error:
+        # A damaged header or schema can look like the file of another program. If it really is such a file, it has no
+        # intact key, and `Salvage` refuses it.
+        return CheckResult(damage=[str(error)])
+
+
+def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
+    archive_path = _name_archive(path)
+    # `source` stays open to the end. It may be the database itself, and closing it would release our lock.
+    with ExitStack() as stack:
+        try:
+            if not stack.enter_context(lock_for_reading(source)):
+                raise SettingsError(f"{source}: another process uses this database; stop the node first")
+            file = stack.enter_context(source.open("rb"))
+        except OSError as error:
+            raise SettingsError(f"cannot read {source} ({error.strerror})") from error
+        salvage = Salvage(source, file.fileno(), stack.enter_context(progress_bar("keys saved")))
+        is_archived = replace_database(path, salvage.write, archive_path)
+
+    lines = [f"lost key: {key!r}" for key in salvage.lost_keys]
+    lines.append(f"{source} was damaged. Saved {salvage.keys} keys in {path}, and lost {len(salvage.lost_keys)}")
+    if is_archived:
+        lines.append(f"the old database is now {archive_path}")
+    is_complete = not (salvage.lost_keys or salvage.may_have_lost_more)
+    document = {
+        "path": str(path),
+        "keys": salvage.keys,
+        "replaced": str(archive_path) if is_archived else None,
+        "lost_keys": salvage.lost_keys,
+        "complete": is_complete,
+    }
+    show(document, "\n".join(lines), as_json=as_json)
+
+    if salvage.may_have_lost_more:
+        print_message("several pages were unreadable, so more keys may be lost together with their names")
+    if not is_complete:
+        print_message("the new database is in place. Start the node, and write the lost keys again")
+        raise typer.Exit(1)
+
+
+def _name_archive(path: Path) -> Path:
+    return Path(f"{path}.{datetime.now(UTC):replaced-%Y%m%dT%H%M%SZ}")
+
+
+def _damage_error(summary: str, damage: list[str]) -> KvcoreError:
+    return KvcoreError("\n".join([summary, *damage]))
 
 
 def _resolve_path(path: Path | None, config: Path | None) -> Path:

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 import apsw
 
-from kvcore_store_sqlite.copies import copy_database, sync_folder
+from kvcore_store_sqlite.copies import sync_folder
 from kvcore_store_sqlite.database import make_folder
+from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import open_locked, path_error
 
 __all__ = ("replace_database",)
 
 
-def replace_database(path: Path, backup: apsw.Connection, archive_path: Path) -> bool:
-    """Replace the database at `path` with a copy of `backup`, and keep the old database as `archive_path`.
+def replace_database(path: Path, write: Callable[[Path], object], archive_path: Path) -> bool:
+    """Replace the database at `path` with the file that `write` creates, and keep the old database as `archive_path`.
 
     Return False if the old database was empty, and so was not kept.
 
@@ -31,10 +32,14 @@ def replace_database(path: Path, backup: apsw.Connection, archive_path: Path) ->
     try:
         with _lock_for_owner(path) as old_file:  # the lock keeps a node from starting during the restore
             new_path.unlink(missing_ok=True)  # left by an interrupted restore
-            copy_database(backup, new_path)
-            with closing(apsw.Connection(str(new_path))) as copy:
-                # Watchers may have seen changes that the backup lacks. A new epoch makes their cursors expire.
-                copy.execute("UPDATE kvcore_store SET epoch = random()")
+            try:
+                with translate_errors(lambda reason: path_error(path, f"cannot replace it: {reason}")):
+                    write(new_path)
+                    _mark_as_restored(new_path)
+            except BaseException:  # remove the partial file after Ctrl-C too
+                new_path.unlink(missing_ok=True)
+                raise
+
             has_wal = wal.exists() and wal.stat().st_size > 0
             is_archived = path.stat().st_size > 0 or has_wal
             with open_locked(new_path) as new_file:
@@ -52,6 +57,12 @@ def replace_database(path: Path, backup: apsw.Connection, archive_path: Path) ->
     except OSError as error:
         raise path_error(path, f"cannot replace it ({error.strerror})") from error
     return is_archived
+
+
+def _mark_as_restored(path: Path) -> None:
+    with closing(apsw.Connection(str(path))) as connection:
+        # Watchers may have seen changes that the new database lacks. A new epoch makes their cursors expire.
+        connection.execute("UPDATE kvcore_store SET epoch = random(), restored_at = unixepoch()")
 
 
 @contextmanager

@@ -8,13 +8,15 @@ import apsw
 
 from kvcore.plugin import ZERO, Commit, Entry, Snapshot, Transaction, build_change_record, unreadable_result
 from kvcore_store_sqlite import changelog, rows
+from kvcore_store_sqlite.damage import KnownDamage
+from kvcore_store_sqlite.errors import REPAIR
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.sql import statement
 
 __all__ = ("read_snapshot", "write_commit")
 
 
-def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snapshot:
+def read_snapshot(connection: apsw.Connection, transaction: Transaction, damage: KnownDamage) -> Snapshot:
     """Read the entries, saved results, prefix fences and purge horizon that a transaction needs.
 
     Raises:
@@ -29,8 +31,9 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
             size_bytes += len(entry.value or b"")
         if size_bytes > transaction.max_bytes:
             break
+    damage.observe(entries, entries.values())
     transaction.check_size(size_bytes)
-    results = _read_results(connection, transaction) if transaction.digests else {}
+    results = _read_results(connection, transaction, damage) if transaction.digests else {}
     purge_horizon = connection.execute(statement("horizon")).get
     if transaction.read_only:
         return Snapshot(entries, results, purge_horizon=purge_horizon)
@@ -44,12 +47,15 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
     return Snapshot(entries, results, find_fences(connection, bounds), purge_horizon)
 
 
-def _read_results(connection: apsw.Connection, transaction: Transaction) -> dict[bytes, bytes]:
+def _read_results(connection: apsw.Connection, transaction: Transaction, damage: KnownDamage) -> dict[bytes, bytes]:
     saved = connection.execute(statement("get_results"), (apsw.carray(tuple(transaction.digests)),))
-    return {
-        digest: data if checksum == crc32(data) else unreadable_result("it is damaged in the database")
-        for digest, checksum, data in saved
-    }
+    results = {}
+    for digest, checksum, data in saved:
+        results[digest] = data
+        if checksum != crc32(data or b""):
+            results[digest] = unreadable_result("it is damaged in the database")
+            damage.add(f"the saved result of a request is damaged: {REPAIR}")
+    return results
 
 
 def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> None:

@@ -16,7 +16,7 @@ import asyncio
 import time
 from array import array
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, Final
@@ -36,7 +36,6 @@ from kvcore.plugin import (
     Entry,
     HighWatermarks,
     IdentityTracker,
-    KeyMetadata,
     KeyRange,
     Limits,
     Mutation,
@@ -53,15 +52,13 @@ from kvcore.plugin import (
     Version,
     build_change_record,
     evaluate_mutation,
-    strip_labels,
     version_ms,
 )
-from kvcore_store_sqlite import CAPABILITIES, changelog, purge, rows
-from kvcore_store_sqlite.checksums import verify_metadata
+from kvcore_store_sqlite import CAPABILITIES, changelog, listing, purge, rows
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.fences import find_fences
-from kvcore_store_sqlite.schema import read_identity, read_seed
+from kvcore_store_sqlite.schema import BackupSeries, read_backup_series, read_identity
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import statement
@@ -74,9 +71,6 @@ _RECENT_COMMIT_S: Final = 1.0
 """How long a successful commit counts as a sign that the store can write."""
 _LOCK_SHARE: Final = 0.8
 """The part of its deadline for which a write waits for a lock. The rest is for the write itself."""
-_MAX_SCAN_KEYS: Final = 4_000
-_MAX_SCAN_CHARACTERS: Final = 1 << 20
-"""A call of `scan` stops after this many keys or characters, which take a few milliseconds."""
 _MIN_FREE_BYTES: Final = 64 << 10
 """With fewer free bytes than this, `ping` reports that the disk is full."""
 
@@ -121,10 +115,17 @@ class SqliteStore(Store, Status):
         self._database = database
         self._connection = database.writer
         self._reader = database.reader
+        self._damage = database.damage
         self._now_ms = now_ms
         self._writer = DiskWriter(database, lock_timeout_s=0.5)
         self._refused_bytes = 0
         """The size of the last write that did not fit, or 0. `ping` reports a full disk until this much fits."""
+        self.backup_warnings: dict[str, str] = {}
+        """What is wrong with the scheduled backups, by topic. `backups.BackupSchedule` keeps this up to date."""
+        self.change_number_at_start: int | None = None
+        """The number of the newest record in the change log when the store was opened. None: the log is damaged."""
+        with suppress(UnavailableError), self._damage.reading():
+            self.change_number_at_start = changelog.read_last_number(self._reader)
 
     @property
     def limits(self) -> Limits:
@@ -139,14 +140,19 @@ class SqliteStore(Store, Status):
         """
         self._writer.lock_timeout_s = _LOCK_SHARE * deadline_s
 
-    def read_seed(self) -> int:
-        """Return the random number that tells this database apart from others."""
-        with translate_errors(unavailable("not-applied")):
-            return read_seed(self._reader)
+    def read_backup_series(self) -> BackupSeries:
+        """Return what ties the database to its scheduled backups."""
+        with self._damage.reading():
+            return read_backup_series(self._reader)
+
+    async def begin_backup_series(self) -> None:
+        """Give the following backups a new id, so that they never displace the earlier backups."""
+        await self._writer.run(partial(self._execute, "new_backup_series", ()), frees_space=True)
 
     def warnings(self) -> Sequence[str]:
-        """Return a warning while checkpoints fail."""
-        return [problem] if (problem := self._database.checkpoint_problem) else []
+        """Return warnings about damage, failing checkpoints and backups."""
+        warnings = [self._damage.warning, self._database.checkpoint_problem, *self.backup_warnings.values()]
+        return list(dict.fromkeys(filter(None, warnings)))
 
     async def aclose(self) -> None:
         """Close the store after a running commit. May be called again."""
@@ -157,49 +163,32 @@ class SqliteStore(Store, Status):
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Return the entries of the keys. If the values are large, return only the entries of the first keys."""
-        with translate_errors(unavailable("not-applied")):
-            return rows.read(self._reader, keys)
+        with self._damage.reading():
+            entries = rows.read(self._reader, keys)
+        self._damage.observe(keys, entries)
+        return entries
 
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return up to `limit` existing keys. The page ends early after many long keys or many expired keys."""
-        query = statement("scan_reverse" if key_range.reverse else "scan")
-        stop = b"" if key_range.end is None else key_range.end  # no upper bound: blobs sort after all text
-        now, max_rows = self._now_ms(), max(limit, _MAX_SCAN_KEYS) + 1
-        bindings = {"start": key_range.start, "stop": stop, "limit": max_rows}
-        items: list[KeyMetadata] = []
-        after, characters = "", 0
-        with translate_errors(unavailable("not-applied")):
-            for number, row in enumerate(self._reader.execute(query, bindings), start=1):
-                if len(items) == limit or number == max_rows or characters > _MAX_SCAN_CHARACTERS:
-                    return ScanPage(items, after)
-                key, size_bytes, version, media_type, expires_at_ms, checksum = row
-                try:
-                    after = key.decode()
-                except UnicodeDecodeError:  # a damaged key, which no request can name
-                    continue
-                characters += len(after)
-                entry = verify_metadata(key, version, media_type, expires_at_ms, checksum, b"")
-                # List a damaged entry too, so that a deletion by prefix finds it and an export does not skip it.
-                if size_bytes is not None and entry.is_live(now):
-                    media_type = strip_labels(entry)[1] if isinstance(entry, UnreadableEntry) else entry.media_type
-                    items.append(KeyMetadata(after, entry.version, size_bytes, media_type, entry.expires_at_ms))
-        return ScanPage(items, None)
+        with self._damage.reading(), self._reader:
+            page = listing.scan(self._reader, key_range, limit, self._now_ms(), self._damage)
+        return page  # noqa: RET504 - mypy assumes that the connection may swallow an error
 
     async def log_watermarks(self) -> HighWatermarks:
         """Return the high watermark of the change log."""
-        with translate_errors(unavailable("not-applied")):
+        with self._damage.reading():
             epoch, number, purge_horizon = self._reader.execute(statement("log_watermarks")).get
         return HighWatermarks(epoch=epoch, numbers=(number,), purge_horizon=purge_horizon)
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         """Return the headers of records."""
-        with translate_errors(unavailable("not-applied")):
+        with self._damage.reading():
             return [changelog.read_header(self._reader, number) for _, number in ids]
 
     async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         """Return records of the change log."""
-        with translate_errors(unavailable("not-applied")):
-            return [changelog.read_record(self._reader, number) for _, number in ids]
+        with self._damage.reading():
+            return [changelog.read_record(self._reader, number, self._damage) for _, number in ids]
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -221,15 +210,15 @@ class SqliteStore(Store, Status):
     async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
         """Run a transaction, and return when it is on the disk. A read-only transaction does not wait for writes."""
         if transaction.read_only:
-            with translate_errors(unavailable("not-applied")), self._reader:
-                snapshot = read_snapshot(self._reader, transaction)
+            with self._damage.reading(), self._reader:
+                snapshot = read_snapshot(self._reader, transaction, self._damage)
             decide(snapshot)
             return
         commit = Commit()
 
         def work() -> tuple[None, bool]:
             nonlocal commit
-            commit = decide(read_snapshot(self._connection, transaction))
+            commit = decide(read_snapshot(self._connection, transaction, self._damage))
             for mutation in commit.writes:
                 if reason := _LIMITS.size_error(mutation):
                     raise RejectedByStoreError(reason)
@@ -250,7 +239,13 @@ class SqliteStore(Store, Status):
         await self._writer.run(partial(self._execute, "fence", (version, prefix)), frees_space=True)
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
-        """Free up to `limit` expired values and old rows. If there are none, nothing is written."""
+        """Free up to `limit` expired values and old rows. If there are none, nothing is written.
+
+        The node calls this every second, so the store's other periodic work is here too.
+        """
+        await self._writer.checkpoint_if_due()
+        self._damage.forget_replaced_keys(self._reader)
+
         try:
             return await self._writer.run(partial(self._purge, before, limit), frees_space=True, in_thread=True)
         except DiskFullError:
@@ -270,8 +265,9 @@ class SqliteStore(Store, Status):
         Raises:
             DiskFullError: there is no space for new values.
         """
-        with translate_errors(unavailable("not-applied")):
+        with self._damage.reading():
             self._reader.pragma("page_count")
+        self._damage.forget_replaced_keys(self._reader)
         has_recent_commit = (
             time.monotonic() - self._writer.committed_at <= _RECENT_COMMIT_S and self._database.is_in_place()
         )
@@ -305,10 +301,7 @@ class SqliteStore(Store, Status):
         stored: dict[str, Entry] = {}
         if unwritten := [mutation for mutation in allowed if mutation.key not in written]:
             stored = self._read_intact(unwritten)
-            # If the stored entry is not in fact newer, the mutation has lost against a damaged version. Let it win.
-            repairs = [
-                mutation for mutation in unwritten if stored.get(mutation.key, Entry(ZERO)).version < mutation.version
-            ]
+            repairs = [mutation for mutation in unwritten if self._repairs(mutation, stored.get(mutation.key))]
             rows.put(self._connection, repairs)
             written.update(mutation.key for mutation in repairs)
         changelog.append(
@@ -321,6 +314,14 @@ class SqliteStore(Store, Status):
             else:
                 results[key] = evaluate_mutation(mutation, stored.get(key), now)
         return [results[mutation.key] for mutation in mutations], bool(written)
+
+    def _repairs(self, mutation: Mutation, stored: Entry | None) -> bool:
+        """Return True if a mutation has lost only against a damaged entry. `stored` is from `_read_intact`."""
+        if stored is None:
+            return not mutation.is_probe
+        if mutation.restored and stored.version == mutation.version:  # an import may have the value undamaged
+            return isinstance(rows.read(self._connection, [mutation.key])[0], UnreadableEntry)
+        return stored.version < mutation.version
 
     def _find_unwritable(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
         """Return the results, by key, of the mutations that must not be written even if their version is newer.

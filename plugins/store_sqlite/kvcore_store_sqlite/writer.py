@@ -12,11 +12,11 @@ from typing import Final, TypeVar
 
 import apsw
 
-from kvcore.plugin import DiskFullError, ReadOnlyError
+from kvcore.plugin import DamagedStoreError, DiskFullError, ReadOnlyError
 from kvcore_store_sqlite import changelog
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread
-from kvcore_store_sqlite.errors import disk_full, to_write_error, unavailable
+from kvcore_store_sqlite.errors import DRIVER_ERRORS, disk_full, to_write_error, unavailable
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.sql import statement
 
@@ -47,6 +47,7 @@ class DiskWriter:
         self._thread = DiskThread()
         self._closed = False
         self._has_logged_early_trim = False
+        self._may_rebuild_indexes = True  # only once, because it is slow, and cannot cure a damaged table
         self.committed_at = float("-inf")
         """The monotonic time of the last commit, or -inf if the disk has failed or been full since then."""
 
@@ -73,9 +74,10 @@ class DiskWriter:
 
         Raises:
             DiskFullError: the transaction does not fit on the disk.
+            DamagedStoreError: the transaction has met a damaged page or index.
             UnavailableError: the database cannot be written.
         """
-        give_up_at, has_rebuilt_indexes = time.monotonic() + self.lock_timeout_s, False
+        give_up_at = time.monotonic() + self.lock_timeout_s
         while True:
             try:
                 await self._wait_for_writer()
@@ -88,17 +90,24 @@ class DiskWriter:
                     return result
                 await self._wait_for_writer()
                 return await self._thread.run(partial(self._on_full_disk, work, frees_space=frees_space))
-            except ReadOnlyError as error:
+            except (ReadOnlyError, DamagedStoreError) as error:
+                if isinstance(error, DamagedStoreError):
+                    self._database.damage.add(str(error))
                 if error.outcome != "not-applied":
                     raise
                 if isinstance(error.__cause__, apsw.BusyError) and time.monotonic() < give_up_at:
                     await asyncio.sleep(_LOCK_POLL_S)  # SQLite's own busy timeout would block the event loop
-                elif _is_index_damaged(error.__cause__) and not has_rebuilt_indexes:
-                    has_rebuilt_indexes = True
+                elif _is_index_damaged(error.__cause__) and self._may_rebuild_indexes:
+                    self._may_rebuild_indexes = False
                     await self._wait_for_writer()
                     await self._thread.run(partial(self._write_and_commit, self._rebuild_indexes))
                 else:
                     raise
+
+    async def checkpoint_if_due(self) -> None:
+        """Run `DatabaseFile.checkpoint_if_due` between two transactions."""
+        await self._wait_for_writer()
+        await self._thread.run(self._database.checkpoint_if_due)
 
     async def _wait_for_writer(self) -> None:
         await self._thread.wait_idle()
@@ -121,7 +130,7 @@ class DiskWriter:
             finally:
                 if not stays_open:
                     self._roll_back()
-        except apsw.Error as error:
+        except DRIVER_ERRORS as error:
             raise to_write_error(error, "not-applied") from error
         return result
 
@@ -135,7 +144,6 @@ class DiskWriter:
         result = self._write(work, self._space.adjust_disk_reserve)
         if self._connection.in_transaction:
             self._commit()
-        self._database.check_checkpoints()  # the purge gets here every second
         return result
 
     def _rebuild_indexes(self) -> tuple[None, bool]:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import signal
+import threading
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 
 import apsw
@@ -14,7 +17,11 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
+from kvcore.errors import KvcoreError
+from kvcore_store_sqlite import backups
+from kvcore_store_sqlite.backup_process import BackupProcess
 from tests.api.calls import make_client, put
+from tests.plugins.store_sqlite.damage import serve_sqlite, wait_for_health
 from tests.plugins.store_sqlite.test_commands import fill, run
 
 pytestmark = pytest.mark.slow
@@ -51,7 +58,7 @@ def test_an_overdue_backup_is_made_at_the_start(path: Path) -> None:
 
 
 def test_only_a_good_backup_displaces_an_old_one(path: Path) -> None:
-    """While a key is damaged, backups fail their check and the node is degraded. Other files are never removed."""
+    """While a key is damaged, its copies get other names and the node is degraded. Other files are never removed."""
     with running_node({"store.sqlite.path": str(path)}) as node, make_client(node) as client:
         put(client, "key 0", "x" * 1000).raise_for_status()
     with closing(apsw.Connection(str(path))) as connection:
@@ -64,9 +71,10 @@ def test_only_a_good_backup_displaces_an_old_one(path: Path) -> None:
         running_node({f"store.sqlite.{name}": value for name, value in settings.items()}) as node,
         make_client(node) as client,
     ):
-        wait_until(lambda: "backup has failed" in client.get("/health").text, timeout_s=30, what="a failure")
+        wait_until(lambda: sum("db is damaged" in line for line in node.lines) > 3, timeout_s=30, what="damaged copies")
         assert client.get("/health").json()["status"] == "degraded"
-        assert set(folder.glob("*.db")) == {*old, foreign}
+        assert set(folder.glob("*Z.db")) == old
+        assert len(list(folder.glob("*.damaged.db"))) in (2, 3)  # 3 until the node has removed the previous copy
         assert any("'key 0'" in line for line in node.lines)
         put(client, "key 0", 1).raise_for_status()
         wait_until(lambda: not any(file.exists() for file in old), timeout_s=30, what="two good backups")
@@ -75,17 +83,70 @@ def test_only_a_good_backup_displaces_an_old_one(path: Path) -> None:
     assert len(list(folder.glob("kv-*Z.db"))) == 2
 
 
-def test_the_backups_of_a_lost_database_stay(path: Path) -> None:
-    """A node that finds no database starts with an empty one, whose backups must not displace the only copy."""
+@pytest.mark.parametrize("loss", ["file", "writes"])
+def test_the_backups_of_a_lost_database_stay(path: Path, loss: str) -> None:
+    """The node warns, even after new writes and a restart, until the operator restores a backup."""
+    asyncio.run(fill(path, 1))
+    earlier = path.read_bytes()
     asyncio.run(fill(path, 3))
-    folder = path.with_name("backups")
-    settings = {"path": str(path), "backup_folder": str(folder), "backups_kept": "1"}
-    settings = {f"store.sqlite.{name}": value for name, value in settings.items()}
-    with running_node(settings) as node, make_client(node) as client:
-        wait_until(partial(has_recent_backup, client), timeout_s=30, what="a backup")
-    (old,) = folder.iterdir()
-    for file in path.parent.glob("kv.db*"):
+    (folder := path.with_name("backups")).mkdir()
+    settings = {"path": str(path), "backup_folder": str(folder), "backups_kept": "1", "backup_interval_s": "1"}
+
+    def run_until_backup(writes: int = 0) -> str:
+        with (
+            running_node({f"store.sqlite.{name}": value for name, value in settings.items()}) as node,
+            make_client(node) as client,
+        ):
+            for number in range(writes):
+                put(client, "new", number).raise_for_status()
+            wait_until(lambda: sum("wrote and" in line for line in node.lines) > 1, timeout_s=30, what="two backups")
+            return client.get("/health").text
+
+    assert '"healthy"' in run_until_backup()
+    good = max(folder.glob("*.db"))
+    for file in path.parent.glob("kv.db-*"):
         file.unlink()
-    with running_node(settings | {"store.sqlite.backup_interval_s": "1"}) as node:
-        wait_until(lambda: any("wrote and checked" in line for line in node.lines), timeout_s=30, what="a new backup")
-    assert "restored 3 keys" in run("restore", old, "--path", path).stdout
+    path.write_bytes(earlier if loss == "writes" else b"")
+    for _ in range(2):
+        assert "belong to another database, or are ahead" in run_until_backup(writes=5)
+    assert "restored 3 keys" in run("restore", good, "--path", path).stdout
+    assert '"healthy"' in run_until_backup()
+
+
+async def test_a_missing_folder_is_reported_and_not_created(path: Path) -> None:
+    """Its disk may not be mounted. The metric of the alert shows the warning, which ends when the folder is there."""
+    folder = path.with_name("backups")
+    settings = {"store__sqlite__backup_folder": str(folder), "store__sqlite__backup_interval_s": "1"}
+    async with serve_sqlite(path, **settings) as client:
+        await wait_for_health(client, "does not exist")
+        assert 'kvcore_backend_warnings{tier="store"} 1' in (await client.get("/metrics")).text
+        assert not folder.exists()
+        folder.mkdir()
+        await wait_for_health(client, '"healthy"')
+
+
+async def test_a_backup_without_progress_is_abandoned(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its process ends, which releases its snapshot, and no file looks like a backup."""
+    monkeypatch.setattr("kvcore_store_sqlite.backup_process.STALL_S", 0.1)
+    await fill(path)
+    target = path.with_name("copy.db")
+    with BackupProcess(path, target, damaged_target=target) as process:
+        process._child.send_signal(signal.SIGSTOP)
+        with pytest.raises(KvcoreError, match="no progress"):
+            process.wait()
+        assert process._child.wait(10) == -signal.SIGKILL
+    assert not target.exists()
+
+
+@pytest.mark.parametrize(
+    ("step", "warning"), [("BackupSchedule._list_backups", "does not respond"), ("BackupProcess.wait", "overdue")]
+)
+async def test_a_slow_disk_is_reported(path: Path, monkeypatch: pytest.MonkeyPatch, step: str, warning: str) -> None:
+    """The node can still stop."""
+    is_over, original = threading.Event(), attrgetter(step)(backups)
+    monkeypatch.setattr(backups, "STALL_S", 0.1)
+    monkeypatch.setattr(f"{backups.__name__}.{step}", lambda self: (original(self), is_over.wait(30))[0])
+    settings = {"store__sqlite__backup_folder": str(path.parent), "store__sqlite__backup_interval_s": "1"}
+    async with serve_sqlite(path, **settings) as client:
+        await wait_for_health(client, warning)
+    is_over.set()

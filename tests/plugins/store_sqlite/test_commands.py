@@ -66,6 +66,7 @@ async def test_reports_damage(path: Path) -> None:
     for result in (run("check", "--path", path), run("backup", target, "--path", path)):
         assert (result.exit_code, result.stdout) == (1, "")
         assert str(path) in result.stderr
+    assert not list(path.parent.glob("*.partial*"))
     assert not target.exists()
 
 

@@ -15,6 +15,7 @@ from kvcore.backends import KeyRange, RecordId
 from kvcore.backends.wrapper import is_damaged
 from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, version_at
 from kvcore_store_sqlite import SqliteSettings
+from kvcore_store_sqlite.damage import DAMAGE_WARNING
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.api.calls import delete, get, make_client, parse_problem, put
 from tests.plugins.store_sqlite.test_commands import run
@@ -54,6 +55,7 @@ async def test_a_damaged_entry_is_found_and_can_be_replaced(path: Path, text: by
     async with open_sqlite(settings) as store:
         damaged, other = await store.get(["account", "other"])
         assert (is_damaged(damaged), other) == (True, OTHER)
+        assert store.warnings() == [DAMAGE_WARNING]
         assert [item.key for item in (await store.scan(KeyRange(), 9)).items] == ["account", "other"]
         await store.purge(ZERO, 9)
         results = await store.apply([Mutation("account", new), Mutation("other", new)])
@@ -127,7 +129,7 @@ class TestOnANode:
             yield client
 
     def test_no_request_gets_a_damaged_value(self, client: httpx.Client, path: Path) -> None:
-        """The errors name the key, and the node stays healthy."""
+        """The errors name the key, and the node reports the damage."""
         for key in self.DAMAGED * 5:
             atomic = {"atomic": True, "operations": [{"op": "get", "key": key}]}
             patch = {"data": {"key": key, "increment": 1}}
@@ -144,7 +146,7 @@ class TestOnANode:
         assert parse_problem(client.get("/history?key=kept/a")) == UNREADABLE
         retry = client.patch("/kv", json={"data": {"key": "n", "increment": 1}}, headers=self.RETRY)
         assert (retry.status_code, get(client, "n").json()["data"]["value"]) == (503, 1)
-        assert client.get("/health").json()["status"] == "healthy"
+        assert client.get("/health").json()["status"] == "degraded"
         assert all(repr(key) in run("check", "--path", path).stderr for key in self.DAMAGED)
 
     def test_damaged_keys_can_be_overwritten_and_deleted(self, client: httpx.Client) -> None:
@@ -155,8 +157,10 @@ class TestOnANode:
             assert delete(client, key).is_success
 
     def test_a_deletion_by_prefix_keeps_the_intact_keys_for_an_undo(self, client: httpx.Client) -> None:
-        """The damaged keys are deleted for good."""
+        """The damaged keys are deleted for good, and the undo names them."""
         deletion = client.delete("/keys?prefix=a/").json()["data"]
         assert deletion["deleted"] == 4
-        assert client.post("/undo", json={"id": deletion["deletion_id"]}).json()["data"]["restored"] == 1
+        counts = client.post("/undo", json={"id": deletion["deletion_id"]}).json()["data"]
+        assert (counts["restored"], counts["refused"]) == (1, 3)
+        assert [skipped["key"] for skipped in counts["skipped_keys"]] == list(self.DAMAGED)
         assert [get(client, key).status_code for key in (*self.DAMAGED, "a/good")] == [404, 404, 404, 200]

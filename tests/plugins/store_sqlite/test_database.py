@@ -31,9 +31,13 @@ def test_purges_and_listings_use_an_index(database: DatabaseFile) -> None:
     names = ("before", "now", "limit", "bytes", "start", "stop", "record")
     bindings = dict.fromkeys(names, 0)
     queries = [
-        *(statement(name, table) for name in ("expired", "expire", "purge") for table in TABLES),
+        *(
+            statement(name, table)
+            for name in ("expired", "expire", "purge", "scan", "scan_reverse")
+            for table in TABLES
+        ),
         statement("purge_results"),
-        *map(statement, ("purge_fences", "newest_fence", "nearest_fence", "scan", "scan_reverse")),
+        *map(statement, ("purge_fences", "newest_fence", "nearest_fence")),
     ]
     with closing(database):
         for text in queries:

@@ -82,3 +82,23 @@ async def test_migrate_leaves_a_database_to_its_node(path: Path, monkeypatch: py
         monkeypatch.setitem(migrations(), LATER, ADD_TABLE)
         with pytest.raises(InUseError):
             await migrate(settings)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE kvcore_entries DROP COLUMN value_checksum",
+        "DROP INDEX kvcore_entries_live",
+        "DROP TABLE kvcore_migrations",
+    ],
+)
+async def test_another_layout_is_named(path: Path, change: str) -> None:
+    """The start and `migrate` both refuse it, although no migration is missing. Tables of other tools are fine."""
+    with closing(DatabaseFile(path)) as database:
+        database.writer.execute("CREATE TABLE replication (position)")
+    with closing(DatabaseFile(path)) as database:
+        database.writer.execute(change)
+    with pytest.raises(SettingsError, match="another layout"):
+        DatabaseFile(path)
+    with pytest.raises(SettingsError, match="another layout"):
+        await migrate(SqliteSettings(path=str(path)))

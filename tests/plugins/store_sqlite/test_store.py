@@ -25,8 +25,7 @@ from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Versio
 from kvcore.testing import StoreConformance, eventually
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries
-from kvcore_store_sqlite import SqliteSettings, kvcore_stores, purge
-from kvcore_store_sqlite import store as module
+from kvcore_store_sqlite import SqliteSettings, kvcore_stores, listing, purge
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
@@ -64,7 +63,7 @@ async def test_a_key_exists_until_the_millisecond_of_its_expiry(store: SqliteSto
 
 async def test_one_call_scans_a_limited_number_of_keys(store: SqliteStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A listing of many expired keys takes several calls, so that the event loop is never blocked for long."""
-    monkeypatch.setattr(module, "_MAX_SCAN_KEYS", 3)
+    monkeypatch.setattr(listing, "_MAX_KEYS", 3)
     await store.apply([Mutation(f"{number}", Entry(version(1), b"", expires_at_ms=1)) for number in range(7)])
     await store.apply([put(key) for key in ("7", "8", "9")])
     pages = [await store.scan(KeyRange().after(after), 2) for after in (None, "2", "5", "8")]
@@ -465,3 +464,15 @@ async def test_the_cost_of_folders_does_not_depend_on_their_keys(store: SqliteSt
         )
 
     await assert_folder_cost_is_constant(store, load)
+
+
+@pytest.mark.parametrize("limit", ["_IDLE_S", "_MAX_WAL_AGE_S"])
+async def test_old_writes_reach_the_database_file(
+    path: Path, store: SqliteStore, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """So losing the -wal file of a quiet node costs only its latest writes."""
+    monkeypatch.setattr(f"kvcore_store_sqlite.database.{limit}", 0)
+    await store.apply([put("key")])
+    await store.purge(version(0), 1)
+    async with open_sqlite(SqliteSettings(path=shutil.copy(path, f"{path}.alone"))) as copy:
+        assert list(await copy.get(["key"])) == [put("key").entry]

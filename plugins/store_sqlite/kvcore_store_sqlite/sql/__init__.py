@@ -8,7 +8,7 @@ from functools import cache
 from importlib import resources
 from typing import Final
 
-__all__ = ("migrations", "statement")
+__all__ = ("compact", "migrations", "statement")
 
 _METADATA: Final = (
     "CAST(version AS BLOB), CAST(media_type AS BLOB), CAST(expires_at AS INTEGER), CAST(checksum AS INTEGER)"
@@ -16,11 +16,16 @@ _METADATA: Final = (
 """The columns that replace `{metadata}`. They are cast because the driver raises an error for damaged text."""
 
 
+def compact(text: str) -> str:
+    """Return SQL without its comments, in one line."""
+    return " ".join(re.sub("--.*", "", text).split())
+
+
 @cache
 def statement(name: str, table: str = "") -> str:
     """Return the statement in `<name>.sql`. `table` replaces `{table}`, in statements for either table of entries."""
     text = resources.files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
-    text = " ".join(re.sub("--.*", "", text).split())  # the driver hashes the text in every call, so shorten it
+    text = compact(text)  # the driver hashes the text in every call, so shorten it
     return text.replace("{table}", table).replace("{metadata}", _METADATA)
 
 

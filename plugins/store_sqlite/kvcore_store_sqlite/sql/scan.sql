@@ -1,14 +1,6 @@
--- Lists the next keys that have a value, including expired keys, which the caller skips. If this statement skipped
--- them, LIMIT would no longer bound the number of rows that it reads.
-SELECT CAST(key AS BLOB), CAST(size AS INTEGER), {metadata}
-FROM (
-    SELECT key, size, version, media_type, expires_at, checksum
-    FROM kvcore_entries INDEXED BY kvcore_entries_live
-    WHERE NOT is_tombstone AND key >= :start AND key < :stop
-    UNION ALL
-    SELECT key, size, version, media_type, expires_at, checksum
-    FROM kvcore_long_entries INDEXED BY kvcore_long_entries_live
-    WHERE NOT is_tombstone AND key >= :start AND key < :stop
-    ORDER BY key
-    LIMIT :limit
-);
+-- Walks the index of the keys that have a value, from :start on, and adds the row of each key before :stop. The caller
+-- ends the walk, and skips expired keys. listing.py explains why.
+SELECT CAST(name AS BLOB), CAST(size AS INTEGER), {metadata}
+FROM (SELECT key AS name FROM {table} INDEXED BY {table}_live WHERE is_tombstone = 0 AND key >= :start)
+LEFT JOIN {table} ON key = iif(name < :stop, name, NULL)
+ORDER BY name;

@@ -60,9 +60,10 @@ CREATE INDEX kvcore_long_entries_expiring ON kvcore_long_entries
 
 -- The indexes for listings, which leave out tombstones. Their condition uses `is_tombstone` instead of `size`, because
 -- SQLite rewrites an index entry whenever a statement sets a column that the index uses, even to the same value. Every
--- overwrite sets `size`, and would then write twice as many pages.
-CREATE INDEX kvcore_entries_live ON kvcore_entries (key) WHERE NOT is_tombstone;
-CREATE INDEX kvcore_long_entries_live ON kvcore_long_entries (key) WHERE NOT is_tombstone;
+-- overwrite sets `size`, and would then write twice as many pages. With `= 0` instead of NOT, SQLite can read such an
+-- index without its table, which listing.py needs to compare the two.
+CREATE INDEX kvcore_entries_live ON kvcore_entries (key) WHERE is_tombstone = 0;
+CREATE INDEX kvcore_long_entries_live ON kvcore_long_entries (key) WHERE is_tombstone = 0;
 
 -- These triggers set `is_tombstone`, and only when it changes. Setting `key = key` makes SQLite remove the row and
 -- insert it again, which frees the space of a deleted value: SQLite merges nearly empty pages when a row is removed,
@@ -110,8 +111,16 @@ CREATE TABLE kvcore_changes (
 -- epoch: a random number. Restoring a backup replaces it, so that older cursors of the change log expire.
 -- horizon: the purge horizon, which is the highest timestamp of all tombstones and fences that were removed.
 -- seed: a random number that never changes. The store's id is derived from it.
-CREATE TABLE kvcore_store (epoch INTEGER NOT NULL, horizon TEXT NOT NULL, seed INTEGER NOT NULL) STRICT;
-INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000', random());
+-- backup_series: changes when the database has lost writes, so that its backups get other names. See backups.py.
+-- restored_at: when the database was last restored or repaired, in Unix seconds.
+CREATE TABLE kvcore_store (
+    epoch INTEGER NOT NULL,
+    horizon TEXT NOT NULL,
+    seed INTEGER NOT NULL,
+    backup_series INTEGER NOT NULL,
+    restored_at INTEGER NOT NULL
+) STRICT;
+INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000', random(), 0, 0);
 
 -- The prefix fences: one row for each recent deletion by prefix. They stop older writes that were still queued.
 CREATE TABLE kvcore_fences (

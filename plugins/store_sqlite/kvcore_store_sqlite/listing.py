@@ -1,0 +1,98 @@
+"""Lists keys, and notices if the index for listings is damaged.
+
+SQLite trusts the order of an index. Suppose that a flipped bit turns the name "shop/5" into "whop/5". A query for the
+prefix "shop/" would stop at that name as if it were complete. If the name becomes "chop/5", the search for the first
+key can jump over "shop/1" to "shop/5". In both cases the damaged name is the direct neighbour of what the query
+returns. So a listing checks its own names and the neighbour on each side: every name must have a row with a value, and
+must be in order with the next name.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Generator
+from contextlib import closing, suppress
+from operator import gt, lt
+from typing import Any, Final
+
+import apsw
+
+from kvcore.plugin import KeyMetadata, KeyRange, ScanPage, UnreadableEntry, strip_labels
+from kvcore_store_sqlite.checksums import verify_metadata
+from kvcore_store_sqlite.damage import KnownDamage
+from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES
+from kvcore_store_sqlite.sql import statement
+
+__all__ = ("scan",)
+
+_MAX_KEYS: Final = 4_000
+_MAX_CHARACTERS: Final = 1 << 20
+"""A call of `scan` stops after this many keys or characters, which take a few milliseconds."""
+_MISMATCH: Final = "the index for listings does not match the keys"
+
+_Rows = Generator[tuple[Any, ...], None, None]
+
+
+def scan(connection: apsw.Connection, key_range: KeyRange, limit: int, now_ms: int, damage: KnownDamage) -> ScanPage:
+    """Do the work of `Listing.scan` in an open transaction. Raise `apsw.CorruptError` if keys may be missing."""
+    items: list[KeyMetadata] = []
+    after, characters, max_rows = "", 0, max(limit, _MAX_KEYS)
+    with (
+        closing(_scan_table(connection, ENTRIES, key_range)) as short_keys,
+        closing(_scan_table(connection, LONG_ENTRIES, key_range)) as long_keys,
+    ):
+        for count, row in enumerate(heapq.merge(short_keys, long_keys, reverse=key_range.reverse)):
+            if len(items) == limit or count == max_rows or characters > _MAX_CHARACTERS:
+                return ScanPage(items, after)
+            key, size_bytes, version, media_type, expires_at_ms, checksum = row
+            after = key.decode()
+            characters += len(after)
+
+            entry = verify_metadata(key, version, media_type, expires_at_ms, checksum, b"")
+            media_type = entry.media_type
+            # List a damaged entry too, so that a deletion by prefix finds it and an export names it.
+            if isinstance(entry, UnreadableEntry):
+                damage.observe([after], [entry])
+                _, media_type = strip_labels(entry)
+            if entry.is_live(now_ms):
+                items.append(KeyMetadata(after, entry.version, size_bytes, media_type, entry.expires_at_ms))
+    return ScanPage(items, None)
+
+
+def _scan_table(connection: apsw.Connection, table: str, key_range: KeyRange) -> _Rows:
+    # Walking an empty range in the other direction yields nothing, but checks the neighbour before the first key.
+    if bound := key_range.end if key_range.reverse else key_range.start:
+        next(_walk(connection, table, bound, bound, reverse=not key_range.reverse), None)
+    return _walk(connection, table, key_range.start, key_range.end, reverse=key_range.reverse)
+
+
+def _walk(connection: apsw.Connection, table: str, start: str, end: str | None, *, reverse: bool) -> _Rows:
+    """Yield the rows of a range, and check the neighbour after it."""
+    query, is_before = (statement("scan_reverse", table), gt) if reverse else (statement("scan", table), lt)
+    bindings = {"start": start, "stop": b"" if end is None else end}  # no upper bound: blobs sort after all text
+    low, high = start.encode(), b"\xff" if end is None else end.encode()
+
+    # A cursor that stayed open would keep its snapshot, and later reads would miss new writes.
+    with closing(connection.execute(query, bindings)) as cursor:
+        row = next(cursor, None)
+        while row is not None:
+            key, following = row[0], next(cursor, None)
+            if not key or (following and not is_before(key, following[0] or b"")):
+                raise apsw.CorruptError(_MISMATCH)
+
+            if not low <= key < high:
+                is_past_the_end = key < low if reverse else key >= high
+                if not is_past_the_end or _lacks_value(connection, table, key):
+                    raise apsw.CorruptError(_MISMATCH)
+                return
+
+            if row[1] is None:  # the name has no row with a value
+                raise apsw.CorruptError(_MISMATCH)
+            yield row
+            row = following
+
+
+def _lacks_value(connection: apsw.Connection, table: str, key: bytes) -> bool:
+    with suppress(apsw.CorruptError):  # a damaged page outside the range hides no key of the range
+        return not connection.execute(statement("has_value", table), (key,)).get
+    return False

@@ -1,0 +1,201 @@
+"""Reads the records of a damaged database file without SQLite, for `salvage`.
+
+SQLite reaches a row only through the pages above it in its b-tree. If the root of a table or the header of the file is
+lost, no query finds any row, although nearly all rows are intact. So this module reads the pages itself. It does not
+know which table a record belongs to, and may return garbage: the caller verifies checksums.
+
+The terms and offsets are those of https://www.sqlite.org/fileformat2.html.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import BinaryIO, Final, NamedTuple
+
+__all__ = ("Pages", "Record")
+
+_PAGE_BYTES: Final = 4096
+"""SQLite's default, which kvcore never changes. The size in the header is not used, because it may be damaged."""
+_INDEX_INTERIOR, _TABLE_INTERIOR, _INDEX_LEAF, _TABLE_LEAF = _PAGE_TYPES = (2, 5, 10, 13)
+_MAX_TABLE_PAYLOAD: Final = _PAGE_BYTES - 35
+_MAX_INDEX_PAYLOAD: Final = (_PAGE_BYTES - 12) * 64 // 255 - 23
+_MIN_PAYLOAD: Final = (_PAGE_BYTES - 12) * 32 // 255 - 23
+_NUMBER_BYTES: Final = (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)
+"""The size of a column for each serial type that is neither text nor a blob."""
+_CONSTANTS: Final = {0: None, 8: 0, 9: 1}
+
+
+class Record(NamedTuple):
+    """A row or an entry of an index. Text is returned as bytes.
+
+    Attributes:
+        position: Where the record is, for `Pages.read_record`.
+        row_id: None in an index, and in a table `WITHOUT ROWID`.
+    """
+
+    position: int
+    row_id: int | None
+    columns: list[int | bytes | None]
+
+
+class Pages:
+    """The pages of a database, given a descriptor of its file and its write-ahead log (WAL).
+
+    Attributes:
+        unreadable: The numbers of the pages that could not be read completely.
+    """
+
+    def __init__(self, file: int, wal: BinaryIO | None) -> None:
+        self.unreadable: set[int] = set()
+        self._file = file
+        self._in_wal = {} if wal is None else _find_committed_pages(wal)
+        self._count = max([os.fstat(file).st_size // _PAGE_BYTES, *self._in_wal])
+        self._visited: set[int] = set()
+
+    def read_records(self, roots: Iterable[int]) -> Iterator[Record]:
+        """Yield the records below these root pages, and then those in the pages that damage has cut off from a root.
+
+        A free page is cut off too, and still has its old rows, with valid checksums. They could bring back deleted
+        keys. So the second step is left out if the list of free pages is damaged.
+        """
+        self._visited = set()
+        yield from self._walk(list(roots))
+
+        free = self._read_free_pages()
+        if free is not None:
+            self._visited |= free
+            yield from self._walk([number for number in range(1, self._count + 1) if self._is_orphan(number)])
+
+    def read_record(self, position: int) -> Record:
+        """Return a record that `read_records` has yielded."""
+        return self._parse_cell(self._read(position // _PAGE_BYTES), position)
+
+    def _read(self, number: int) -> bytes:
+        """Return a page. A page that is missing, or that the disk cannot read, consists of zeros."""
+        file, offset = self._in_wal.get(number, (self._file, (number - 1) * _PAGE_BYTES))
+        with suppress(OSError):
+            return os.pread(file, _PAGE_BYTES, offset).ljust(_PAGE_BYTES, b"\0")
+        return bytes(_PAGE_BYTES)
+
+    def _is_orphan(self, number: int) -> bool:
+        return number not in self._visited and self._read(number)[0] in _PAGE_TYPES
+
+    def _walk(self, waiting: list[int]) -> Iterator[Record]:
+        while waiting:
+            number = waiting.pop()
+            if number in self._visited:
+                continue
+            self._visited.add(number)
+
+            page = self._read(number)
+            if page[0] not in _PAGE_TYPES:
+                self.unreadable.add(number)
+                continue
+            is_interior = page[0] in (_INDEX_INTERIOR, _TABLE_INTERIOR)
+            offsets = _find_cells(page, header_bytes=12 if is_interior else 8)
+            if is_interior:
+                waiting += [int.from_bytes(page[offset : offset + 4]) for offset in (8, *reversed(offsets))]
+
+            for offset in () if page[0] == _TABLE_INTERIOR else offsets:
+                try:
+                    yield self._parse_cell(page, number * _PAGE_BYTES + offset)
+                except (IndexError, ValueError):
+                    self.unreadable.add(number)
+
+    def _parse_cell(self, page: bytes, position: int) -> Record:
+        offset = position % _PAGE_BYTES + (4 if page[0] == _INDEX_INTERIOR else 0)
+        size, offset = _parse_varint(page, offset)
+        row_id, max_local = None, _MAX_INDEX_PAYLOAD
+        if page[0] == _TABLE_LEAF:
+            row_id, offset = _parse_varint(page, offset)
+            max_local = _MAX_TABLE_PAYLOAD
+
+        if size <= max_local:
+            return Record(position, row_id, _parse_columns(page[offset : offset + size]))
+
+        local = _MIN_PAYLOAD + (size - _MIN_PAYLOAD) % (_PAGE_BYTES - 4)
+        end = offset + (local if local <= max_local else _MIN_PAYLOAD)
+        payload, number = bytearray(page[offset:end]), int.from_bytes(page[end : end + 4])
+        chain = {0}
+        while len(payload) < size:
+            if number in chain:
+                raise ValueError("the chain of overflow pages is broken")
+            chain.add(number)
+            overflow = self._read(number)
+            payload += overflow[4:]
+            number = int.from_bytes(overflow[:4])
+        return Record(position, row_id, _parse_columns(bytes(payload)))
+
+    def _read_free_pages(self) -> set[int] | None:
+        """Return the numbers of the free pages, or None if their list is damaged."""
+        header = self._read(1)
+        trunk, expected_count = struct.unpack_from(">II", header, 32)
+        free: set[int] = set()
+        with suppress(struct.error):
+            while trunk and trunk not in free:
+                free.add(trunk)
+                page = self._read(trunk)
+                trunk, count = struct.unpack_from(">II", page)
+                free.update(struct.unpack_from(f">{count}I", page, 8))
+
+        is_plausible = len(free) == expected_count and all(1 < number <= self._count for number in free)
+        return free if header.startswith(b"SQLite") and is_plausible and free.isdisjoint(self._visited) else None
+
+
+def _find_cells(page: bytes, header_bytes: int) -> list[int]:
+    """Return the offsets of the cells of a b-tree page."""
+    end = min(header_bytes + 2 * int.from_bytes(page[3:5]), _PAGE_BYTES)
+    return [offset % _PAGE_BYTES for (offset,) in struct.iter_unpack(">H", page[header_bytes:end])]
+
+
+def _parse_varint(data: bytes, start: int) -> tuple[int, int]:
+    """Return a variable-length integer, and the offset after it."""
+    number = 0
+    for offset in range(start, start + 8):
+        number = number << 7 | data[offset] & 0x7F
+        if data[offset] < 0x80:
+            return number, offset + 1
+    raise ValueError("no size or row id is that large")
+
+
+def _parse_columns(payload: bytes) -> list[int | bytes | None]:
+    header_bytes, offset = _parse_varint(payload, 0)
+    start = header_bytes
+    columns: list[int | bytes | None] = []
+    while offset < header_bytes:
+        serial_type, offset = _parse_varint(payload, offset)
+        if serial_type >= 12:
+            end = start + (serial_type - 12) // 2
+            columns.append(payload[start:end])
+        else:
+            end = start + _NUMBER_BYTES[serial_type]
+            columns.append(_CONSTANTS.get(serial_type, int.from_bytes(payload[start:end], signed=True)))
+        start = end
+    return columns
+
+
+def _find_committed_pages(wal: BinaryIO) -> dict[int, tuple[int, int]]:
+    """Return the descriptor and the offset of the newest committed copy of each page in a WAL.
+
+    As in SQLite, the WAL ends at the first frame with a wrong checksum, which a crash may have left half written.
+    """
+    header = wal.read(32).ljust(32, b"\0")
+    words = ">II" if header[3] & 1 else "<II"
+    first, second = struct.unpack_from(">II", header, 24)
+    committed, pending = {}, {}
+    while len(frame := wal.read(24 + _PAGE_BYTES)) == 24 + _PAGE_BYTES:
+        for even, odd in struct.iter_unpack(words, frame[:8] + frame[24:]):
+            first = (first + even + second) & 0xFFFFFFFF
+            second = (second + odd + first) & 0xFFFFFFFF
+        if frame[8:24] != header[16:24] + struct.pack(">II", first, second):
+            break
+
+        number, is_commit = struct.unpack_from(">II", frame)
+        pending[number] = wal.fileno(), wal.tell() - _PAGE_BYTES
+        if is_commit:
+            committed.update(pending)
+            pending.clear()
+    return committed

@@ -1,0 +1,136 @@
+"""Copies the intact rows of a damaged database into a new database, for `repair` and `restore --allow-damaged`.
+
+This is the only code that skips damaged pages. The schema of the old file may be damaged too, so records are recognised
+by their columns. A migration that changes a table must adapt the patterns here.
+
+An entry is saved if both of its checksums are right. The index for listings has a second copy of each key's name, and
+so tells which keys are lost. The change log is not copied, because the losses are not in it: watchers must start again.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any, Final
+from zlib import crc32
+
+import apsw
+
+from kvcore.plugin import Mutation, SettingsError, UnreadableEntry, version_at
+from kvcore_store_sqlite import rows
+from kvcore_store_sqlite.checksums import verify_metadata, verify_value
+from kvcore_store_sqlite.damage import describe_key
+from kvcore_store_sqlite.open_files import is_backup
+from kvcore_store_sqlite.pages import Pages, Record
+from kvcore_store_sqlite.schema import migrate_schema
+from kvcore_store_sqlite.sql import statement
+
+__all__ = ("Salvage",)
+
+_TIMESTAMP: Final = re.compile(rb"[0-9a-f]{24}")
+
+
+class Salvage:
+    """Saves what is intact in the database `source`, whose descriptor is `file`. `on_progress` gets a number of keys.
+
+    Attributes:
+        keys: How many keys with a value were saved.
+        lost_keys: The names of the other keys. A name may be damaged itself.
+        may_have_lost_more: Several pages are unreadable, so a key may have lost both its row and its name in the index.
+    """
+
+    _pages: Pages
+    _new: apsw.Connection
+
+    def __init__(self, source: Path, file: int, on_progress: Callable[[int], object]) -> None:
+        self.keys = 0
+        self.lost_keys: list[str] = []
+        self.may_have_lost_more = False
+        self._source, self._file, self._on_progress = source, file, on_progress
+        self._damaged_names: set[bytes] = set()
+
+    def write(self, target: Path) -> None:
+        """Create the new database. Raise `SettingsError` if the source has no intact key."""
+        wal = Path(f"{self._source}-wal")
+        has_wal = wal.exists() and not is_backup(self._file)
+        target.touch(mode=0o600)
+        with ExitStack() as stack:
+            self._pages = Pages(self._file, stack.enter_context(wal.open("rb")) if has_wal else None)
+            self._new = stack.enter_context(closing(apsw.Connection(str(target))))
+            migrate_schema(self._new, 0)
+            # After page 1, an empty database consists of its schema and its root pages, and root pages never move.
+            roots = range(2, self._new.pragma("page_count") + 1)
+
+            with self._new:
+                self._new.execute(statement("salvage_prepare"))
+                self._new.execute(statement("new_backup_series"))
+                # Entries come second, because they need the positions of the large values.
+                for save in (self._save_other, self._save_entry):
+                    for record in self._pages.read_records(roots):
+                        save(record)
+                self._count_losses()
+
+    def _save_other(self, record: Record) -> None:
+        execute = self._new.execute
+        match record.row_id, record.columns:
+            case None, [bytes(name)]:
+                execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
+            case int(large_id), [None, bytes()]:
+                execute("INSERT INTO large_positions VALUES (?, ?)", (large_id, record.position))
+            case int(), [bytes(digest), int(expires_at), int(checksum), bytes(result)] if checksum == crc32(result):
+                with suppress(apsw.ConstraintError):
+                    execute(statement("insert_results"), (digest, expires_at, checksum, result))
+            case int(), [bytes(version), bytes(prefix)] if _is_past_timestamp(version):
+                execute(statement("fence"), (version.decode(), prefix.decode(errors="replace")))
+            case 1, [int(), bytes(horizon), int(seed), int(), int()]:
+                execute("UPDATE kvcore_store SET seed = ?", (seed,))
+                if _is_past_timestamp(horizon):
+                    execute("UPDATE kvcore_store SET horizon = ?", (horizon.decode(),))
+
+    def _save_entry(self, record: Record) -> None:
+        columns: list[Any] = record.columns
+        if len(columns) != 10 or not all(isinstance(column, bytes) for column in columns[:3]):
+            return
+        key, version, media_type, expires_at_ms, size_bytes, large_id, _, checksum, value_checksum, inline = columns
+
+        # A flipped bit can give two large values the same id. The checksum then chooses the right value.
+        values = [inline]
+        if large_id is not None:
+            positions = self._new.execute("SELECT position FROM large_positions WHERE id = ?", (large_id,))
+            values += [self._pages.read_record(position).columns[1] for (position,) in positions]
+
+        for value in values:
+            if isinstance(value, int) or (value is None and size_bytes is not None):
+                continue
+            entry = verify_metadata(key, version, media_type, expires_at_ms, checksum, value)
+            if not isinstance(verify_value(entry, value_checksum), UnreadableEntry):
+                # If damage has hidden a row, a later write has added a second row. The newer version wins.
+                rows.write(self._new, [Mutation(key.decode(), entry)])
+                self.keys += 1
+                self._on_progress(self.keys)
+                return
+        if size_bytes is not None:
+            self._damaged_names.add(key)
+
+    def _count_losses(self) -> None:
+        execute = self._new.execute
+        if not self.keys:
+            raise SettingsError(f"{self._source} has no intact key of this version of kvcore, so nothing was changed")
+        self.keys = execute("SELECT count(*) FROM saved WHERE size IS NOT NULL").get
+        self.may_have_lost_more = len(self._pages.unreadable) > 1
+
+        # If the index has as many names as there are intact keys, a name without a row is only a damaged name.
+        listed_count = execute("SELECT count(*) FROM listed").get
+        if listed_count <= self.keys and not (self._damaged_names or self.may_have_lost_more):
+            return
+        for name in self._damaged_names:
+            execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
+        lost = execute("SELECT CAST(key AS BLOB) FROM (SELECT key FROM listed EXCEPT SELECT key FROM saved) ORDER BY 1")
+        self.lost_keys = [describe_key(name) for (name,) in lost]
+
+
+def _is_past_timestamp(version: bytes) -> bool:
+    return bool(_TIMESTAMP.fullmatch(version)) and version.decode() < version_at(time.time_ns() // 1_000_000)

@@ -1,0 +1,1 @@
+SELECT size IS NOT NULL FROM {table} WHERE key = CAST(?1 AS TEXT);

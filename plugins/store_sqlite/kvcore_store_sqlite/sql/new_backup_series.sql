@@ -1,0 +1,1 @@
+UPDATE kvcore_store SET backup_series = random();

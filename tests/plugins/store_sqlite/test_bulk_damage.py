@@ -1,0 +1,116 @@
+"""Operations on many keys: damage costs only what is damaged, and no partial result looks complete."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing, suppress
+from itertools import product
+from pathlib import Path
+
+import apsw
+import pytest
+
+from deploy.servers.nodes import running_node
+from deploy.servers.process import wait_until
+from kvcore.backends import KeyRange
+from kvcore.errors import DamagedStoreError
+from kvcore.model import Entry, Mutation
+from kvcore_store_sqlite import SqliteSettings
+from kvcore_store_sqlite.store import open_sqlite
+from tests.api.calls import parse_problem
+from tests.plugins.store_sqlite.damage import (
+    SHOP,
+    VERSION,
+    rename_in_index,
+    replace_bytes,
+    serve_sqlite,
+    wait_for_health,
+    write,
+    zero_page,
+)
+from tests.support.kvctl import kvctl
+
+
+@pytest.mark.parametrize("name", [b"whop/149", b"chop/149", b"shop/049", b"shop/249", b"shop/148", b"\xf3hop/149"])
+async def test_a_listing_is_complete_or_fails(path: Path, name: bytes) -> None:
+    """A damaged name in the index can end a query early, or mislead the search for its first key."""
+    await write(path)
+    rename_in_index(path, b"shop/149", name)
+    bounds = ("shop/", "shop/100", "shop/149", "shop/150", "shop/200", "shop0")
+    async with open_sqlite(SqliteSettings(path=str(path))) as store:
+        for start, end, reverse in product(bounds, bounds, (False, True)):
+            with suppress(DamagedStoreError):
+                page = await store.scan(KeyRange(start, end, reverse), 1000)
+                assert [item.key for item in page.items] == sorted(
+                    (key for key in SHOP if start <= key < end), reverse=reverse
+                )
+        assert store.warnings()
+        await store.apply([Mutation("a", Entry(VERSION, b"new"))])
+        assert list(await store.get(["a"])) == [Entry(VERSION, b"new")]  # no failed listing has kept its snapshot
+
+
+async def test_a_damaged_page_fails_no_other_request(path: Path) -> None:
+    """It opens no circuit breaker, and the other writes of its commit succeed, unless they are in its transaction."""
+    await write(path)
+    zero_page(path, b"value 150")
+    async with serve_sqlite(path) as client:
+        for _ in range(10):
+            response = await client.get("/keys?limit=1000")
+            assert parse_problem(response) == (500, "unreadable-value")
+            assert "kvctl sqlite repair" in response.text
+        assert (await client.get("/keys?prefix=shop/00")).is_success
+
+        for operation in ({"op": "put", "value": 1}, {"op": "patch", "increment": 1}):
+            operations = [{**operation, "key": key} for key in ("a", "shop/150", "z")]
+            results = (await client.post("/batch", json={"operations": operations})).json()["data"]
+            assert [result["status"] for result in results] == [200, 500, 200]
+            assert (await client.post("/batch", json={"operations": operations, "atomic": True})).status_code == 500
+        assert (await client.get("/kv/a")).json() == 2
+        await wait_for_health(client, "the database is damaged")
+
+
+@pytest.mark.parametrize(
+    ("damage", "restored", "skipped"),
+    [
+        ("value = CAST(replace(value, 'value 001', 'value 101') AS BLOB) WHERE key GLOB '*v'", 3, "shop/001"),
+        ("value_checksum = 0 WHERE key = (SELECT min(key) FROM kvcore_entries WHERE key GLOB '*k')", 2, "history:"),
+        ("value_checksum = 0 WHERE key GLOB '????d*'", 4, ""),
+    ],
+    ids=["value", "list of keys", "record"],
+)
+async def test_an_undo_goes_on_after_damage(path: Path, damage: str, restored: int, skipped: str) -> None:
+    """The deletion has two pages of two keys. It can still be listed and erased."""
+    await write(path, dict(list(SHOP.items())[:4]))
+    async with serve_sqlite(path) as client:
+        first = (await client.delete("/keys?prefix=shop/&limit=2")).json()
+        (await client.delete(f"/keys?prefix=shop/&cursor={first['cursor']}")).raise_for_status()
+        with closing(apsw.Connection(str(path))) as connection:
+            connection.set_busy_timeout(10_000)
+            connection.execute(f"UPDATE kvcore_entries SET {damage}")  # noqa: S608 - a constant
+
+        (deletion,) = (await client.get("/deletions")).json()["data"]
+        page = (await client.post("/undo", json={"id": deletion["id"]})).json()
+        assert "".join(item["key"][:8] for item in page["data"]["skipped_keys"]) == skipped
+        assert page["data"]["refused"] == bool(skipped)
+        (await client.post("/undo", json={"id": deletion["id"], "cursor": page["cursor"]})).raise_for_status()
+        assert len((await client.get("/keys")).json()["data"]) == restored
+        assert (await client.delete("/admin/history?key=shop/000")).is_success
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("history", ["[]", '["shop/"]'])
+def test_an_export_goes_on_and_an_import_cures_the_value(path: Path, history: str) -> None:
+    """The incomplete export does not replace the good export, whose import ends the warning."""
+    asyncio.run(write(path))
+    settings, file = {"store.sqlite.path": str(path), "history.prefixes": history}, path.with_name("keys.jsonl")
+    with running_node(settings) as node:
+        assert kvctl("export", "--output", file, "--url", node.url).exit_code == 0
+    replace_bytes(path, b"value 150", b"value 151")
+
+    with running_node(settings) as node:
+        result = kvctl("export", "--output", file, "--url", node.url)
+        assert (result.exit_code, "'shop/150'" in result.stderr) == (1, True)
+        assert len(Path(f"{file}.incomplete").read_bytes().splitlines()) == 299
+        assert kvctl("import", file, "--keep-versions", "--url", node.url).exit_code == 0
+        assert kvctl("export", "--url", node.url).stdout == file.read_text()
+        wait_until(lambda: "degraded" not in kvctl("health", "--url", node.url).output, timeout_s=30, what="health")

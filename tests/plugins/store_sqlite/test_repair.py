@@ -1,0 +1,129 @@
+"""`kvctl sqlite repair` and `restore --allow-damaged`."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import apsw
+import pytest
+
+from kvcore.model import Entry, Mutation, version_at
+from kvcore_store_sqlite import SqliteSettings, rows
+from kvcore_store_sqlite.copies import read_database
+from kvcore_store_sqlite.schema import read_backup_series
+from kvcore_store_sqlite.store import open_sqlite
+from tests.plugins.store_sqlite.damage import (
+    PAGE_BYTES,
+    SHOP,
+    VERSION,
+    rename_in_index,
+    replace_bytes,
+    write,
+    zero_page,
+)
+from tests.support.kvctl import kvctl
+
+ENTRIES = SHOP | {
+    "large": Entry(VERSION, b"x" * 5000 + b"large value" + b"x" * 5000, "text/plain", 1 << 50),
+    "long" * 2000: Entry(VERSION, b""),
+}
+LATER = version_at((1 << 40) + 1)
+
+
+def read(path: Path, keys: Iterable[str] = ENTRIES) -> dict[str, Entry]:
+    """Return the entries of those keys that have a row, in a database that must pass the check."""
+    assert kvctl("sqlite", "check", "--path", path).exit_code == 0
+    with read_database(path) as connection:
+        return {key: entry for key, entry in rows.iterate(connection, list(keys)) if entry}
+
+
+def repair(path: Path) -> list[str]:
+    """Repair a database, check that every key is either intact or listed as lost, and return the list."""
+    result = kvctl("sqlite", "repair", "--path", path, "--json")
+    lost: list[str] = json.loads(result.stdout)["lost_keys"]
+    assert result.exit_code == bool(lost)
+    assert read(path) == {key: entry for key, entry in ENTRIES.items() if key not in lost}
+    return lost
+
+
+@pytest.mark.parametrize(
+    ("damage", "lost"),
+    [
+        pytest.param(partial(replace_bytes, old=b"value 150", new=b"value 151"), ["shop/150"], id="value"),
+        pytest.param(partial(zero_page, text=b"large value"), ["large"], id="overflow page"),
+        pytest.param(partial(rename_in_index, old=b"shop/150", new=b"whop/150"), [], id="index"),
+        pytest.param(partial(zero_page, text=b"SQLite format"), [], id="header"),
+        pytest.param(partial(replace_bytes, old=b"value_checksum", new=b"value_checksul"), [], id="schema"),
+        pytest.param(partial(replace_bytes, old=b"0" * 24, new=b"8" + b"0" * 23), [], id="horizon"),
+    ],
+)
+async def test_a_repair_lists_what_is_lost(path: Path, damage: Callable[[Path], None], lost: list[str]) -> None:
+    """It keeps the old file unchanged, and a second repair has nothing to do."""
+    await write(path, ENTRIES)
+    damage(path)
+    before = path.read_bytes()
+    assert repair(path) == lost
+    assert "not damaged" in kvctl("sqlite", "repair", "--path", path).stdout
+    assert [file.read_bytes() for file in path.parent.glob("kv.db.*")] == [before]
+
+
+@pytest.mark.slow
+async def test_any_page_may_be_lost(path: Path) -> None:
+    """Even the root of a table costs only its own keys, and the old rows in free pages never come back."""
+    deleted = [f"deleted/{number}" for number in range(300)]
+    await write(path, ENTRIES | dict.fromkeys(deleted, Entry(VERSION, b"old")))
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("DELETE FROM kvcore_entries WHERE key GLOB 'deleted/*'")
+        assert connection.pragma("freelist_count") > 2
+
+    content = path.read_bytes()
+    for start in range(0, len(content), PAGE_BYTES):
+        copy = path.with_name(f"{start}.db")
+        copy.write_bytes(content[:start] + bytes(PAGE_BYTES) + content[start + PAGE_BYTES :])
+        assert len(repair(copy)) < 70
+        assert read(copy, deleted) == {}
+
+
+async def test_a_repair_keeps_the_writes_in_the_log(path: Path) -> None:
+    """It refuses to run beside a node. After a crash it keeps deletes, fences and the id of the store too."""
+    await write(path, ENTRIES)
+    replace_bytes(path, b"value 150", b"value 151")
+    copy, query = path.with_name("copy.db"), "SELECT seed, prefix FROM kvcore_store, kvcore_fences"
+    async with open_sqlite(SqliteSettings(path=str(path))) as store:
+        await store.apply([Mutation("new", Entry(LATER, b"new")), Mutation("shop/000", Entry(LATER))])
+        await store.add_prefix_fence("old/", LATER)
+        assert "stop the node" in kvctl("sqlite", "repair", "--path", path).stderr
+        for suffix in ("", "-wal"):
+            shutil.copy(f"{path}{suffix}", f"{copy}{suffix}")
+
+    assert "lost key: 'shop/150'" in kvctl("sqlite", "repair", "--path", copy).stdout
+    assert read(copy, ["new", "shop/000"]) == {"new": Entry(LATER, b"new"), "shop/000": Entry(LATER)}
+    with read_database(path) as old, read_database(copy) as new:
+        assert old.execute(query).get == new.execute(query).get
+        assert read_backup_series(old).id != read_backup_series(new).id
+
+
+def test_a_repair_leaves_other_files_alone(path: Path) -> None:
+    """The path may be a mistake."""
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("CREATE TABLE orders (id); INSERT INTO orders VALUES (1)")
+    before = path.read_bytes()
+    assert "nothing was changed" in kvctl("sqlite", "repair", "--path", path).stderr
+    assert [file.read_bytes() for file in path.parent.iterdir()] == [before]
+
+
+async def test_a_backup_of_a_damaged_page_gives_back_the_other_keys(path: Path) -> None:
+    """Neither command reports a success, and the restore asks for its flag."""
+    await write(path, ENTRIES)
+    zero_page(path, b"value 150")
+    backup, new = path.with_name("backup.db"), path.with_name("new.db")
+    for command in (("backup", backup, "--path", path), ("restore", backup, "--path", new)):
+        result = kvctl("sqlite", *command)
+        assert (result.exit_code, "--allow-damaged" in result.stderr) == (1, True)
+    assert kvctl("sqlite", "restore", backup, "--path", new, "--allow-damaged").exit_code == 1
+    assert sorted(ENTRIES.keys() - read(new).keys()) == repair(path)
