@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import BinaryIO, Final, NamedTuple
 
@@ -55,22 +55,26 @@ class Pages:
         self._count = max([os.fstat(file).st_size // _PAGE_BYTES, *self._in_wal])
         self._visited: set[int] = set()
 
-    def read_records(self, roots: Iterable[int]) -> Iterator[Record]:
-        """Yield the records below these root pages, and then those in the pages that damage has cut off from a root.
-
-        A free page is cut off too, and still has its old rows, with valid checksums. They could bring back deleted
-        keys. So the second step is left out if the list of free pages is damaged.
-        """
-        self._visited = set()
+    def read_trees(self, roots: range) -> Iterator[Record]:
+        """Yield the records below these root pages, trusting every pointer."""
+        self._visited, self.unreadable = set(), set()
         yield from self._walk(list(roots))
 
+    def read_used_pages(self, roots: range) -> Iterator[Record]:
+        """Yield the records below these root pages, and then those in the pages that damage has cut off from a root.
+
+        A free page still has its old rows, with valid checksums, and they could bring back deleted keys. So no pointer
+        is followed into a free page, and the second step is left out if the free pages are unknown.
+        """
         free = self._read_free_pages()
+        self._visited, self.unreadable = set(free or ()), set()
+        yield from self._walk(list(roots))
+
         if free is not None:
-            self._visited |= free
             yield from self._walk([number for number in range(1, self._count + 1) if self._is_orphan(number)])
 
     def read_record(self, position: int) -> Record:
-        """Return a record that `read_records` has yielded."""
+        """Return a record that was yielded before."""
         return self._parse_cell(self._read(position // _PAGE_BYTES), position)
 
     def _read(self, number: int) -> bytes:
@@ -142,7 +146,7 @@ class Pages:
                 free.update(struct.unpack_from(f">{count}I", page, 8))
 
         is_plausible = len(free) == expected_count and all(1 < number <= self._count for number in free)
-        return free if header.startswith(b"SQLite") and is_plausible and free.isdisjoint(self._visited) else None
+        return free if header.startswith(b"SQLite") and is_plausible else None
 
 
 def _find_cells(page: bytes, header_bytes: int) -> list[int]:

@@ -63,15 +63,33 @@ class Salvage:
             migrate_schema(self._new, 0)
             # After page 1, an empty database consists of its schema and its root pages, and root pages never move.
             roots = range(2, self._new.pragma("page_count") + 1)
+            read = self._pages.read_trees if self._are_trees_complete(roots) else self._pages.read_used_pages
 
             with self._new:
                 self._new.execute(statement("salvage_prepare"))
                 self._new.execute(statement("new_backup_series"))
                 # Entries come second, because they need the positions of the large values.
                 for save in (self._save_other, self._save_entry):
-                    for record in self._pages.read_records(roots):
+                    for record in read(roots):
                         save(record)
                 self._count_losses()
+
+    def _are_trees_complete(self, roots: range) -> bool:
+        """Return True if the entries below the roots match the index for listings and the large values.
+
+        If page 40 is both in a tree and in the list of free pages, either of them may be damaged, and trusting the
+        wrong side brings back deleted keys. The list has no second copy, but the trees can be compared with each other.
+        """
+        difference = 0  # a sum of hashes, because the names may be too large for memory
+        for record in self._pages.read_trees(roots[1:]):  # without the migrations, which look like large values
+            match record.row_id, record.columns:
+                case None, [bytes(name), _, _, _, int(), large_id, _, _, _, _]:
+                    difference += hash(name) + (0 if large_id is None else hash(repr(large_id)))
+                case None, [bytes(name)]:
+                    difference -= hash(name)
+                case int(large_id), [None, bytes()]:
+                    difference -= hash(repr(large_id))
+        return difference == 0 and not self._pages.unreadable
 
     def _save_other(self, record: Record) -> None:
         execute = self._new.execute

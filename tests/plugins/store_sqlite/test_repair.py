@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import apsw
@@ -33,6 +34,23 @@ ENTRIES = SHOP | {
     "long" * 2000: Entry(VERSION, b""),
 }
 LATER = version_at((1 << 40) + 1)
+DELETED = [f"deleted/{number}" for number in range(300)]
+ROOT = 2 * PAGE_BYTES
+"""Where the root page of the entries begins."""
+
+
+async def write_with_free_pages(path: Path) -> bytearray:
+    """Write a database whose free pages have rows of deleted keys, and return its content."""
+    await write(path, ENTRIES | dict.fromkeys(DELETED, Entry(VERSION, b"old")))
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("DELETE FROM kvcore_entries WHERE key GLOB 'deleted/*'")
+        assert connection.pragma("freelist_count") > 2
+    return bytearray(path.read_bytes())
+
+
+def follow(content: bytearray, pointer: int) -> int:
+    """Return the offset of the page whose number is at the offset `pointer`."""
+    return (int.from_bytes(content[pointer : pointer + 4]) - 1) * PAGE_BYTES
 
 
 def read(path: Path, keys: Iterable[str] = ENTRIES) -> dict[str, Entry]:
@@ -75,18 +93,12 @@ async def test_a_repair_lists_what_is_lost(path: Path, damage: Callable[[Path], 
 @pytest.mark.slow
 async def test_any_page_may_be_lost(path: Path) -> None:
     """Even the root of a table costs only its own keys, and the old rows in free pages never come back."""
-    deleted = [f"deleted/{number}" for number in range(300)]
-    await write(path, ENTRIES | dict.fromkeys(deleted, Entry(VERSION, b"old")))
-    with closing(apsw.Connection(str(path))) as connection:
-        connection.execute("DELETE FROM kvcore_entries WHERE key GLOB 'deleted/*'")
-        assert connection.pragma("freelist_count") > 2
-
-    content = path.read_bytes()
+    content = await write_with_free_pages(path)
     for start in range(0, len(content), PAGE_BYTES):
         copy = path.with_name(f"{start}.db")
         copy.write_bytes(content[:start] + bytes(PAGE_BYTES) + content[start + PAGE_BYTES :])
         assert len(repair(copy)) < 70
-        assert read(copy, deleted) == {}
+        assert read(copy, DELETED) == {}
 
 
 async def test_a_repair_keeps_the_writes_in_the_log(path: Path) -> None:
@@ -127,3 +139,17 @@ async def test_a_backup_of_a_damaged_page_gives_back_the_other_keys(path: Path) 
         assert (result.exit_code, "--allow-damaged" in result.stderr) == (1, True)
     assert kvctl("sqlite", "restore", backup, "--path", new, "--allow-damaged").exit_code == 1
     assert sorted(ENTRIES.keys() - read(new).keys()) == repair(path)
+
+
+@pytest.mark.parametrize("damaged", ["tree", "free list"])
+async def test_a_wrong_pointer_brings_back_no_deleted_key(path: Path, damaged: str) -> None:
+    """A page is both in a tree and in the list of free pages, and another page is in neither."""
+    content = await write_with_free_pages(path)
+    child, pointers = ROOT + 8, count(follow(content, 32) + 8, 4)
+    free = next(pointer for pointer in pointers if b"old" in content[follow(content, pointer) :][:PAGE_BYTES])
+    target, source = (child, free) if damaged == "tree" else (free, child)
+    content[target : target + 4] = content[source : source + 4]
+    path.write_bytes(content)
+
+    assert repair(path) == []
+    assert read(path, DELETED) == {}
