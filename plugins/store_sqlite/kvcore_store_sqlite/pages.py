@@ -66,7 +66,8 @@ class Pages:
         A free page still has its old rows, with valid checksums, and they could bring back deleted keys. So no pointer
         is followed into a free page, and the second step is left out if the free pages are unknown.
         """
-        free = self._read_free_pages()
+        has_header = self._read(1).startswith(b"SQLite")
+        free = self._read_free_pages() if has_header else self._search_free_pages(roots.stop)
         self._visited, self.unreadable = set(free or ()), set()
         yield from self._walk(list(roots))
 
@@ -146,7 +147,26 @@ class Pages:
                 free.update(struct.unpack_from(f">{count}I", page, 8))
 
         is_plausible = len(free) == expected_count and all(1 < number <= self._count for number in free)
-        return free if header.startswith(b"SQLite") and is_plausible else None
+        return free if is_plausible else None
+
+    def _search_free_pages(self, start: int) -> set[int] | None:
+        """Find the free pages without the header, by recognising the trunk pages that list them.
+
+        Return None if a page from `start` on looks destroyed, because it may have been a trunk page.
+        """
+        free: set[int] = set()
+        destroyed = set()
+        for number in range(2, self._count + 1):
+            page = self._read(number)
+            if page[0] in _PAGE_TYPES:
+                continue
+
+            next_page, count, *leaves = struct.unpack(f">{_PAGE_BYTES // 4}I", page)
+            if next_page > self._count or not any(page):
+                destroyed.add(number)
+            elif count <= len(leaves) and all(1 < leaf <= self._count for leaf in leaves[:count]):
+                free.update(leaves[:count])
+        return free if all(number < start for number in destroyed - free) else None
 
 
 def _find_cells(page: bytes, header_bytes: int) -> list[int]:

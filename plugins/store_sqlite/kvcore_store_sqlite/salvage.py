@@ -53,7 +53,7 @@ class Salvage:
         self._damaged_names: set[bytes] = set()
 
     def write(self, target: Path) -> None:
-        """Create the new database. Raise `SettingsError` if the source has no intact key."""
+        """Create the new database. Raise `SettingsError` if no key can be saved."""
         wal = Path(f"{self._source}-wal")
         has_wal = wal.exists() and not is_backup(self._file)
         target.touch(mode=0o600)
@@ -136,7 +136,10 @@ class Salvage:
     def _count_losses(self) -> None:
         execute = self._new.execute
         if not self.keys:
-            raise SettingsError(f"{self._source} has no intact key of this version of kvcore, so nothing was changed")
+            raise SettingsError(
+                f"no key in {self._source} can be saved safely, so nothing was changed. The file is too damaged, or was"
+                " not written by this version of kvcore. Restore a good backup with `kvctl sqlite restore`"
+            )
         self.keys = execute("SELECT count(*) FROM saved WHERE size IS NOT NULL").get
         self.may_have_lost_more = len(self._pages.unreadable) > 1
 

@@ -153,3 +153,17 @@ async def test_a_wrong_pointer_brings_back_no_deleted_key(path: Path, damaged: s
 
     assert repair(path) == []
     assert read(path, DELETED) == {}
+
+
+async def test_the_start_of_the_file_may_be_lost(path: Path) -> None:
+    """That costs the keys in the roots. If the free list is lost too, current rows cannot be told from old rows."""
+    content = await write_with_free_pages(path)
+    trunk = follow(content, 32)
+    content[: 4 * PAGE_BYTES] = bytes(4 * PAGE_BYTES)
+    path.write_bytes(content)
+    assert len(repair(path)) < 10
+    assert read(path, DELETED) == {}
+
+    content[trunk : trunk + PAGE_BYTES] = bytes(PAGE_BYTES)
+    path.write_bytes(content)
+    assert "Restore a good backup" in kvctl("sqlite", "repair", "--path", path).stderr
