@@ -111,18 +111,7 @@ class Pages:
                     self.unreadable.add(number)
 
     def _parse_cell(self, page: bytes, position: int) -> Record:
-        offset = position % _PAGE_BYTES + (4 if page[0] == _INDEX_INTERIOR else 0)
-        size, offset = _parse_varint(page, offset)
-        row_id, max_local = None, _MAX_INDEX_PAYLOAD
-        if page[0] == _TABLE_LEAF:
-            row_id, offset = _parse_varint(page, offset)
-            max_local = _MAX_TABLE_PAYLOAD
-
-        if size <= max_local:
-            return Record(position, row_id, _parse_columns(page[offset : offset + size]))
-
-        local = _MIN_PAYLOAD + (size - _MIN_PAYLOAD) % (_PAGE_BYTES - 4)
-        end = offset + (local if local <= max_local else _MIN_PAYLOAD)
+        row_id, size, offset, end = _locate_payload(page, position % _PAGE_BYTES)
         payload, number = bytearray(page[offset:end]), int.from_bytes(page[end : end + 4])
         chain = {0}
         while len(payload) < size:
@@ -170,9 +159,48 @@ class Pages:
 
 
 def _find_cells(page: bytes, header_bytes: int) -> list[int]:
-    """Return the offsets of the cells of a b-tree page."""
-    end = min(header_bytes + 2 * int.from_bytes(page[3:5]), _PAGE_BYTES)
-    return [offset % _PAGE_BYTES for (offset,) in struct.iter_unpack(">H", page[header_bytes:end])]
+    """Return the offsets of the cells of a b-tree page.
+
+    The number of cells in the header may be damaged. Too few would lose rows, and too many could find deleted rows. So
+    that number is only used if no number of cells fills the used space exactly.
+    """
+    freeblock, count, content_start, fragment_bytes = struct.unpack_from(">HHHB", page, 1)
+    offsets = [offset % _PAGE_BYTES for (offset,) in struct.iter_unpack(">H", page[header_bytes:])]
+
+    with suppress(IndexError, ValueError, struct.error):
+        used_bytes, previous = _PAGE_BYTES - content_start - fragment_bytes, 0
+        while freeblock > previous:
+            previous = freeblock
+            freeblock, free_bytes = struct.unpack_from(">HH", page, freeblock)
+            used_bytes -= free_bytes
+
+        found = 0
+        while used_bytes > 0:
+            used_bytes -= _find_cell_end(page, offsets[found]) - offsets[found]
+            found += 1
+        if used_bytes == 0:
+            count = found
+    return offsets[:count]
+
+
+def _find_cell_end(page: bytes, offset: int) -> int:
+    if page[0] == _TABLE_INTERIOR:
+        return _parse_varint(page, offset + 4)[1]
+    _, size, start, end = _locate_payload(page, offset)
+    has_overflow = end - start < size
+    return end + 4 if has_overflow else end
+
+
+def _locate_payload(page: bytes, offset: int) -> tuple[int | None, int, int, int]:
+    """Return the row id of a cell, the size of its payload, and the start and the end of the part in this page."""
+    size, start = _parse_varint(page, offset + (4 if page[0] == _INDEX_INTERIOR else 0))
+    row_id, max_local = None, _MAX_INDEX_PAYLOAD
+    if page[0] == _TABLE_LEAF:
+        row_id, start = _parse_varint(page, start)
+        max_local = _MAX_TABLE_PAYLOAD
+
+    local = size if size <= max_local else _MIN_PAYLOAD + (size - _MIN_PAYLOAD) % (_PAGE_BYTES - 4)
+    return row_id, size, start, start + (local if local <= max_local else _MIN_PAYLOAD)
 
 
 def _parse_varint(data: bytes, start: int) -> tuple[int, int]:

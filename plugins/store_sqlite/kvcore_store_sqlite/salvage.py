@@ -147,8 +147,11 @@ class Salvage:
         listed_count = execute("SELECT count(*) FROM listed").get
         if listed_count <= self.keys and not (self._damaged_names or self.may_have_lost_more):
             return
-        for name in self._damaged_names:
-            execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
+
+        # The name in a damaged row may be garbled, and would then count as a second key. So prefer the index.
+        if self._pages.unreadable or listed_count < self.keys + len(self._damaged_names):
+            for name in self._damaged_names:
+                execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
         lost = execute("SELECT CAST(key AS BLOB) FROM (SELECT key FROM listed EXCEPT SELECT key FROM saved) ORDER BY 1")
         self.lost_keys = [describe_key(name) for (name,) in lost]
 

@@ -73,6 +73,7 @@ def repair(path: Path) -> list[str]:
     ("damage", "lost"),
     [
         pytest.param(partial(replace_bytes, old=b"value 150", new=b"value 151"), ["shop/150"], id="value"),
+        pytest.param(partial(replace_bytes, old=b"shop/1500", new=b"whop/1500"), ["shop/150"], id="name"),
         pytest.param(partial(zero_page, text=b"large value"), ["large"], id="overflow page"),
         pytest.param(partial(rename_in_index, old=b"shop/150", new=b"whop/150"), [], id="index"),
         pytest.param(partial(zero_page, text=b"SQLite format"), [], id="header"),
@@ -167,3 +168,13 @@ async def test_the_start_of_the_file_may_be_lost(path: Path) -> None:
     content[trunk : trunk + PAGE_BYTES] = bytes(PAGE_BYTES)
     path.write_bytes(content)
     assert "Restore a good backup" in kvctl("sqlite", "repair", "--path", path).stderr
+
+
+@pytest.mark.parametrize("cells", [1, 200])
+async def test_a_wrong_number_of_cells_costs_nothing(path: Path, cells: int) -> None:
+    """The rows of the page are intact."""
+    content = await write_with_free_pages(path)
+    content[follow(content, ROOT + 8) + 4] = cells
+    path.write_bytes(content)
+    assert repair(path) == []
+    assert read(path, DELETED) == {}
