@@ -19,7 +19,7 @@ from zlib import crc32
 
 import apsw
 
-from kvcore.plugin import Mutation, SettingsError, UnreadableEntry, version_at
+from kvcore.plugin import RESERVED_PREFIX, Mutation, SettingsError, UnreadableEntry, version_at
 from kvcore_store_sqlite import rows
 from kvcore_store_sqlite.checksums import verify_metadata, verify_value
 from kvcore_store_sqlite.damage import describe_key
@@ -31,6 +31,8 @@ from kvcore_store_sqlite.sql import statement
 __all__ = ("Salvage",)
 
 _TIMESTAMP: Final = re.compile(rb"[0-9a-f]{24}")
+_UNDO_VALUES: Final = re.compile(re.escape(RESERVED_PREFIX.encode()) + rb"p[0-9a-f]{48}v")
+"""The name of a row with up to 1,000 deleted values: see `kvcore.node.history.rows`."""
 
 
 class Salvage:
@@ -51,6 +53,7 @@ class Salvage:
         self.may_have_lost_more = False
         self._source, self._file, self._on_progress = source, file, on_progress
         self._damaged_names: set[bytes] = set()
+        self._damaged_undo_rows: list[Mutation] = []
 
     def write(self, target: Path) -> None:
         """Create the new database. Raise `SettingsError` if no key can be saved."""
@@ -73,6 +76,7 @@ class Salvage:
                     for record in read(roots):
                         save(record)
                 self._count_losses()
+                rows.write(self._new, self._damaged_undo_rows)  # last, so that they are listed among the losses
 
     def _are_trees_complete(self, roots: range) -> bool:
         """Return True if the entries below the roots match the index for listings and the large values.
@@ -130,6 +134,11 @@ class Salvage:
                 self.keys += 1
                 self._on_progress(self.keys)
                 return
+
+            # An undo verifies each value of such a row, and so can use the rest. An encrypted or compressed row, which
+            # has another media type, cannot be decoded in part.
+            if _UNDO_VALUES.fullmatch(key) and entry.media_type == "application/octet-stream":
+                self._damaged_undo_rows.append(Mutation(key.decode(), entry))
         if size_bytes is not None:
             self._damaged_names.add(key)
 

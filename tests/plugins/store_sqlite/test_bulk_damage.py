@@ -114,3 +114,18 @@ def test_an_export_goes_on_and_an_import_cures_the_value(path: Path, history: st
         assert kvctl("import", file, "--keep-versions", "--url", node.url).exit_code == 0
         assert kvctl("export", "--url", node.url).stdout == file.read_text()
         wait_until(lambda: "degraded" not in kvctl("health", "--url", node.url).output, timeout_s=30, what="health")
+
+
+async def test_a_repair_keeps_the_intact_values_of_an_undo(path: Path) -> None:
+    """They share a row with the damaged value."""
+    await write(path)
+    async with serve_sqlite(path) as client:
+        (await client.delete("/keys?prefix=shop/1")).raise_for_status()
+    replace_bytes(path, b"value 150", b"value 151")
+    assert "lost key: 'history:p" in kvctl("sqlite", "repair", "--path", path).stdout
+    assert kvctl("sqlite", "check", "--path", path).exit_code == 0
+
+    async with serve_sqlite(path) as client:
+        (deletion,) = (await client.get("/deletions")).json()["data"]
+        counts = (await client.post("/undo", json={"id": deletion["id"]})).json()["data"]
+    assert (counts["restored"], [item["key"] for item in counts["skipped_keys"]]) == (99, ["shop/150"])
