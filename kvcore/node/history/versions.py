@@ -107,13 +107,20 @@ async def _split_page(page: Sequence[Mutation], error: KvcoreError) -> Sequence[
 
 
 def _find_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:
-    """Return the records of a key, newest first. Stop before the first that has expired or lost its value."""
+    """Return the records of a key, newest first. Stop before the first that has expired or was erased.
+
+    An erasure leaves a tombstone. A value without any row was lost in a repair, which says nothing about older values.
+    """
     name, records = list_name(key), []
     for record in reversed(read_records(stored, key)):
-        has_value = record.value_row is None or stored.has(value_row_name(name, record.value_row))
-        if not has_value or record.kept_until_ms <= stored.now_ms:
+        if record.kept_until_ms <= stored.now_ms:
             break
-        records.append(record)
+
+        row = value_row_name(name, record.value_row or 0)
+        if record.value_row is None or stored.has(row):
+            records.append(record)
+        elif row in stored.snapshot.entries:
+            break
     return records
 
 

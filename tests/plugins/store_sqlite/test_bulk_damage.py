@@ -129,3 +129,16 @@ async def test_a_repair_keeps_the_intact_values_of_an_undo(path: Path) -> None:
         (deletion,) = (await client.get("/deletions")).json()["data"]
         counts = (await client.post("/undo", json={"id": deletion["id"]})).json()["data"]
     assert (counts["restored"], [item["key"] for item in counts["skipped_keys"]]) == (99, ["shop/150"])
+
+
+async def test_a_lost_version_hides_no_older_version(path: Path) -> None:
+    """A repair removes the second of three versions."""
+    async with serve_sqlite(path, history__prefixes='["a"]') as client:
+        for value in (b"1", b"2nd value", b"3rd"):
+            (await client.put("/kv/a", content=value)).raise_for_status()
+    replace_bytes(path, b"2nd value", b"2nd walue")
+    kvctl("sqlite", "repair", "--path", path)
+
+    async with serve_sqlite(path, history__prefixes='["a"]') as client:
+        versions = (await client.get("/history?key=a")).json()["data"]
+    assert [version["size"] for version in versions] == [3, 1]
