@@ -7,8 +7,8 @@ A new database begins a new series, and so does a repaired database. So does a d
 for example because it was moved without its -wal file. Comparing it with the backups each time would not be enough: if
 the backups have 200 commits and the database has 50, it would look fine again after 150 new commits.
 
-The node warns about the backups of any other series, unless an operator has restored or repaired the database since
-they were made.
+The node warns about the backups of any other series, unless an operator has restored the database since they were made.
+A repair excuses only the series that it has ended, because it brings back no lost write.
 """
 
 from __future__ import annotations
@@ -128,7 +128,9 @@ class BackupSchedule:
         else:
             self._report("damage", "")
 
-        if others := [backup for backup in backups if backup.series != series and backup.began_at > restored_at]:
+        repaired_ids = self._store.read_backup_series().repaired_ids
+        foreign = [backup for backup in backups if backup.series != series and not backup.series.endswith(repaired_ids)]
+        if others := [backup for backup in foreign if backup.began_at > restored_at]:
             newest = {backup.series: str(backup.file) for backup in others}
             self._report("series", _OTHER_SERIES, ", ".join(newest.values()))
         else:

@@ -77,7 +77,7 @@ def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | N
 
     keys, archive_path = result.keys, _name_archive(path)
     with read_database(source) as connection:
-        is_archived = replace_database(path, partial(copy_database, connection), archive_path)
+        is_archived = replace_database(path, partial(copy_database, connection), archive_path, is_restore=True)
     with source.open("rb") as header:
         if not is_backup(header.fileno()) and not Path(f"{source}-wal").exists():
             typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_FILE_COPY_WARNING}", err=True)
@@ -121,7 +121,7 @@ def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
         except OSError as error:
             raise SettingsError(f"cannot read {source} ({error.strerror})") from error
         salvage = Salvage(source, file.fileno(), stack.enter_context(progress_bar("keys saved")))
-        is_archived = replace_database(path, salvage.write, archive_path)
+        is_archived = replace_database(path, salvage.write, archive_path, is_restore=source != path)
 
     lines = [f"lost key: {key!r}" for key in salvage.lost_keys]
     lines.append(f"{source} was damaged. Saved {salvage.keys} keys in {path}, and lost {len(salvage.lost_keys)}")

@@ -25,7 +25,7 @@ from kvcore_store_sqlite.checksums import verify_metadata, verify_value
 from kvcore_store_sqlite.damage import describe_key
 from kvcore_store_sqlite.open_files import is_backup
 from kvcore_store_sqlite.pages import Pages, Record
-from kvcore_store_sqlite.schema import migrate_schema
+from kvcore_store_sqlite.schema import format_series_id, migrate_schema
 from kvcore_store_sqlite.sql import statement
 
 __all__ = ("Salvage",)
@@ -107,8 +107,10 @@ class Salvage:
                     execute(statement("insert_results"), (digest, expires_at, checksum, result))
             case int(), [bytes(version), bytes(prefix)] if _is_past_timestamp(version):
                 execute(statement("fence"), (version.decode(), prefix.decode(errors="replace")))
-            case 1, [int(), bytes(horizon), int(seed), int(), int()]:
-                execute("UPDATE kvcore_store SET seed = ?", (seed,))
+            case 1, [int(), bytes(horizon), int(seed), int(series), int(restored_at), bytes(repaired)]:
+                repaired_ids = f"{repaired.decode(errors='replace')} {format_series_id(seed, series)}"
+                execute("UPDATE kvcore_store SET seed = ?, repaired_series = ?", (seed, repaired_ids))
+                execute("UPDATE kvcore_store SET restored_at = ?1 WHERE ?1 <= unixepoch()", (restored_at,))
                 if _is_past_timestamp(horizon):
                     execute("UPDATE kvcore_store SET horizon = ?", (horizon.decode(),))
 

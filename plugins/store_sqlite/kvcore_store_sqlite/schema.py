@@ -15,6 +15,7 @@ from kvcore_store_sqlite.sql import compact, migrations
 __all__ = (
     "BackupSeries",
     "NewerSchemaError",
+    "format_series_id",
     "migrate_schema",
     "read_backup_series",
     "read_identity",
@@ -34,10 +35,11 @@ class NewerSchemaError(SettingsError):
 
 
 class BackupSeries(NamedTuple):
-    """The id in the names of a database's scheduled backups, and the Unix time of its last restore or repair."""
+    """The id in the names of a database's backups, the Unix time of its last restore, and its ids before repairs."""
 
     id: str
     restored_at: int
+    repaired_ids: tuple[str, ...]
 
 
 def schema_version(path: Path, connection: apsw.Connection) -> int:
@@ -99,7 +101,13 @@ def migrate_schema(connection: apsw.Connection, version: int) -> None:
 def read_backup_series(connection: apsw.Connection) -> BackupSeries:
     """Return what ties a database to its scheduled backups."""
     seed, series, restored_at = _read_state(connection)
-    return BackupSeries(f"{(seed ^ series) & 0xFFFFFFFF:08x}", restored_at)
+    repaired = connection.execute("SELECT CAST(repaired_series AS BLOB) FROM kvcore_store").get or b""
+    return BackupSeries(format_series_id(seed, series), restored_at, tuple(repaired.decode(errors="replace").split()))
+
+
+def format_series_id(seed: int, series: int) -> str:
+    """Return the id of a series of backups, given the columns of `kvcore_store`."""
+    return f"{(seed ^ series) & 0xFFFFFFFF:08x}"
 
 
 def read_identity(connection: apsw.Connection) -> StoreIdentity:

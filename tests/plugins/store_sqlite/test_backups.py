@@ -21,7 +21,7 @@ from kvcore.errors import KvcoreError
 from kvcore_store_sqlite import backups
 from kvcore_store_sqlite.backup_process import BackupProcess
 from tests.api.calls import make_client, put
-from tests.plugins.store_sqlite.damage import serve_sqlite, wait_for_health
+from tests.plugins.store_sqlite.damage import replace_bytes, serve_sqlite, wait_for_health, write
 from tests.plugins.store_sqlite.test_commands import fill, run
 
 pytestmark = pytest.mark.slow
@@ -150,3 +150,19 @@ async def test_a_slow_disk_is_reported(path: Path, monkeypatch: pytest.MonkeyPat
     async with serve_sqlite(path, **settings) as client:
         await wait_for_health(client, warning)
     is_over.set()
+
+
+async def test_a_repair_does_not_end_the_warning_about_other_backups(path: Path) -> None:
+    """The database's own backups from before the repair cause no warning."""
+    await write(path)
+    own = add_backup(path, timedelta(days=1))
+    foreign = own.with_name("kv-00000000-20200101T000000Z.db")
+    foreign.touch()
+    replace_bytes(path, b"value 150", b"value 151")
+    assert "lost 1" in run("repair", "--path", path).stdout
+
+    settings = {"store__sqlite__backup_folder": str(own.parent), "store__sqlite__backup_interval_s": "1"}
+    async with serve_sqlite(path, **settings) as client:
+        await wait_for_health(client, "belong to another database")
+        foreign.unlink()
+        await wait_for_health(client, '"healthy"')

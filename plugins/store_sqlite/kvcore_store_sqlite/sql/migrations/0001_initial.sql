@@ -112,15 +112,17 @@ CREATE TABLE kvcore_changes (
 -- horizon: the purge horizon, which is the highest timestamp of all tombstones and fences that were removed.
 -- seed: a random number that never changes. The store's id is derived from it.
 -- backup_series: changes when the database has lost writes, so that its backups get other names. See backups.py.
--- restored_at: when the database was last restored or repaired, in Unix seconds.
+-- restored_at: when the database was last restored, in Unix seconds.
+-- repaired_series: the ids that its backups had before each repair, separated by spaces.
 CREATE TABLE kvcore_store (
     epoch INTEGER NOT NULL,
     horizon TEXT NOT NULL,
     seed INTEGER NOT NULL,
     backup_series INTEGER NOT NULL,
-    restored_at INTEGER NOT NULL
+    restored_at INTEGER NOT NULL,
+    repaired_series TEXT NOT NULL
 ) STRICT;
-INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000', random(), 0, 0);
+INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000', random(), 0, 0, '');
 
 -- The prefix fences: one row for each recent deletion by prefix. They stop older writes that were still queued.
 CREATE TABLE kvcore_fences (
