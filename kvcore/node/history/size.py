@@ -24,7 +24,7 @@ from typing import Final
 
 from kvcore.backends import KeyRange, Store
 from kvcore.config.settings import Settings
-from kvcore.errors import HistoryFullError, UnavailableError
+from kvcore.errors import DamagedStoreError, HistoryFullError, UnavailableError
 from kvcore.model import RESERVED_PREFIX
 from kvcore.node.history.rows import CommitBuilder, row_bytes
 from kvcore.node.metrics.families import Metrics
@@ -149,8 +149,13 @@ class HistorySize:
     async def _measure(self) -> None:
         self._is_outdated.clear()
         added_before_bytes, total_bytes = self._added_bytes, 0
-        async for page in self._scanner.pages(KeyRange(RESERVED_PREFIX)):
-            total_bytes += sum(row_bytes(row.key, row.size_bytes) for row in page.items)
+        try:
+            async for page in self._scanner.pages(KeyRange(RESERVED_PREFIX)):
+                total_bytes += sum(row_bytes(row.key, row.size_bytes) for row in page.items)
+        except DamagedStoreError:
+            # The store reports the damage. Go on with the estimate, so that healthy keys can still be deleted.
+            total_bytes = max(total_bytes, self._measured_bytes + added_before_bytes)
+
         if total_bytes <= self.max_deletion_bytes:
             self.problem = ""
         elif self._measured_bytes <= self.max_deletion_bytes:

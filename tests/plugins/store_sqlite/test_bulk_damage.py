@@ -15,6 +15,7 @@ from deploy.servers.process import wait_until
 from kvcore.backends import KeyRange
 from kvcore.errors import DamagedStoreError
 from kvcore.model import Entry, Mutation
+from kvcore.node.history.rows import VERSIONS
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.store import open_sqlite
 from tests.api.calls import parse_problem
@@ -142,3 +143,12 @@ async def test_a_lost_version_hides_no_older_version(path: Path) -> None:
     async with serve_sqlite(path, history__prefixes='["a"]') as client:
         versions = (await client.get("/history?key=a")).json()["data"]
     assert [version["size"] for version in versions] == [3, 1]
+
+
+async def test_a_damaged_history_stops_no_deletion_of_other_keys(path: Path) -> None:
+    """The node cannot measure the history, and uses its estimate."""
+    await write(path, SHOP | {f"{VERSIONS}{number:03}": Entry(VERSION, b"old %03d" % number) for number in range(300)})
+    zero_page(path, b"old 150")
+    async with serve_sqlite(path) as client:
+        (await client.delete("/keys?prefix=shop/1")).raise_for_status()
+        assert len((await client.get("/deletions")).json()["data"]) == 1
