@@ -87,10 +87,6 @@ def undo(
     show(counts, _format_counts(counts, dry_run=dry_run), as_json=as_json)
     if counts.refused:
         print_message(f"{counts.refused:,} of the skipped keys are damaged, or refused by a plugin or a limit")
-    missing = deletion.keys - counts.restored - counts.already_restored - counts.skipped
-    if missing > 0:
-        print_message("the history no longer has all keys of this deletion, because of damage or an erasure")
-    if counts.refused or missing > 0:
         raise typer.Exit(ExitCode.FAILED)
 
 

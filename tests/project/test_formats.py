@@ -66,7 +66,7 @@ def test_finds_and_reads_rows_of_the_history() -> None:
     version = ENTRY.version
     samples: list[tuple[type[msgspec.Struct], list[object]]] = [
         (rows.VersionList, ["key", [[version, 1, "ada", 2, JSON, 3, 4, 5]]]),
-        (rows.DeletionRecord, ["shop/", "ada", 1, True, 2, 3, 4, True]),
+        (rows.DeletionRecord, ["shop/", "ada", 1, True, 2, 3, 4, True, 5]),
         (rows.KeptKey, ["key", version, 1, JSON, 2, True, 3]),
     ]
     for type_, fields in samples:

@@ -76,6 +76,7 @@ _MEASURE_S: Final = 3.0
 _OPT_OUT: Final = "send it with undo=false"
 _DAMAGED_VALUE: Final = "its value is damaged"
 _DAMAGED_PAGE: Final = "this list of deleted keys is damaged, so its keys cannot be restored or named"
+_LOST_PAGES: Final = "a part of this deletion was lost to damage, so its keys cannot be restored or named"
 
 _SkipReason = Literal["changed", "expired", "refused"]
 
@@ -201,6 +202,7 @@ class Deletions:
                 builder.added_bytes += page_bytes
                 record.size_bytes += page_bytes
                 record.keys += len(kept)
+                record.pages += 1
             deleted = listed.first(count)
             record.is_complete = deleted.after is None
             put_deletion(builder, deletion_id, record)
@@ -288,6 +290,19 @@ class Deletions:
         has_lost_keys = not kept and any(map(stored.has, page.rows))
         keys = [item.key for item, _ in kept]
         return KeptPage(page, keys, entries, None if is_last else page.stamp, damaged, has_lost_keys)
+
+    async def find_lost_pages(self, deletion_id: str) -> Sequence[tuple[str, _SkipReason, str]]:
+        """Return an item for `UndoResult.skipped` if pages of a deletion have no row left. Raises as `get` does."""
+        record = await self.get(deletion_id)
+        pages: set[PageName] = set()
+        async for listed in self._store.scanner.pages(KeyRange().with_prefix(PAGES + deletion_id)):
+            pages.update(PageName.parse(row.key) for row in listed.items)
+
+        if len(pages) >= record.pages:
+            return []
+        if await self.get(deletion_id) != record:  # an erasure may have removed a page during the listing
+            return await self.find_lost_pages(deletion_id)
+        return [((PAGES + deletion_id).replace(RESERVED_PREFIX, "history:"), "refused", _LOST_PAGES)]
 
     async def undo_page(
         self, found: KeptPage, refusals: Mapping[str, RequestError], *, author: str, is_dry_run: bool

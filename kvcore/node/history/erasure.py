@@ -151,6 +151,8 @@ class Eraser:
                     others.append((item, value))
             if others:
                 put_page(builder, page, others, record)
+            elif builder.has(page.keys_row):
+                record.pages -= 1
             put_deletion(builder, page.deletion_id, record)
 
         if erased:

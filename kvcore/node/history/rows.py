@@ -122,6 +122,7 @@ class DeletionRecord(msgspec.Struct, array_like=True):
         undone_keys: How many of these keys an undo has brought back.
         size_bytes: The size of its pages.
         is_complete: The deletion has reached its last page.
+        pages: The number of its pages, so that an undo notices if a repair has lost a page.
     """
 
     prefix: str
@@ -132,6 +133,7 @@ class DeletionRecord(msgspec.Struct, array_like=True):
     undone_keys: int = 0
     size_bytes: int = 0
     is_complete: bool = False
+    pages: int = 0
 
 
 class KeptKey(msgspec.Struct, array_like=True, gc=False):

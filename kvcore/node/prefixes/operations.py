@@ -241,9 +241,13 @@ class PrefixOperations:
         """Bring back the keys of one page of a deletion. See `KeyValueService.undo`."""
         with outcome_unknown_if(after is not None and not dry_run):
             page = await self._deletions.find_page(deletion_id, after)
+            lost = await self._deletions.find_lost_pages(deletion_id) if page.after is None else ()
             refusals = self._find_refusals(page.entries, caller)  # plugins can be slow, so no lock is held yet
             await self._backlog.store_keys(page.keys)  # so that a key with a newer accepted write is skipped
-            return await self._deletions.undo_page(page, refusals, author=caller, is_dry_run=dry_run)
+            result = await self._deletions.undo_page(page, refusals, author=caller, is_dry_run=dry_run)
+
+        result.skipped.extend(lost)
+        return result
 
     def _find_refusals(self, entries: Mapping[str, Entry], caller: str) -> dict[str, RequestError]:
         """Check entries as new writes, because limits and plugins may have changed. Return the errors by key."""

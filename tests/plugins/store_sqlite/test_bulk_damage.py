@@ -152,3 +152,22 @@ async def test_a_damaged_history_stops_no_deletion_of_other_keys(path: Path) -> 
     async with serve_sqlite(path) as client:
         (await client.delete("/keys?prefix=shop/1")).raise_for_status()
         assert len((await client.get("/deletions")).json()["data"]) == 1
+
+
+@pytest.mark.parametrize(("is_erased", "refused"), [(False, 1), (True, 0)])
+async def test_an_undo_reports_a_page_that_is_gone(path: Path, is_erased: bool, refused: int) -> None:
+    """A repair can lose both rows of a page. A page that was erased on request is no loss."""
+    await write(path)
+    async with serve_sqlite(path) as client:
+        first = (await client.delete("/keys?prefix=shop/00&limit=1")).json()
+        if is_erased:
+            (await client.delete("/admin/history?key=shop/000")).raise_for_status()
+        else:
+            with closing(apsw.Connection(str(path))) as connection:
+                connection.set_busy_timeout(10_000)
+                connection.execute("DELETE FROM kvcore_entries WHERE key GLOB '*[kv]'")
+        (await client.delete(f"/keys?prefix=shop/00&cursor={first['cursor']}")).raise_for_status()
+
+        (deletion,) = (await client.get("/deletions")).json()["data"]
+        counts = (await client.post("/undo", json={"id": deletion["id"]})).json()["data"]
+    assert (counts["restored"], counts["skipped"], counts["refused"]) == (9, refused, refused)
