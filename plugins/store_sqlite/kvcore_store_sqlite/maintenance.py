@@ -25,7 +25,7 @@ from kvcore_store_sqlite.settings import SqliteSettings
 __all__ = ("backup", "check", "repair", "restore")
 
 _TOMBSTONE_NOTE: Final = ". This number also counts recently deleted keys, which stay deleted"
-_ALLOW_DAMAGED: Final = "`kvctl sqlite restore --allow-damaged` restores its intact keys"
+_ALLOW_DAMAGED: Final = "restore its intact keys with `kvctl sqlite restore --allow-damaged`"
 _FILE_COPY_WARNING: Final = (
     "a file that was copied while a node was running lacks the latest writes, or all of them: use `kvctl sqlite backup`"
 )
@@ -50,7 +50,9 @@ def backup(target: Path, path: Path | None, config: Path | None, as_json: bool) 
     with BackupProcess(path, target, damaged_target=target) as process:
         damage = process.wait()
     if damage:
-        raise _damage_error(f"{path} is damaged: {REPAIR}. The copy {target} is damaged too; {_ALLOW_DAMAGED}", damage)
+        raise _damage_error(
+            f"{path} is damaged: {REPAIR}. The copy {target} is damaged too, but you can {_ALLOW_DAMAGED}", damage
+        )
 
     size = target.stat().st_size
     document = {"path": str(target), "size_bytes": size, "database": str(path)}
