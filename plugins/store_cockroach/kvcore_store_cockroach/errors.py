@@ -32,7 +32,7 @@ __all__ = (
 )
 
 CHANGED_TABLE: Final = (
-    "a table was dropped or changed: if an older version of kvcore created it, export the keys with that version, and "
+    "the database has another layout: if an older version of kvcore created it, export the keys with that version, and "
     "import them into a new schema. Otherwise restore a backup"
 )
 MIGRATE_REMEDY: Final = "run `kvctl store migrate`, or read its error if it has already run"

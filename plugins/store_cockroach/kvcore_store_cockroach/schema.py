@@ -101,19 +101,15 @@ async def check_privileges(connection: Connection) -> None:
     """Check that the user may read and write all tables.
 
     Raises:
-        psycopg.Error: A privilege, a table or a column of the entries is missing.
+        psycopg.Error: A privilege, a table or a column is missing.
     """
     missing = [f"{privilege} on {table}" for table, privilege in await connection.run("privileges", prepare=False)]
     if connection.server.kind == "CockroachDB" and await connection.run("may_log") != [(True,)]:
         missing.append("UPDATE on kvcore_partitions")
     if missing:
         raise psycopg.errors.InsufficientPrivilege(f"missing: {', '.join(missing)}")
-    await _check_entries(connection)
-
-
-async def _check_entries(connection: Connection) -> None:
-    """Read no keys. This fails if the table of entries is not as its recorded migrations have made it."""
-    await connection.run("get_metadata", {"keys": sql.TextArray()}, prepare=False)
+    with suppress(psycopg.errors.InsufficientPrivilege):  # row security, which the ping reports with its remedy
+        await connection.run("layout", prepare=False)
 
 
 async def _find_missing(connection: Connection) -> dict[str, LiteralString]:
@@ -238,7 +234,7 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
         (visible,) = await connection.run_script(sql.statement("visible"), names)
         if hidden := set(visible_before) - set(visible):
             raise psycopg.errors.DuplicateTable(f"a new table would hide {min(hidden)[0]} in the user's search path")
-        await _check_entries(connection)
+        await connection.configure(sql.statement("layout"))  # "visible" has changed the search path
     return list(missing)
 
 
@@ -259,7 +255,7 @@ async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings)
         if is_new:
             applied.append(name)
 
-    await _retry(connection, partial(_check_entries, connection))
+    await _retry(connection, partial(connection.run, "layout", prepare=False))
     return applied
 
 
@@ -267,6 +263,11 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
     """Create the schema if necessary, and return the missing migrations. Fail if a table's name is taken."""
     rows = await connection.run("columns", {"schema": connection.schema, "names": tables(connection.server)})
     existing_tables = {table: set(columns) for table, columns in rows if table}
+    if existing_tables.get("kvcore_migrations", set()) >= _COLUMNS["kvcore_migrations"]:
+        await _check_usage(connection)
+        if not await _find_missing(connection):  # so all tables are ours, even if their layout has changed
+            return {}
+
     for table, columns in existing_tables.items():
         if "kvcore_migrations" not in existing_tables or not columns >= _COLUMNS[table]:
             raise psycopg.errors.DuplicateTable(f'relation "{table}" already exists in the schema {connection.schema}')

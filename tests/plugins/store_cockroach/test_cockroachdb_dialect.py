@@ -222,5 +222,5 @@ async def test_a_failed_migration_explains_itself_and_can_be_repeated(
 async def test_a_changed_table_is_not_called_up_to_date(test_db: CockroachSettings, execute: Execute) -> None:
     """All migrations are recorded, but a table is missing."""
     await execute("ALTER TABLE kvcore_entries RENAME TO other")
-    with pytest.raises(UnavailableError, match="a table was dropped or changed"):
+    with pytest.raises(UnavailableError, match="the database has another layout"):
         await migrate(test_db)

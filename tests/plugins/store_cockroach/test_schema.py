@@ -146,13 +146,14 @@ async def test_a_migration_does_not_wait_after_a_refused_login(shared_db: Cockro
 
 
 @postgresql_only
+@pytest.mark.parametrize(("table", "column"), [("entries", "long_key"), ("results", "result"), ("changes", "versions")])
 async def test_a_changed_table_is_not_called_up_to_date(
-    test_db: CockroachSettings, store: PgwireStore, execute: Execute
+    test_db: CockroachSettings, store: PgwireStore, execute: Execute, table: str, column: str
 ) -> None:
     """The process does not become ready, and no message advises a migration, which would change nothing."""
-    await execute("ALTER TABLE kvcore_entries DROP COLUMN long_key")
+    await execute(f"ALTER TABLE kvcore_{table} DROP COLUMN {column}")
     for call in (store.ping, partial(migrate, test_db)):
-        with pytest.raises(UnavailableError, match=r"a table was dropped or changed.*long_key"):
+        with pytest.raises(UnavailableError, match=rf"another layout.*{column}"):
             await call()
 
 
