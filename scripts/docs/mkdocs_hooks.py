@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+import shutil
 import subprocess
 from base64 import b64encode
 from pathlib import Path
@@ -20,7 +21,15 @@ from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 
 ROOT: Final = Path(__file__).parents[2]
-PAGES: Final = ("*.md", "docs/**/*.md", "deploy/*/README.md", "plugins/*/README.md")
+PAGES: Final = (
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "README.md",
+    "SECURITY.md",
+    "docs/**/*.md",
+    "deploy/*/README.md",
+    "plugins/*/README.md",
+)
 ASSETS: Final = (".css", ".png", ".svg")
 
 _LINK: Final = re.compile(r"(?<=\]\()[^)\s#:]+(?=[)#])")
@@ -71,7 +80,9 @@ def _resolve(link: str, file: File) -> str:
 def _build_source_page(path: str) -> str:
     """Return a page that shows a file, or lists a folder."""
     source = ROOT / path
-    if source.is_dir():
+    if source.is_dir() and not shutil.which("git"):
+        body = "See this folder in the repository."
+    elif source.is_dir():
         # Only files that Git tracks: the guides put passwords and Terraform's state into these folders.
         result = subprocess.run(["git", "ls-files"], cwd=source, capture_output=True, text=True, check=False)
         body = "\n".join(f"* [`{name}`]({source.name}/{name})" for name in result.stdout.splitlines())

@@ -45,7 +45,7 @@ _DEFAULT_PORTS: Final = {80, 443, 4318, 5432, 5671, 5672, 6379, 8000, 8001, 8080
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Isolate this process before it imports the tests."""
-    folder = tempfile.TemporaryDirectory(prefix="kvcore-tests-")
+    folder = tempfile.TemporaryDirectory(prefix="kvcore-", ignore_cleanup_errors=True)
     patch = pytest.MonkeyPatch()
     session.config.add_cleanup(folder.cleanup)
     session.config.add_cleanup(patch.undo)
@@ -54,6 +54,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     _create_home(home)
     _remove_variables(patch)
     patch.setenv("HOME", str(home))
+    patch.setenv("PYTEST_DEBUG_TEMPROOT", folder.name)  # pytest would leave 500 MB of `tmp_path` behind
     patch.chdir(folder.name)
 
     # In UTC, code that mistakes local time for UTC would pass.
@@ -64,6 +65,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 def _create_home(home: Path) -> None:
     home.mkdir()
+    (home / ".curlrc").touch()  # without this file, curl looks in the home folder that /etc/passwd names
+
     for name in _KEPT_IN_HOME.split():
         original = Path.home() / name
         if os.access(original, os.R_OK):

@@ -29,7 +29,7 @@ def translate_errors(outcome: FailureOutcome) -> Iterator[None]:
                 "the server refused the connection, and its log says why: a connection limit is reached,"
                 " the virtual host does not exist, or the user has no access to it"
             )
-        elif isinstance(error, AuthenticationError):
+        elif isinstance(error, AuthenticationError) and error.args:
             detail = f"the server does not offer queue.rabbitmq.auth_mechanism, but only {error.args[0]}"
         raise UnavailableError(f"RabbitMQ: {detail}", outcome=outcome) from error
 
