@@ -65,7 +65,7 @@ def with_index_keys(parameters: dict[str, Any]) -> dict[str, Any]:
     `long_keys` has the column `long_key` for each item of `keys`. If no key is long, the array is empty, which is
     faster and means the same, because `unnest` pads a shorter array with NULL.
     """
-    changed = {
+    changed: dict[str, TextArray] = {
         name: TextArray(map(_index_key, parameters[name]))
         for name in _KEY_PARAMETERS
         if name in parameters and has_long_key(parameters[name])

@@ -77,9 +77,9 @@ def migrations(server: Server) -> dict[str, LiteralString]:
     return dict(sorted(scripts.items()))
 
 
-def tables(server: Server) -> sql.TextArray:
+def tables(server: Server) -> list[str]:
     """Return the names of the tables of kvcore on a server."""
-    return sql.TextArray(name for name in _COLUMNS if name != "kvcore_partitions" or server.kind == "CockroachDB")
+    return [name for name in _COLUMNS if name != "kvcore_partitions" or server.kind == "CockroachDB"]
 
 
 async def check(connection: Connection) -> None:
@@ -219,7 +219,7 @@ async def _migrate_between_requests(connection: Connection, settings: PgwireSett
 
 
 async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) -> list[str]:
-    names = {"names": tables(connection.server)}
+    names = {"names": sql.TextArray(tables(connection.server))}
     async with connection.transaction():
         await connection.configure("SET LOCAL statement_timeout = 0")
         await connection.execute("SELECT pg_advisory_xact_lock(%s)", [_ADVISORY_LOCK_ID])
@@ -261,7 +261,9 @@ async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings)
 
 async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> dict[str, LiteralString]:
     """Create the schema if necessary, and return the missing migrations. Fail if a table's name is taken."""
-    rows = await connection.run("columns", {"schema": connection.schema, "names": tables(connection.server)})
+    rows = await connection.run(
+        "columns", {"schema": connection.schema, "names": sql.TextArray(tables(connection.server))}
+    )
     existing_tables = {table: set(columns) for table, columns in rows if table}
     if existing_tables.get("kvcore_migrations", set()) >= _COLUMNS["kvcore_migrations"]:
         await _check_usage(connection)
