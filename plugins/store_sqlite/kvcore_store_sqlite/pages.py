@@ -165,7 +165,7 @@ def _find_cells(page: bytes, header_bytes: int) -> list[int]:
     that number is only used if no number of cells fills the used space exactly.
     """
     freeblock, count, content_start, fragment_bytes = struct.unpack_from(">HHHB", page, 1)
-    offsets = [offset % _PAGE_BYTES for (offset,) in struct.iter_unpack(">H", page[header_bytes:])]
+    pointers = struct.unpack_from(f">{(_PAGE_BYTES - header_bytes) // 2}H", page, header_bytes)
 
     with suppress(IndexError, ValueError, struct.error):
         used_bytes, previous = _PAGE_BYTES - content_start - fragment_bytes, 0
@@ -176,11 +176,12 @@ def _find_cells(page: bytes, header_bytes: int) -> list[int]:
 
         found = 0
         while used_bytes > 0:
-            used_bytes -= _find_cell_end(page, offsets[found]) - offsets[found]
+            offset = pointers[found] % _PAGE_BYTES
+            used_bytes -= _find_cell_end(page, offset) - offset
             found += 1
         if used_bytes == 0:
             count = found
-    return offsets[:count]
+    return [pointer % _PAGE_BYTES for pointer in pointers[:count]]
 
 
 def _find_cell_end(page: bytes, offset: int) -> int:
@@ -205,6 +206,9 @@ def _locate_payload(page: bytes, offset: int) -> tuple[int | None, int, int, int
 
 def _parse_varint(data: bytes, start: int) -> tuple[int, int]:
     """Return a variable-length integer, and the offset after it."""
+    if data[start] < 0x80:  # most have one byte
+        return data[start], start + 1
+
     number = 0
     for offset in range(start, start + 8):
         number = number << 7 | data[offset] & 0x7F
