@@ -28,11 +28,12 @@ from tests.deploy.monitoring.monitoring import alerts
 from tests.support.fixtures import require_tool
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = (".", "docs/**", "deploy/*", "plugins/*")
+# The root is not searched, because a user may keep notes there.
+PATTERNS = ("CHANGELOG", "CONTRIBUTING", "README", "SECURITY", "docs/**/*", "deploy/*/*", "plugins/*/*")
 DOCUMENTS = {
     str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
-    for folder in FOLDERS
-    for path in sorted(ROOT.glob(f"{folder}/*.md"))
+    for pattern in PATTERNS
+    for path in sorted(ROOT.glob(f"{pattern}.md"))
 }
 
 
