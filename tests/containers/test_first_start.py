@@ -31,7 +31,7 @@ def test_postgres_works_after_a_failure(new_stack: Stack, job: str) -> None:
 
     result = new_stack.run("./start.sh production")
     assert result.returncode == 1
-    assert re.search(r"the cause\nstart.sh: the (job migrate|test) failed", result.stderr), result.stderr[-4000:]
+    assert re.search(r"the cause\n+start.sh: the (job migrate|test) failed", result.stderr), result.stderr[-4000:]
     assert "instead of CockroachDB: ./start.sh production --postgres\n" in result.stderr
     assert "nginx" not in new_stack.containers().values()
 
