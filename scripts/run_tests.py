@@ -126,7 +126,7 @@ def print_summary(verdicts: dict[str, str], environments: dict[str, Results]) ->
     """Print a line for each environment, each reason to skip, and each failed test."""
     print("\nSummary")
     for name in sorted(verdicts | environments):
-        print(f"  {name:13}{describe_environment(verdicts.get(name, 'FAIL'), environments.get(name))}")
+        print(f"  {name:13}{describe_environment(name, verdicts.get(name, 'FAIL'), environments.get(name))}")
 
     if deselected := sum(results.deselected for results in environments.values()):
         print(f"  {deselected} more tests were not selected. `./test.sh all` includes the slow tests.")
@@ -145,10 +145,12 @@ def print_summary(verdicts: dict[str, str], environments: dict[str, Results]) ->
                 print(f"  ./test.sh -e {name} -- {shlex.quote(test)}")
 
 
-def describe_environment(verdict: str, results: Results | None) -> str:
+def describe_environment(name: str, verdict: str, results: Results | None) -> str:
     """Say what happened in an environment. Those without pytest, such as `lint`, have no results."""
     if results is None:
-        return {"OK": "passed", "FAIL": "FAILED, see above"}.get(verdict, "did not run, see above")
+        return {"OK": "passed", "FAIL": f"FAILED, see above. To repeat: ./test.sh -e {name}"}.get(
+            verdict, "did not run, see above"
+        )
 
     text = describe(results.count())
     if results.last_started and results.last_started not in results.outcomes:

@@ -167,7 +167,9 @@ async def test_check_and_restore_only_read_their_source(path: Path, store: Sqlit
     assert read_folder() == before
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away (as root, in another clone: ./test.sh)")
+@pytest.mark.skipif(
+    os.geteuid() != 0, reason="needs root, to change a file's owner (as root, in another clone: ./test.sh)"
+)
 @pytest.mark.parametrize("name", ["old.db", "missing.db", "missing/kv.db"])
 async def test_a_restore_by_root_leaves_the_files_to_the_service(path: Path, name: str) -> None:
     """The new files belong to the owner of the old database, or else of the folder, even after root has opened them."""

@@ -84,6 +84,7 @@ export function formatProblem(problem) {
 function getAdvice({ status, scope, document }) {
   if (status === 401) return "Enter a valid token: press “Token” at the top.";
   if (status === 403) return `This needs the scope “${scope}”. ${describeCaller()} To use another token, press “Token” at the top.`;
+  if (document.type?.endsWith("unreadable-value")) return null; // another attempt would meet the same damage
   if (document.outcome === "not-applied") return "Nothing was changed. You can try again.";
   if (document.outcome === "unknown") return "The change may have been made. Reload the key before you try again.";
   return null;
