@@ -42,9 +42,10 @@ def batch(
     """Run many operations from a file.
 
     Each line is a JSON object in the form of POST /batch: "op" is "put", "get", "delete" or "patch", and "key" is the
-    key. A put has "value" or "value_base64", and optionally "media_type", "ttl", "if_match", "if_none_match" and
-    "idempotency_key". A delete has optionally "if_match" and "idempotency_key". A patch has "increment", "merge" or
-    "ttl", and optionally the conditions and "idempotency_key". The file may be compressed with gzip or zstd.
+    key. A put has "value" or "value_base64", and optionally "media_type", "ttl" or "expires_at", "if_match",
+    "if_none_match" and "idempotency_key". A delete has optionally "if_match" and "idempotency_key". A patch has
+    "increment", "merge" or "ttl", and optionally the conditions and "idempotency_key". The file may be compressed with
+    gzip or zstd.
 
     Results are printed as JSON lines. The operations are sent 1,000 at a time and are not atomic. If a line is not
     valid, kvctl stops and says on which line to continue. If an operation fails, the exit code is 1.
@@ -143,6 +144,7 @@ def _parse_operation(record: Record) -> Operation:
             value,
             media_type=operation.media_type,
             ttl_s=operation.ttl,
+            expires_at=operation.expires_at,
             if_match=operation.if_match,
             if_absent=operation.if_none_match is not None,
             idempotency_key=operation.idempotency_key,

@@ -7,6 +7,7 @@ import math
 import re
 from collections import UserString
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from decimal import Decimal
 from numbers import Integral, Real
 from typing import Any, Final, overload
@@ -25,6 +26,7 @@ __all__ = (
     "build_query",
     "encode_body",
     "percent_encode",
+    "to_expiry",
     "to_float",
     "to_int",
     "to_key",
@@ -115,6 +117,23 @@ def to_whole_seconds(name: str, argument: float | None) -> int | None:
     if math.isinf(seconds := to_float(name, argument)):
         raise RequestError(f"{name} must be finite")
     return math.ceil(seconds)
+
+
+def to_expiry(argument: object) -> datetime | None:
+    """Return the argument `expires_at` in UTC.
+
+    Raises:
+        RequestError: the time has no time zone.
+    """
+    if argument is None:
+        return None
+    if not isinstance(argument, datetime):
+        raise TypeError(f"expires_at must be a datetime, not {type(argument).__name__}; for a duration, use ttl_s")
+    if argument.utcoffset() is None:
+        raise RequestError("expires_at must have a time zone, as datetime.now(UTC) has")
+
+    in_utc = argument.astimezone(UTC)
+    return datetime.combine(in_utc.date(), in_utc.time(), UTC)  # msgspec refuses subclasses, such as pandas.Timestamp
 
 
 # --- values -----------------------------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -12,6 +13,7 @@ from kvcore.client._arguments import (
     build_embedded_value,
     build_query,
     encode_body,
+    to_expiry,
     to_int,
     to_optional_str,
     to_str,
@@ -76,6 +78,7 @@ class Put(msgspec.Struct, frozen=True):
     if_match: str | None = None
     if_absent: bool = False
     idempotency_key: str | None = None
+    expires_at: datetime | None = None
 
 
 class Get(msgspec.Struct, frozen=True):
@@ -199,6 +202,7 @@ def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.
         return wire.PutOperation(
             media_type=media_type if "binary_value" in members else None,
             ttl=to_whole_seconds("ttl_s", operation.ttl_s),
+            expires_at=to_expiry(operation.expires_at),
             **members,
         )
     return wire.PatchOperation(**members, **build_patch(operation))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import UserString
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
 from typing import Any, Final, TypeVar, overload
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from kvcore.client._arguments import (
     build_query,
     encode_body,
     percent_encode,
+    to_expiry,
     to_float,
     to_int,
     to_key,
@@ -191,6 +193,7 @@ class Operations:
         *,
         media_type: str | None = None,
         ttl_s: float | None = None,
+        expires_at: datetime | None = None,
         ack: Ack | None = None,
         if_match: str | None = None,
         if_absent: bool = False,
@@ -200,8 +203,9 @@ class Operations:
 
         This includes dataclasses and msgspec Structs. `Value.json` reads them back by type.
 
-        `ttl_s`: the key expires after this number of seconds, rounded up to whole ones. `ack`: return as soon as a
-        durable queue has the write ("accepted"), or when the store has it ("stored"). By default the node decides.
+        `ttl_s`: the key expires after this number of seconds, rounded up to whole ones. `expires_at`: the key expires
+        at this time instead, which needs a time zone. `ack`: return as soon as a durable queue has the write
+        ("accepted"), or when the store has it ("stored"). By default the node decides.
         `if_match`: write only if the key has this version, or exists at all ("*"). `if_absent`: write only if the key
         does not exist. `idempotency_key`: makes it safe to repeat a conditional write. True creates one for this call,
         and False sends none. Pass your own to repeat the write in another call, within a day.
@@ -211,12 +215,14 @@ class Operations:
             IdempotencyKeyReusedError: another request has used `idempotency_key`. Nothing was changed.
         """
         key, ttl_s = to_key(key), to_whole_seconds("ttl_s", ttl_s)
+        expires_at = to_expiry(expires_at)
         body, media_type = encode_body(value, media_type)
         if if_absent and if_match is not None:
             raise RequestError("a write can have either if_match or if_absent")
         effective_key = _resolve_idempotency_key(idempotency_key, is_needed=if_absent or if_match is not None)
-        operation = Put(key, body, media_type, ttl_s, if_match, if_absent, effective_key)
-        target = f"/raw{build_query(key=key, ttl=ttl_s, ack=ack)}"
+        operation = Put(key, body, media_type, ttl_s, if_match, if_absent, effective_key, expires_at)
+        expiry_text = expires_at.isoformat() if expires_at else None
+        target = f"/raw{build_query(key=key, ttl=ttl_s, expires_at=expiry_text, ack=ack)}"
         return self._put_or_delete("PUT", target, operation, ack)
 
     def delete(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from binascii import a2b_qp
 from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final, TypeVar
 
@@ -80,8 +81,10 @@ def parse_query(raw: bytes, schema: type[Q]) -> Q:
         raise InvalidRequestError(_describe_query_error(error, schema, parameters)) from None
     for name, text in parameters.items():
         value = getattr(query, name)
-        # msgspec also accepts "1e3" and "null".
-        if value is None or (type(value) is int and not text.isdecimal()):
+        # msgspec also accepts "null", "1e3" as a whole number, and "60" as a time in 1970.
+        is_loose_number = type(value) is int and not text.isdecimal()
+        is_loose_time = type(value) is datetime and ":" not in text
+        if value is None or is_loose_number or is_loose_time:
             raise InvalidRequestError(_describe_requirement(schema, name))
     return query
 
@@ -175,10 +178,11 @@ _DATA_PARTS_DECODER: Final = json_decoder(dict[str, dict[str, msgspec.Raw]])
 _BATCH_PARTS_DECODER: Final = json_decoder(dict[str, list[dict[str, msgspec.Raw]] | bool])
 _HINTS: Final = (
     (r"\.increment`$", "increment must be a signed 64-bit integer, such as 5 or -1, without quotes or a decimal point"),
+    (r"\.expires_at`$", 'expires_at must be a time with a zone, such as "2031-01-31T12:00:00Z"'),
     (r"\]\.op`$", 'op must be get, put, delete, check or patch, as in {"op": "patch", "key": "a", "increment": 1}'),
     (r"unknown field `(increment|merge)` - at", 'only PATCH /kv and "op": "patch" have it'),
     (r"unknown field `value` - at `\$\.data`$", "a patch has increment, merge or ttl; PUT /kv replaces the value"),
-    (r"unknown field `(key|value|increment|merge|ttl)`$", '/kv needs it inside data: {"data": {"key": …}}'),
+    (r"unknown field `(key|value|increment|merge|ttl|expires_at)`$", '/kv needs it inside data: {"data": {"key": …}}'),
     (r"unknown field `(if_match|if_none_match|idempotency_key)`( - at `\$\.data`)?$", "send it as a header"),
 )
 """Patterns for the decoder's messages about likely mistakes, each with its hint."""

@@ -16,11 +16,11 @@ from kvcore.errors import KvcoreError
 from kvcore.http.headers import WriteHeaders
 from kvcore.http.problems import problem_response
 from kvcore.http.responses import Response, json_response
-from kvcore.model import JSON, Ack, Entry, to_datetime
+from kvcore.model import JSON, Ack, Entry, to_datetime, to_unix_ms
 from kvcore.node.requester import Requester
 from kvcore.node.service import Condition, Patch, Write, WriteResult
 from kvcore.wire.batch import PatchOperation
-from kvcore.wire.kv import PatchData, PatchedValue, PatchResponse, PutData, embed_value
+from kvcore.wire.kv import PatchData, PatchedValue, PatchResponse, PutData, RawPutQuery, embed_value
 from kvcore.wire.validation.entries import parse_media_type
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
@@ -57,7 +57,15 @@ def build_json_write(
     """Return the write that a `PUT /kv` requests."""
     grant.check("write", data.key)
     return Write(
-        data.key, bytes(data.value), JSON, data.ttl, headers.condition, headers.idempotency_key, traceparent, requester
+        data.key,
+        bytes(data.value),
+        JSON,
+        data.ttl,
+        headers.condition,
+        headers.idempotency_key,
+        traceparent,
+        requester,
+        to_unix_ms(data.expires_at),
     )
 
 
@@ -72,7 +80,7 @@ def build_raw_write(
     value: bytes,
     key: str,
     media_type: str,
-    ttl_s: int | None,
+    query: RawPutQuery,
     headers: WriteHeaders,
     traceparent: str = "",
     requester: Requester | None = None,
@@ -80,7 +88,17 @@ def build_raw_write(
     """Return the write that a `PUT /kv/{key}` or `PUT /raw` requests. This parses the value if it is JSON."""
     if media_type == JSON:
         check_json(value)
-    return Write(key, value, media_type, ttl_s, headers.condition, headers.idempotency_key, traceparent, requester)
+    return Write(
+        key,
+        value,
+        media_type,
+        query.ttl,
+        headers.condition,
+        headers.idempotency_key,
+        traceparent,
+        requester,
+        to_unix_ms(query.expires_at),
+    )
 
 
 def build_delete(

@@ -12,6 +12,7 @@ from kvcore.wire.kv import (
     ISSUED_VERSION_PATTERN,
     BulkReadHeaders,
     EmbeddedValue,
+    ExpiresAt,
     IdempotencyKeyHeader,
     KeyVersion,
     MediaType,
@@ -66,6 +67,7 @@ class PutOperation(
     key: BatchKey
     media_type: MediaType = None
     ttl: Ttl = None
+    expires_at: ExpiresAt = None
     if_match: IfMatch = None
     if_none_match: IfNoneMatch = None
     idempotency_key: IdempotencyKey = None

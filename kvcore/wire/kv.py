@@ -23,6 +23,7 @@ __all__ = (
     "Data",
     "DeleteQuery",
     "EmbeddedValue",
+    "ExpiresAt",
     "IdempotencyKeyHeader",
     "Key",
     "KeyDeleteQuery",
@@ -92,6 +93,13 @@ Ttl = Annotated[
 MediaType = Annotated[str | None, Meta(description="The media type of the bytes. Default: `application/octet-stream`.")]
 Timestamp = Annotated[datetime, Meta(tz=True)]
 """A time in the format of RFC 3339."""
+ExpiresAt = Annotated[
+    Timestamp | None,
+    Meta(
+        description="Instead of `ttl`: the time when the key expires, such as `2031-01-31T12:00:00.250Z`. If the time has"
+        " passed, the key expires at once. In a query, write a plus sign as `%2B`."
+    ),
+]
 
 
 class Data(msgspec.Struct, Generic[T], frozen=True):
@@ -188,6 +196,7 @@ class DeleteQuery(WriteQuery, frozen=True, forbid_unknown_fields=True, kw_only=T
     """How to delete."""
 
     ttl: Annotated[Annotated[int, Meta(ge=1, le=MAX_TTL_S)] | None, _IGNORED] = None
+    expires_at: Annotated[Timestamp | None, _IGNORED] = None
 
 
 class KeyDeleteQuery(DeleteQuery, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -200,6 +209,7 @@ class RawPutQuery(WriteQuery, frozen=True, forbid_unknown_fields=True, kw_only=T
     """How to write the value in the body, and when it expires."""
 
     ttl: Ttl = None
+    expires_at: ExpiresAt = None
 
 
 class KeyRawPutQuery(RawPutQuery, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -222,6 +232,7 @@ class ReadQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     )
     ack: Annotated[Ack | None, _IGNORED] = None
     ttl: Annotated[Annotated[int, Meta(ge=1, le=MAX_TTL_S)] | None, _IGNORED] = None
+    expires_at: Annotated[Timestamp | None, _IGNORED] = None
 
 
 class KeyReadQuery(ReadQuery, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -302,6 +313,7 @@ class PutData(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     key: Key
     value: Annotated[Raw, Meta(description="Any JSON value, including `null`. It is stored byte for byte.")]
     ttl: Ttl = None
+    expires_at: ExpiresAt = None
 
 
 class PutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

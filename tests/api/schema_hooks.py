@@ -39,6 +39,10 @@ EXPECTED_REJECTIONS = {
         "a patch can have either",
         "in the body: a patch needs",
         "in the body: a patch can have either",
+        "a put can have either ttl or expires_at",
+        # JSON Schema has no bounds for times.
+        "expires_at is before the year 2000",
+        "the entry expires more than",
         # In other batches, an invalid key fails alone.
         "a key must have at least 1 byte",
         # JSON Schema compares only whole members of a list, and accepts 60.0 as an integer.

@@ -7,6 +7,7 @@ import {
   buildQuery,
   checkOptions,
   encodeValue,
+  formatExpiry,
   isConditional,
   isWrite,
   JSON_TYPE,
@@ -109,7 +110,8 @@ export class Client {
   async put(key: string, value: unknown, options: PutOptions & Acknowledged & Abortable = {}): Promise<Written> {
     checkOptions(options, ...OPTIONS.put, "ack", "signal");
     const { mediaType, ttlSeconds: ttl, ack } = options;
-    const target = `/raw${buildQuery({ key: checkText("key", key), ttl, ack })}`;
+    const expiresAt = formatExpiry(options.expiresAt);
+    const target = `/raw${buildQuery({ key: checkText("key", key), ttl, expires_at: expiresAt, ack })}`;
     const body = encodeValue(value, mediaType);
     const headers = { "Content-Type": typeof body === "string" ? JSON_TYPE : mediaType || "application/octet-stream" };
     return this.#write({ method: "PUT", target, headers, body, parse: parseWritten }, options, isConditional(options));

@@ -10,7 +10,7 @@ export const JSON_TYPE = "application/json";
 export const OPTIONS = {
   get: [],
   check: ["ifMatch", "ifAbsent"],
-  put: ["mediaType", "ttlSeconds", "ifMatch", "ifAbsent", "idempotencyKey"],
+  put: ["mediaType", "ttlSeconds", "expiresAt", "ifMatch", "ifAbsent", "idempotencyKey"],
   delete: ["ifMatch", "idempotencyKey"],
   increment: ["ttlSeconds", "ifMatch", "ifAbsent", "idempotencyKey"],
   merge: ["ttlSeconds", "ifMatch", "ifAbsent", "idempotencyKey"],
@@ -86,6 +86,15 @@ export function isConditional({ ifMatch, ifAbsent }: Conditions): boolean {
   return ifMatch !== undefined || Boolean(ifAbsent);
 }
 
+/** Return the option `expiresAt` in the format of RFC 3339. */
+export function formatExpiry(expiresAt: Date | null | undefined): string | undefined {
+  if (expiresAt === undefined || expiresAt === null) return undefined;
+  if (getTypeName(expiresAt) !== "Date" || Number.isNaN(expiresAt.getTime())) {
+    throw new TypeError("expiresAt must be a valid Date");
+  }
+  return expiresAt.toISOString();
+}
+
 /** Return a value as JSON text, or as a copy of its bytes, which the caller cannot change between attempts. */
 export function encodeValue(value: unknown, mediaType: string | undefined): string | Bytes {
   if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength).slice();
@@ -135,7 +144,8 @@ export function encodeOperation(operation: Operation | Check, idempotencyKey: st
         : embed(members, encodeValue(operation.value, undefined));
     case "put": {
       const { value, mediaType, ttlSeconds } = operation;
-      return embed({ ...members, media_type: mediaType, ttl: ttlSeconds }, encodeValue(value, mediaType));
+      const expiry = { ttl: ttlSeconds, expires_at: formatExpiry(operation.expiresAt) };
+      return embed({ ...members, media_type: mediaType, ...expiry }, encodeValue(value, mediaType));
     }
     default:
       return stringify({ ...members, op: "patch", ...buildPatch(operation) });

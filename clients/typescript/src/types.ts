@@ -65,6 +65,8 @@ export interface ReadOptions extends FromStore, Abortable {
 }
 
 export interface PutOptions extends Expiring, Conditions, Idempotent {
+  /** Instead of `ttlSeconds`: the time when the key expires, such as the `expiresAt` of a value that you have read. */
+  expiresAt?: Date | null | undefined;
   /** Only for bytes. Default: "application/octet-stream". */
   mediaType?: string | undefined;
 }

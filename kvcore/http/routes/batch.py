@@ -22,7 +22,7 @@ from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
 from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
 from kvcore.http.writes import convert_patch, embed_entry, require_stored, write_status
-from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version
+from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version, to_unix_ms
 from kvcore.node.memory import NoMemoryError
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester
@@ -290,7 +290,10 @@ def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
     if isinstance(operation, DeleteOperation):
         return Write(operation.key, condition=condition, idempotency_key=idempotency_key)
     value, media_type = parse_embedded_value(operation, operation.media_type)
-    return Write(operation.key, value, media_type, operation.ttl, condition, idempotency_key)
+    expires_at_ms = to_unix_ms(operation.expires_at)
+    return Write(
+        operation.key, value, media_type, operation.ttl, condition, idempotency_key, expires_at_ms=expires_at_ms
+    )
 
 
 def _parse_check(operation: CheckOperation, condition: Condition | None) -> Check:

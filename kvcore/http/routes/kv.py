@@ -392,7 +392,7 @@ async def _put_raw(
     set_request_key(scope, key)
     media_type = check_raw_write_head(key, headers.content_type, grant)
     value = await body.read_value()
-    arguments = (value, key, media_type, query.ttl, headers)
+    arguments = (value, key, media_type, query, headers)
     # Only JSON is parsed, so a large value of another type needs no thread.
     write = await body.parser(build_raw_write, *arguments) if media_type == JSON else build_raw_write(*arguments)
     return await _write(service, write, query.ack, grant)

@@ -429,8 +429,7 @@ class Evaluation:
         key = operation.key
         version = written[key].version if key in written else self._new_version(key, was_read=key in pending.read_keys)
         if isinstance(operation, Write):
-            expires_at_ms = None if operation.ttl_s is None else self._now_ms + 1000 * operation.ttl_s
-            written[key] = Entry(version, operation.value, operation.media_type, expires_at_ms)
+            written[key] = operation.build_entry(version, self._now_ms)
             return Entry(version)
         self._count_bytes(size_bytes := _size_bytes(current))
         entry = _patch_entry(operation, current, version, self._now_ms, self._json)

@@ -259,7 +259,7 @@ class TransactionPath:
         if is_batch and isinstance(operation, (Write, Patch)) and operation.idempotency_key:
             raise RequestError("a transaction has one idempotency key for all operations: send Idempotency-Key")
         if isinstance(operation, Write):
-            check_write(operation, self._validator)
+            check_write(operation, self._validator, self._clock)
             return
         self._validator.check_key(operation.key)
         if isinstance(operation, Patch):

@@ -126,7 +126,9 @@ def _describe(operation: Operation) -> tuple[object, ...]:
     if isinstance(operation, Patch):
         ttl = "keep" if operation.ttl_s is UNSET else operation.ttl_s
         return "patch", operation.key, condition, operation.increment, operation.merge, ttl
-    return "write", operation.key, condition, operation.value, operation.media_type, operation.ttl_s
+
+    expiry = operation.ttl_s or operation.expires_at_ms  # the earliest valid time is far above the longest TTL
+    return "write", operation.key, condition, operation.value, operation.media_type, expiry
 
 
 def _size_bytes(entries: Sequence[Entry]) -> int:

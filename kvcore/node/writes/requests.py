@@ -9,8 +9,9 @@ import msgspec
 
 from kvcore.errors import KvcoreError, RequestError
 from kvcore.model import JSON, MAX_TTL_S, Entry, Version
+from kvcore.node.clock import HybridClock
 from kvcore.node.requester import Requester
-from kvcore.wire.validation.entries import EntryValidator
+from kvcore.wire.validation.entries import EntryValidator, check_expiry
 
 __all__ = (
     "ABSENT",
@@ -23,6 +24,9 @@ __all__ = (
     "check_ttl",
     "check_write",
 )
+
+_YEAR_2000_MS: Final = 946_684_800_000
+"""An earlier expiry is a mistake that would delete the key, such as the zero time of Go, or `new Date(seconds)`."""
 
 
 class Condition(msgspec.Struct, frozen=True, gc=False):
@@ -47,9 +51,11 @@ ABSENT: Final = Condition(exists=False)
 class Write(msgspec.Struct, frozen=True, gc=False):
     """A put, or a delete if `value` is None.
 
-    `ttl_s` is in whole seconds. With a `condition`, the write is a transaction of one operation, and may have an
-    `idempotency_key`: see `TransactionRequest`. `traceparent` and `requester` are the trace and the client of the
-    write. They default to those of the current task, so only a task that serves several requests must set them.
+    A put may have either `ttl_s`, in whole seconds, or `expires_at_ms`, in milliseconds since 1970.
+
+    With a `condition`, the write is a transaction of one operation, and may have an `idempotency_key`: see
+    `TransactionRequest`. `traceparent` and `requester` are the trace and the client of the write. They default to those
+    of the current task, so only a task that serves several requests must set them.
     """
 
     key: str
@@ -60,6 +66,18 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     idempotency_key: bytes = b""
     traceparent: str = ""
     requester: Requester | None = None
+    expires_at_ms: int | None = None
+
+    def build_entry(self, version: Version, now_ms: int) -> Entry:
+        """Return the entry that this write gives its key at `now_ms`, in milliseconds since 1970."""
+        expires_at_ms = None
+        if self.ttl_s is not None:
+            expires_at_ms = now_ms + 1000 * self.ttl_s
+        elif self.expires_at_ms is not None:
+            # Retention counts from the expiry, so an entry must not seem to have expired long before it was written.
+            expires_at_ms = max(self.expires_at_ms, now_ms)
+
+        return Entry(version, self.value, self.media_type, expires_at_ms)
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
@@ -80,12 +98,21 @@ EarlyResultCallback = Callable[[int, WriteResult | KvcoreError], None]
 """Called with the position and the result of a finished write, while other writes of the same call need more time."""
 
 
-def check_write(write: Write, validator: EntryValidator) -> None:
+def check_write(write: Write, validator: EntryValidator, clock: HybridClock) -> None:
     """Raise `RequestError` if a write can never succeed."""
     validator.check_key(write.key)
     if write.value is not None:
         validator.check_value(write.value)
-    check_ttl(write.ttl_s)
+
+    if write.expires_at_ms is not None:
+        if write.ttl_s is not None:
+            raise RequestError("a put can have either ttl or expires_at")
+        if write.expires_at_ms < _YEAR_2000_MS:
+            raise RequestError("expires_at is before the year 2000: leave it out if the key should not expire")
+        check_expiry(write.expires_at_ms, clock.now_ms())
+    elif write.ttl_s is not None:
+        check_ttl(write.ttl_s)
+
     if write.idempotency_key and write.condition is None:
         raise RequestError("Idempotency-Key needs a condition: other writes are safe to repeat without it")
 

@@ -105,17 +105,19 @@ class WritePath:
     ) -> list[WriteResult | KvcoreError]:
         """Return a result or an error for each write, none of which has a condition. See `KeyValueService.write`."""
         pending_writes = list(map(_PendingWrite, writes, itertools.count()))
+        started_ms = self._clock.now_ms()
         for pending in pending_writes:
             write = pending.write
             try:
-                check_write(write, self._validator)
+                check_write(write, self._validator, self._clock)
                 if self._checks is not None:
-                    proposed = ProposedWrite(write.key, write.value, write.media_type, write.ttl_s, caller)
+                    entry = write.build_entry(ZERO, started_ms)
+                    proposed = ProposedWrite.from_entry(write.key, entry, caller, started_ms)
                     pending.result = self._checks.find_refusal(proposed)
             except RequestError as error:
                 pending.result = error
         loop = asyncio.get_running_loop()
-        deadline_at, started_ms = loop.time() + self._deadline_s, self._clock.now_ms()
+        deadline_at = loop.time() + self._deadline_s
         delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         remaining = _without_result(pending_writes)
         while remaining and loop.time() < deadline_at:
@@ -226,8 +228,7 @@ class WritePath:
             except ClockSkewError as error:
                 pending.result = error
                 continue
-            expires_at_ms = None if write.ttl_s is None else started_ms + 1000 * write.ttl_s
-            entry = Entry(version, write.value, write.media_type, expires_at_ms)
+            entry = write.build_entry(version, started_ms)
             trace = write.traceparent or traceparent
             mutations.append(Mutation(write.key, entry, trace, lease_id=leases.id_of(write.key)))
         if len(mutations) < len(writes):

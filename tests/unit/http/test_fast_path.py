@@ -164,6 +164,7 @@ UNUSUAL_QUERIES = [
     "ack=accepted",
     "ack=no",
     "ttl=60",
+    "expires_at=2099-01-31T12:00:00.250Z",
     "ttl=0",
     "ttl=9&ack=stored",
     "wait=1",

@@ -84,7 +84,7 @@ class GroupKey(msgspec.Struct, frozen=True, gc=False):
         method: The HTTP method.
         form: The target up to the key, such as `/kv/` or `/raw?key=`.
         ack: The parameter `ack` of a write.
-        ttl_s: The parameter `ttl` of a raw `PUT`.
+        put_query: The parameters of a raw `PUT`, if it has any besides the key.
         may_wait: The requests name a version, in `min_version` or in a condition, and may have to wait for it. Other
             requests must not wait with them.
         from_store: The requests are reads with `Cache-Control: no-cache`.
@@ -97,7 +97,7 @@ class GroupKey(msgspec.Struct, frozen=True, gc=False):
     method: bytes
     form: bytes
     ack: Ack | None
-    ttl_s: int | None
+    put_query: RawPutQuery | None
     may_wait: bool
     from_store: bool
     content_type: bytes
@@ -185,7 +185,7 @@ class RequestMatcher:
         if b"content-length" in headers and not self._is_small_body(method, headers[b"content-length"]):
             return None
         form, raw_key, query = match.groups(b"")
-        ack = ttl_s = read_headers = None
+        ack = put_query = read_headers = None
         min_version, wait_s, write_headers = ZERO, 0.0, _PLAIN_WRITE
         may_wait = from_store = False
         try:
@@ -203,14 +203,14 @@ class RequestMatcher:
                 min_version, wait_s = _parse_read_query(query)
                 may_wait = min_version != ZERO
             elif query:
-                ack, ttl_s = _parse_write_query(method, form, query)
+                ack, put_query = _parse_write_query(method, form, query)
         except KvcoreError:
             return None
         group_key = GroupKey(
             method,
             form,
             ack,
-            ttl_s,
+            put_query,
             may_wait,
             from_store,
             headers.get(b"content-type", b""),
@@ -249,11 +249,11 @@ class RequestMatcher:
 
 
 @lru_cache(maxsize=256)
-def _parse_write_query(method: bytes, form: bytes, query: bytes) -> tuple[Ack | None, int | None]:
-    """Return the `ack` of a write, and its `ttl` in seconds."""
+def _parse_write_query(method: bytes, form: bytes, query: bytes) -> tuple[Ack | None, RawPutQuery | None]:
+    """Return the `ack` of a write, and all parameters if the write is a raw `PUT`."""
     if method == b"PUT" and form != b"/kv":
         parsed = parse_query(query, RawPutQuery)
-        return parsed.ack, parsed.ttl
+        return parsed.ack, parsed
     return parse_query(query, DeleteQuery if method == b"DELETE" else WriteQuery).ack, None
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvcore.backends.authenticator import Grant
 from kvcore.errors import KvcoreError
 from kvcore.http.requests import parse_put
@@ -16,8 +18,11 @@ from kvcore.http.writes import (
     check_raw_write_head,
 )
 from kvcore.node.service import Write, WriteResult
+from kvcore.wire.kv import RawPutQuery
 
 __all__ = ("serve_writes",)
+
+_NO_PARAMETERS: Final = RawPutQuery()
 
 
 async def serve_writes(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> None:
@@ -58,8 +63,8 @@ def _build_writes(group: RequestGroup, requests: list[FastRequest], grant: Grant
                 writes.append(build_delete(key, grant, headers, trace, requester))
             else:
                 media_type = check_raw_write_head(key, group.key.content_type.strip(), grant)
-                ttl_s = group.key.ttl_s
-                writes.append(build_raw_write(request.body, key, media_type, ttl_s, headers, trace, requester))
+                query = group.key.put_query or _NO_PARAMETERS
+                writes.append(build_raw_write(request.body, key, media_type, query, headers, trace, requester))
         except Exception as error:  # noqa: BLE001 - even a bug that one body triggers must not fail the other requests
             group.fail(request, error)
     return writes
