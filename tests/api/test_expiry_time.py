@@ -54,7 +54,7 @@ def test_the_client_sends_the_time(embedded: Endpoint, key: str) -> None:
     with Client(embedded.url) as client:
         client.put(key, 1, expires_at=expires_at, if_absent=True, idempotency_key="exact")
         client.batch([Put(f"{key}/2", 1, expires_at=expires_at)])
-        assert [item.expires_at for item in client.list_keys(key)] == [expires_at, expires_at]
+        assert [item.expires_at for item in client.keys(key)] == [expires_at, expires_at]
 
         with pytest.raises(IdempotencyKeyReusedError):
             client.put(key, 1, expires_at=expires_at.replace(year=2098), if_absent=True, idempotency_key="exact")
