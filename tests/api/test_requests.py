@@ -29,7 +29,7 @@ def node(embedded: Endpoint) -> Endpoint:
         ("DELETE /kv?a=b&key=k", "'a'"),
         ("GET /admin/plugins?a=b", "'a'"),
         ("GET /kv", "key"),
-        ("GET /kv?key=k&wait=1&ttl=1&ack=stored&b=1&c=1&%zz&%zz", "'b'"),
+        ("GET /kv?key=k&wait=1&ttl=1&ack=stored&b=1&c=1&d=1&%zz&%zz", "'b'"),
     ],
 )
 def test_a_wrong_parameter_is_named(client: httpx.Client, line: str, parameter: str) -> None:
