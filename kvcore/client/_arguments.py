@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import re
 from collections import UserString
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from numbers import Integral, Real
 from typing import Any, Final, overload
@@ -19,6 +18,7 @@ from kvcore.errors import InvalidKeyError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import embed_value
+from kvcore.wire.records import encode_model, get_fields, is_model_class
 
 __all__ = (
     "build_embedded_value",
@@ -103,10 +103,10 @@ def to_int(name: str, argument: Any) -> int:
 
 
 @overload
-def to_whole_seconds(name: str, argument: float) -> int: ...
+def to_whole_seconds(name: str, argument: float | timedelta) -> int: ...
 @overload
-def to_whole_seconds(name: str, argument: float | None) -> int | None: ...
-def to_whole_seconds(name: str, argument: float | None) -> int | None:
+def to_whole_seconds(name: str, argument: float | timedelta | None) -> int | None: ...
+def to_whole_seconds(name: str, argument: float | timedelta | None) -> int | None:
     """Return a duration, rounded up to the whole seconds that a node takes.
 
     Raises:
@@ -114,6 +114,8 @@ def to_whole_seconds(name: str, argument: float | None) -> int | None:
     """
     if argument is None or type(argument) is int:
         return argument
+    if isinstance(argument, timedelta):
+        argument = argument.total_seconds()
     if math.isinf(seconds := to_float(name, argument)):
         raise RequestError(f"{name} must be finite")
     return math.ceil(seconds)
@@ -159,8 +161,8 @@ def encode_body(value: Any, media_type: str | None) -> tuple[bytes, str]:
 def _check_json(value: Any, *, is_typed: bool) -> None:
     """Raise an error if a value would come back from JSON as something else.
 
-    msgspec writes NaN as null, a set as a list, dates and bytes as text, and the dict key 1 as "1". Inside a dataclass
-    or a Struct (`is_typed`) only NaN is refused, because the types of the fields restore the other values.
+    msgspec writes NaN as null, a set as a list, dates and bytes as text, and the dict key 1 as "1". Inside a record
+    (`is_typed`) only NaN is refused, because the types of the fields restore the other values.
     """
     if type(value) in _ALWAYS_JSON_TYPES or (type(value) is float and math.isfinite(value)):
         return
@@ -170,12 +172,8 @@ def _check_json(value: Any, *, is_typed: bool) -> None:
         members: Any = value.values()
     elif isinstance(value, (list, tuple)) or (is_typed and isinstance(value, (set, frozenset))):
         members = value
-    elif isinstance(value, msgspec.Struct):
-        members, is_typed = msgspec.structs.astuple(value), True
-    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-        members, is_typed = [getattr(value, field.name, None) for field in dataclasses.fields(value)], True
-    elif hasattr(type(value), "__attrs_attrs__"):
-        members, is_typed = [getattr(value, field.name, None) for field in value.__attrs_attrs__], True
+    elif (fields := get_fields(value)) is not None:
+        members, is_typed = fields.values(), True
     else:
         _check_scalar(value, is_typed=is_typed)
         return
@@ -194,6 +192,8 @@ def _check_scalar(value: Any, *, is_typed: bool) -> None:
 
 
 def _to_builtin(value: Any) -> object:
+    if is_model_class(type(value)):
+        return encode_model(value)
     if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, (str, UserString)):

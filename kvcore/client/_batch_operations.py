@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -74,7 +74,7 @@ class Put(msgspec.Struct, frozen=True):
     key: str
     value: Any
     media_type: str | None = None
-    ttl_s: float | None = None
+    ttl_s: float | timedelta | None = None
     if_match: str | None = None
     if_absent: bool = False
     idempotency_key: str | None = None
@@ -100,7 +100,7 @@ class Increment(msgspec.Struct, frozen=True):
 
     key: str
     by: int = 1
-    ttl_s: float | None = None
+    ttl_s: float | timedelta | None = None
     if_match: str | None = None
     if_absent: bool = False
     idempotency_key: str | None = None
@@ -111,7 +111,7 @@ class Merge(msgspec.Struct, frozen=True):
 
     key: str
     patch: Any
-    ttl_s: float | None = None
+    ttl_s: float | timedelta | None = None
     if_match: str | None = None
     if_absent: bool = False
     idempotency_key: str | None = None
@@ -121,7 +121,7 @@ class Expire(msgspec.Struct, frozen=True):
     """Set or remove the expiry of a key, as `Client.expire` does."""
 
     key: str
-    ttl_s: float | None
+    ttl_s: float | timedelta | None
     if_match: str | None = None
     idempotency_key: str | None = None
 

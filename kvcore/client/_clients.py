@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial, wraps
 from ssl import SSLContext
 from threading import Semaphore
@@ -137,7 +138,7 @@ class _BaseClient(Generic[Pool]):
         """Run steps in the background, until they end or the client is closed."""
         raise NotImplementedError
 
-    def _build_lock_state(self, name: str, ttl_s: float, timeout_s: float | None) -> LockState:
+    def _build_lock_state(self, name: str, ttl_s: float | timedelta, timeout_s: float | None) -> LockState:
         return LockState(
             name,
             ttl_s,
@@ -334,7 +335,7 @@ class Client(_BaseClient[Connections]):
         while True:
             yield self._run_steps(self._read_page(watch))
 
-    def lock(self, name: str, *, ttl_s: float = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> Lock:
+    def lock(self, name: str, *, ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> Lock:
         """Return a lock on the key `name`, for one `with` block.
 
         The block waits for the lock, renews it, and releases it.
@@ -484,7 +485,9 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         while True:
             yield await self._run_steps(self._read_page(watch))
 
-    def lock(self, name: str, *, ttl_s: float = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> AsyncLock:
+    def lock(
+        self, name: str, *, ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None
+    ) -> AsyncLock:
         """Return a lock for one `async with` block. See `Client.lock`."""
         return AsyncLock(self._build_lock_state(name, ttl_s, timeout_s), self._run_steps)
 

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from threading import Semaphore
 from typing import Final, cast
 from uuid import uuid4
@@ -48,7 +49,7 @@ class LockState:
     def __init__(
         self,
         name: str,
-        ttl_s: float,
+        ttl_s: float | timedelta,
         timeout_s: float | None,
         *,
         retrier: Retrier,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import UserString
 from collections.abc import Callable, Iterable, Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final, TypeVar, overload
 
 from msgspec.structs import replace
@@ -192,7 +192,7 @@ class Operations:
         value: Any,
         *,
         media_type: str | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
         expires_at: datetime | None = None,
         ack: Ack | None = None,
         if_match: str | None = None,
@@ -201,7 +201,7 @@ class Operations:
     ) -> Steps[Written]:
         """Write a value. Bytes are stored unchanged, with `media_type`. Everything else is stored as JSON.
 
-        This includes dataclasses and msgspec Structs. `Value.json` reads them back by type.
+        This includes dataclasses, Pydantic models and msgspec Structs. `Value.json` reads them back by type.
 
         `ttl_s`: the key expires after this number of seconds, rounded up to whole ones. `expires_at`: the key expires
         at this time instead, which needs a time zone. `ack`: return as soon as a durable queue has the write
@@ -238,7 +238,7 @@ class Operations:
         key: str,
         by: int = 1,
         *,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
         if_match: str | None = None,
         if_absent: bool = False,
         idempotency_key: str | bool = True,
@@ -260,7 +260,7 @@ class Operations:
         key: str,
         patch: Any,
         *,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
         if_match: str | None = None,
         if_absent: bool = False,
         idempotency_key: str | bool = True,
@@ -278,7 +278,12 @@ class Operations:
         return self._patch(Merge(to_key(key), patch, ttl_s, if_match, if_absent), idempotency_key)
 
     def expire(
-        self, key: str, ttl_s: float | None, *, if_match: str | None = None, idempotency_key: str | bool = True
+        self,
+        key: str,
+        ttl_s: float | timedelta | None,
+        *,
+        if_match: str | None = None,
+        idempotency_key: str | bool = True,
     ) -> Steps[Value]:
         """Set the expiry of a key to `ttl_s` seconds from now, or remove it with None.
 
@@ -309,7 +314,7 @@ class Operations:
         values: Mapping[str, Any],
         *,
         media_type: str | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
         ack: Ack | None = None,
     ) -> Steps[dict[str, Written]]:
         """Write any number of values, in a few requests. The parameters are those of `put`.

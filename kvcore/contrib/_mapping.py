@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable
+from datetime import timedelta
 from hashlib import sha256
 from typing import Final
 from urllib.parse import quote
@@ -38,6 +39,7 @@ def map_prefixes(prefixes: Collection[str], to_keys: Callable[[str], Iterable[st
     return tuple(key for prefix in prefixes for key in to_keys(prefix))
 
 
-def to_ttl_s(seconds: float) -> int:
+def to_ttl_s(duration: float | timedelta) -> int:
     """Round a duration up to whole seconds, at most 100 years. Return 0 if it is not positive."""
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     return math.ceil(min(max(seconds, 0), _MAX_TTL_S))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from functools import cache
 from typing import Any, Final
 
@@ -42,8 +43,8 @@ class KvcoreCache(BaseCache):
     """A Django cache in the keys that begin with `django/<KEY_PREFIX>/`.
 
     `LOCATION` is the URL of a node or a load balancer. `OPTIONS` can have the `token`, `retries`, `ssl_context`,
-    `cache_prefixes` and `cache_max_bytes` of a `Client`. The prefixes are those of Django's keys. Timeouts are in
-    seconds, and are rounded up to whole ones. All methods can raise the errors of `Client`.
+    `cache_prefixes` and `cache_max_bytes` of a `Client`. The prefixes are those of Django's keys. Timeouts are
+    seconds or a `timedelta`, and are rounded up to whole seconds. All methods can raise the errors of `Client`.
 
     Values are pickled. Anyone who can write these keys can run code in the application.
 
@@ -54,6 +55,8 @@ class KvcoreCache(BaseCache):
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
         super().__init__(params)
+        if isinstance(params.get("TIMEOUT"), timedelta):  # Django has silently replaced it with 300 seconds
+            self.default_timeout = to_ttl_s(params["TIMEOUT"])
         options = {name: value for name, value in params.get("OPTIONS", {}).items() if name not in _IGNORED_OPTIONS}
         if not location or not isinstance(location, str):
             raise ImproperlyConfigured("set the LOCATION of the cache to one URL, such as http://127.0.0.1:8000")
@@ -71,7 +74,7 @@ class KvcoreCache(BaseCache):
         """Return the hits, misses and size of the near cache in this process."""
         return self._client.near_cache_stats()
 
-    def get_backend_timeout(self, timeout: float | None = DEFAULT_TIMEOUT) -> int | None:
+    def get_backend_timeout(self, timeout: float | timedelta | None = DEFAULT_TIMEOUT) -> int | None:
         """Return a timeout in whole seconds: 0 if the key expires at once, or None if it never does."""
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout
@@ -95,7 +98,9 @@ class KvcoreCache(BaseCache):
         """Return True if a key exists."""
         return self._client.get(self._build_key(key, version)) is not None
 
-    def set(self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+    def set(
+        self, key: Any, value: Any, timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
         """Write a value. If that fails, delete the key, so that no old value stays, and raise the error.
 
         Raises:
@@ -110,7 +115,7 @@ class KvcoreCache(BaseCache):
             self._client.put(full_key, data, media_type=media_type, ttl_s=ttl_s)
 
     def set_many(
-        self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
+        self, data: Mapping[Any, Any], timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         """Write values, and delete the keys whose write fails.
 
@@ -135,7 +140,9 @@ class KvcoreCache(BaseCache):
         self.delete_many(errors, version)
         return list(errors)
 
-    def add(self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    def add(
+        self, key: Any, value: Any, timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
         """Write a value if the key does not exist, atomically. Return False if it exists.
 
         Raises:
@@ -151,7 +158,7 @@ class KvcoreCache(BaseCache):
             return False
         return True
 
-    def touch(self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    def touch(self, key: Any, timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Give a key a new timeout. Return False if the key does not exist."""
         ttl_s = self.get_backend_timeout(timeout)
         if ttl_s == 0:
@@ -212,7 +219,7 @@ class KvcoreCache(BaseCache):
     async def aset_many(
         self,
         data: Mapping[Any, Any],
-        timeout: float | None = DEFAULT_TIMEOUT,  # noqa: ASYNC109 - Django's name for the time to live
+        timeout: float | timedelta | None = DEFAULT_TIMEOUT,  # noqa: ASYNC109 - Django's name for the time to live
         version: int | None = None,
     ) -> list[Any]:
         """See `set_many`."""

@@ -79,7 +79,7 @@ class KvcoreStore(NamespacedStore):
         Raises:
             ValueTooLargeError: the value exceeds `limits.max_value_bytes`.
         """
-        ttl_s = _to_ttl_s(expires_in) if expires_in else None
+        ttl_s = to_ttl_s(expires_in) if expires_in else None
         if ttl_s == 0:
             await self.delete(key)
             return
@@ -100,7 +100,7 @@ class KvcoreStore(NamespacedStore):
         if renew_for and value.expires_at is not None:
             # A later write, renewal or delete decides the expiry.
             with suppress(ConditionFailedError, ValueGoneError):
-                await self._renew(full_key, value.version, _to_ttl_s(renew_for))
+                await self._renew(full_key, value.version, to_ttl_s(renew_for))
         return value.data
 
     async def delete(self, key: str) -> None:
@@ -143,7 +143,3 @@ class KvcoreStore(NamespacedStore):
             await self._get_client().delete(full_key, if_match=version)
         else:
             await self._get_client().expire(full_key, ttl_s, if_match=version)
-
-
-def _to_ttl_s(duration: float | timedelta) -> int:
-    return to_ttl_s(duration.total_seconds() if isinstance(duration, timedelta) else duration)

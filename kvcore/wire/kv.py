@@ -12,7 +12,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
-from kvcore.wire.decoding import json_decoder
+from kvcore.wire.records import decode_value
 
 __all__ = (
     "ETAG_PATTERN",
@@ -134,12 +134,12 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
     @overload
     def json(self, type: Any = ...) -> Any: ...
     def json(self, type: Any = Any) -> Any:  # noqa: A002 - as in msgspec
-        """Return the value, decoded from JSON. `type` is any that msgspec supports, such as a dataclass or `list[int]`.
+        """Return the value, decoded from JSON. `type` can be a dataclass, a Pydantic model, `list[int]` and so on.
 
         Raises:
             msgspec.DecodeError: the value is not JSON, or does not match `type`.
         """
-        return json_decoder(type).decode(self.data)
+        return decode_value(self.data, type)
 
 
 class EmbeddedValue(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,0 +1,145 @@
+"""The classes of applications in JSON values.
+
+A *record* is an instance of a dataclass, an attrs class, a msgspec Struct or a Pydantic model. msgspec handles the
+first three, and passes models to the functions here. Nothing here imports Pydantic: an application that has a model
+has already done so.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache, lru_cache, partial
+from typing import Any, Final, NewType
+
+import msgspec
+
+from kvcore.wire.decoding import json_decoder
+
+__all__ = ("decode_value", "encode_model", "get_fields", "is_model_class")
+
+_MASKED_SECRET: Final = '"**********"'  # noqa: S105 - what Pydantic writes instead of a secret
+_SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None)))
+
+
+def is_model_class(type_: object) -> bool:
+    """Return True for a subclass of the `BaseModel` of Pydantic 2."""
+    return isinstance(type_, type) and hasattr(type_, "__pydantic_root_model__")
+
+
+def get_fields(value: Any) -> dict[str, Any] | None:
+    """Return the fields of a record by name, or None for any other value."""
+    class_ = type(value)
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.asdict(value)
+    if dataclasses.is_dataclass(class_):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    if hasattr(class_, "__attrs_attrs__"):
+        return {field.name: getattr(value, field.name, None) for field in value.__attrs_attrs__}
+    if is_model_class(class_):
+        return {name: vars(value).get(name) for name in class_.model_fields} | (value.model_extra or {})
+    return None
+
+
+# --- encoding ---------------------------------------------------------------------------------------------------------
+
+
+def encode_model(model: Any) -> msgspec.Raw:
+    """Return JSON from which `decode_value` restores a Pydantic model.
+
+    Raises:
+        ValueError: the model cannot be written, or would lose a secret.
+    """
+    classes = set(_list_classes(model))
+    by_alias = all(_reads_own_aliases(class_) for class_ in classes if is_model_class(class_))
+    text = model.model_dump_json(by_alias=by_alias, round_trip=True)
+
+    has_secret = any(hasattr(class_, "get_secret_value") for class_ in classes)
+    if has_secret and _MASKED_SECRET in text:
+        name = type(model).__name__
+        raise ValueError(f"Pydantic writes a secret in {name} as asterisks: exclude the field, or give it a serializer")
+    return msgspec.Raw(text.encode())
+
+
+def _list_classes(value: object) -> Iterator[Any]:
+    """Yield the classes of a value and of everything in it, except for the scalars of JSON."""
+    if type(value) in _SCALAR_TYPES:
+        return
+    yield type(value)
+
+    members = get_fields(value) or value
+    if isinstance(members, Mapping | list | tuple | set | frozenset | deque):
+        for member in members.values() if isinstance(members, Mapping) else members:
+            yield from _list_classes(member)
+
+
+def _reads_own_aliases(model_class: Any) -> bool:
+    """Return False if a field has a `serialization_alias` under which the model would not find the field again."""
+    for name, field in model_class.model_fields.items():
+        accepted_aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+        if field.serialization_alias not in (None, name, *accepted_aliases):
+            return False
+    return True
+
+
+# --- decoding ---------------------------------------------------------------------------------------------------------
+
+
+def decode_value(data: bytes, type_: Any) -> Any:
+    """Return JSON as a type, which can have Pydantic models at any depth.
+
+    Raises:
+        msgspec.DecodeError: the data is not JSON, or does not match the type.
+        TypeError: the type is not supported.
+    """
+    try:
+        decode = _build_cached_decoder(type_)
+    except TypeError:  # an annotation can make a type unhashable
+        decode = None
+    return (decode or _build_decoder(type_))(data)
+
+
+def _build_decoder(type_: Any) -> Callable[[bytes], Any]:
+    if is_model_class(type_):
+        return partial(_validate, type_.model_validate_json)
+
+    try:
+        return json_decoder(type_, dec_hook=_decode_nested_model).decode
+    except TypeError as error:
+        # To msgspec a model is a "custom type", which it refuses in a union such as `Cat | Dog`. Pydantic then decodes
+        # the whole value. It must expect bytes outside of models in base64, as msgspec has written them. The `NewType`
+        # is needed because Pydantic refuses such a setting for a bare dataclass.
+        pydantic = sys.modules.get("pydantic")
+        if "custom type" in str(error) and pydantic and hasattr(pydantic, "TypeAdapter"):
+            with suppress(pydantic.PydanticUserError):
+                adapter = pydantic.TypeAdapter(NewType("Value", type_), config={"val_json_bytes": "base64"})
+                return partial(_validate, adapter.validate_json)
+        raise
+
+
+_build_cached_decoder: Final = lru_cache(maxsize=512)(_build_decoder)
+
+
+def _decode_nested_model(type_: Any, document: object) -> object:
+    if not is_model_class(type_):
+        return document  # msgspec reports the mismatch
+    # A strict model accepts a date as text only from JSON, not from a dict.
+    return type_.model_validate_json(msgspec.json.encode(document), **_get_validation_options())
+
+
+def _validate(validate_json: Callable[..., Any], data: bytes) -> Any:
+    try:
+        return validate_json(data, **_get_validation_options())
+    except ValueError as error:
+        raise msgspec.ValidationError(str(error)) from error
+
+
+@cache
+def _get_validation_options() -> dict[str, bool]:
+    """Accept each field under its alias and under its name, which is possible since Pydantic 2.11."""
+    parameters = inspect.signature(sys.modules["pydantic"].BaseModel.model_validate_json).parameters
+    return {"by_alias": True, "by_name": True} if "by_name" in parameters else {}
