@@ -10,12 +10,19 @@ from typing import Annotated
 
 from fastapi import Body, Cookie, Depends, FastAPI, HTTPException, Request, Response
 from fastapi.responses import JSONResponse
+from pydantic import BaseModel
 
 from kvcore.client import AsyncClient
 from kvcore.errors import UnavailableError
 
 SESSION_TTL_S = 24 * 3600
 LOGINS_PER_MINUTE = 5
+
+
+class Session(BaseModel):
+    """What the shop knows about a visitor who has logged in."""
+
+    user: str
 
 
 @asynccontextmanager
@@ -51,10 +58,10 @@ def build_session_key(session_id: str) -> str:
 
 async def get_user(kvcore: Kvcore, session_id: SessionId = "") -> str:
     """Return the name of the user who is logged in, or respond with 401."""
-    session = await kvcore.get(build_session_key(session_id))
+    session = await kvcore.get_json(build_session_key(session_id), type=Session)
     if session is None:
         raise HTTPException(401, "Log in first.")
-    return str(session.json()["user"])
+    return session.user
 
 
 async def limit_logins(request: Request, kvcore: Kvcore) -> None:
@@ -66,17 +73,11 @@ async def limit_logins(request: Request, kvcore: Kvcore) -> None:
         raise HTTPException(429, "Too many attempts.", headers={"Retry-After": str(max(1, wait_s))})
 
 
-async def is_enabled(kvcore: AsyncClient, flag: str) -> bool:
-    """Return True if a flag is on. The near cache usually has the answer, even if the flag does not exist."""
-    value = await kvcore.get(f"shop/flags/{flag}")
-    return value is not None and value.json() is True
-
-
 @app.post("/login", status_code=204, dependencies=[Depends(limit_logins)])
 async def log_in(user: Annotated[str, Body(embed=True, max_length=100)], response: Response, kvcore: Kvcore) -> None:
     """Start a session. A real application checks a password first."""
     session_id = secrets.token_urlsafe()
-    await kvcore.put(build_session_key(session_id), {"user": user}, ttl_s=SESSION_TTL_S)
+    await kvcore.put(build_session_key(session_id), Session(user=user), ttl_s=SESSION_TTL_S)
     response.set_cookie("session", session_id, max_age=SESSION_TTL_S, httponly=True, secure=True)
 
 
@@ -90,4 +91,11 @@ async def log_out(response: Response, kvcore: Kvcore, session_id: SessionId = ""
 @app.get("/offer")
 async def get_offer(user: Annotated[str, Depends(get_user)], kvcore: Kvcore) -> dict[str, str | int]:
     """Return the user's price, which the flag `sale` lowers."""
-    return {"user": user, "price": 80 if await is_enabled(kvcore, "sale") else 100}
+    is_sale = await kvcore.get_json("shop/flags/sale", type=bool, default=False)  # usually from the near cache
+    return {"user": user, "price": 80 if is_sale else 100}
+
+
+@app.post("/basket/{item}")
+async def add_to_basket(item: str, user: Annotated[str, Depends(get_user)], kvcore: Kvcore) -> list[str]:
+    """Add an item, and return the basket. If two browser tabs do this at once, both items arrive."""
+    return await kvcore.update(f"shop/baskets/{user}", lambda items: [*items, item], type=list[str], default=[])

@@ -38,6 +38,13 @@ def test_a_session_lasts_until_the_logout(browser: TestClient) -> None:
     assert browser.get("/offer", headers={"cookie": f"session={cookie}"}).status_code == 401
 
 
+def test_a_basket_collects_items(browser: TestClient) -> None:
+    """It starts empty."""
+    browser.post("/login", json={"user": "ada"})
+    browser.post("/basket/tea")
+    assert browser.post("/basket/milk").json() == ["tea", "milk"]
+
+
 def test_the_sixth_login_in_a_minute_is_refused(browser: TestClient) -> None:
     """The response says how long to wait."""
     responses = [browser.post("/login", json={"user": "ada"}) for _ in range(6)]

@@ -6,8 +6,7 @@
 
     with Client("http://127.0.0.1:8000") as client:
         client.put("greeting", "hello", ttl_s=60)
-        value = client.get("greeting")
-        print(value.json() if value else "gone")
+        print(client.get_json("greeting", default="gone"))
 
 Errors are those of `kvcore.errors`.
 """
@@ -29,6 +28,7 @@ from kvcore.client._batch_operations import (
 )
 from kvcore.client._clients import AsyncClient, Client
 from kvcore.client._locks import AsyncLock, Lock
+from kvcore.client._memoize import Memoized
 from kvcore.client._near_cache import NearCacheStats
 from kvcore.client._retry import Retries
 from kvcore.client._tls import TlsContext
@@ -78,6 +78,7 @@ __all__ = (
     "Limits",
     "ListedKey",
     "Lock",
+    "Memoized",
     "Merge",
     "NearCacheStats",
     "NodeCacheStats",

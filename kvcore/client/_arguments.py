@@ -25,6 +25,7 @@ __all__ = (
     "build_headers",
     "build_query",
     "encode_body",
+    "encode_value",
     "percent_encode",
     "to_expiry",
     "to_float",
@@ -151,9 +152,14 @@ def encode_body(value: Any, media_type: str | None) -> tuple[bytes, str]:
         return bytes(value), to_optional_str("media_type", media_type) or "application/octet-stream"
     if media_type is not None:
         raise RequestError(f"a value with a media type must be bytes, not {type(value).__name__}")
+    return encode_value(value, is_typed=False), JSON
+
+
+def encode_value(value: Any, *, is_typed: bool) -> bytes:
+    """Return a value as JSON, or raise RequestError. `is_typed`: the reader has a type that restores dates and sets."""
     try:
-        _check_json(value, is_typed=False)
-        return _encode_json(value), JSON
+        _check_json(value, is_typed=is_typed)
+        return _encode_json(value)
     except (TypeError, ValueError, OverflowError, msgspec.MsgspecError, RecursionError) as error:
         raise RequestError(f"the value cannot be written as JSON: {error}") from None
 

@@ -13,8 +13,9 @@ from functools import partial, wraps
 from ssl import SSLContext
 from threading import Semaphore
 from types import TracebackType
-from typing import Any, ClassVar, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar, cast
+from typing import Any, ClassVar, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvcore.client._admin import Admin, AdminOperations, AsyncAdmin
@@ -23,12 +24,14 @@ from kvcore.client._connections import AsyncConnections, Connections
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._lock_state import LockState
 from kvcore.client._locks import AsyncLock, Lock
+from kvcore.client._memoize import AsyncMemoizeDecorator, Memo, MemoizeDecorator, Memoizer
 from kvcore.client._near_cache import NearCache, NearCacheStats
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
 from kvcore.client._responses import ReceivedResponse, raise_for_status
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retrier, Retries, Steps, Wait, async_method, sync_method
 from kvcore.client._tracker import Tracker
+from kvcore.client._update import Updater, decode_or_default
 from kvcore.client._watch import OnRetry, Watch
 from kvcore.errors import KvcoreError, RequestError, SettingsError
 from kvcore.system.secret import Secret
@@ -38,6 +41,7 @@ from kvcore.wire.keys import ListedKey
 __all__ = ("AsyncClient", "Client")
 
 T = TypeVar("T")
+Default = TypeVar("Default")
 P = ParamSpec("P")
 Pool = TypeVar("Pool", Connections, AsyncConnections)
 
@@ -85,6 +89,8 @@ class _BaseClient(Generic[Pool]):
         self._near_cache = self._build_near_cache(cache_prefixes, cache_max_bytes, clock)
         self._tracker = Tracker(self._near_cache)
         self._operations = Operations(self._retrier, self._tracker)
+        self._updater = Updater(self._retrier, self._retries, clock)
+        self._memoizer = Memoizer(self._retrier, self._retries, clock)
         self._connections: Pool = self._connections_class(self._endpoint, max_connections, transport)
         self._is_session = False
         self._sleep = sleep
@@ -228,7 +234,7 @@ class Client(_BaseClient[Connections]):
     The client uses `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables, and raises `SettingsError` if a
     variable is invalid.
 
-    Every method except a watch retries requests as `retries` says. After that, it raises one of these errors:
+    Unless a method says otherwise, it retries requests as `retries` says. After that, it raises one of these errors:
 
     * `UnavailableError`: the node did not respond, or cannot do this now. If `outcome` is "not-applied", nothing was
       changed. If it is "unknown", the write may have happened, or may still happen. You can safely call the method
@@ -270,6 +276,116 @@ class Client(_BaseClient[Connections]):
     metrics = sync_method(Operations.metrics)
     whoami = sync_method(Operations.whoami)
     cache_stats = sync_method(Operations.cache_stats)
+
+    @overload
+    def get_json(self, key: str, *, type: type[T], from_store: bool = ...) -> T | None: ...
+    @overload
+    def get_json(self, key: str, *, type: type[T], default: T, from_store: bool = ...) -> T: ...
+    @overload
+    def get_json(self, key: str, *, type: type[T], default: Default, from_store: bool = ...) -> T | Default: ...
+    @overload
+    def get_json(self, key: str, *, type: Any = ..., default: Any = ..., from_store: bool = ...) -> Any: ...
+    def get_json(self, key: str, *, type: Any = Any, default: Any = None, from_store: bool = False) -> Any:  # noqa: A002 - as in msgspec
+        """Return the value of a key, decoded from JSON, or `default` if the key does not exist.
+
+        `type`: the type to check and return, such as `bool`, `list[int]`, a dataclass or a Pydantic model. If `default`
+        is an instance of a dataclass or a model, you can leave out `type`.
+        `from_store`: read from the store, not from a cache.
+
+        Raises:
+            msgspec.DecodeError: the value is not JSON, or does not match `type`.
+        """
+        # Only a call without options takes the fast path of the near cache.
+        value = self.get(key, from_store=True) if from_store else self.get(key)
+        return decode_or_default(key, value, type, default)
+
+    @overload
+    def update(
+        self,
+        key: str,
+        function: Callable[[T], T],
+        *,
+        type: type[T],
+        default: T = ...,
+        ttl_s: float | timedelta | None = ...,
+    ) -> T: ...
+    @overload
+    def update(
+        self, key: str, function: Callable[[T], T], *, default: T, ttl_s: float | timedelta | None = ...
+    ) -> T: ...
+    @overload
+    def update(
+        self,
+        key: str,
+        function: Callable[[Any], T],
+        *,
+        type: Any = ...,
+        default: Any = ...,
+        ttl_s: float | timedelta | None = ...,
+    ) -> T: ...
+    def update(
+        self,
+        key: str,
+        function: Callable[[Any], Any],
+        *,
+        type: Any = Any,  # noqa: A002 - as in msgspec
+        default: Any = UNSET,
+        ttl_s: float | timedelta | None = None,
+    ) -> Any:
+        """Replace a JSON value with `function(value)`, and return the new value. The expiry and media type stay.
+
+        No concurrent update is lost, and none is applied twice. The exception is a write with `ack="accepted"` that the
+        cache loses while it is still queued: that write later replaces the update, so write such keys with
+        `ack="stored"`, as this method does.
+
+        If the key changes meanwhile, `function` runs again, so it should have no side effects. Conflicts and outages
+        are retried for `Retries.deadline_s`, however many tries that takes.
+
+        `type`: as in `get_json`. Members of the stored value that the type lacks are dropped.
+        `default`: if the key does not exist, `function` gets a copy of this value.
+        `ttl_s`: applies only if this creates the key.
+
+        Raises:
+            KeyNotFoundError: the key does not exist, and there is no `default`.
+            ConditionFailedError: others kept changing the key until the deadline. Nothing was changed.
+            UnavailableError: an outage has outlasted the deadline. Call again only if `outcome` is "not-applied".
+            msgspec.DecodeError: the stored value is not JSON, or does not match `type`.
+        """
+        steps = self._updater.run(self._tracker, key, function, type_=type, default=default, ttl_s=ttl_s)
+        return self._run_steps(steps)
+
+    def memoize(
+        self,
+        *,
+        ttl_s: float | timedelta,
+        key: Callable[..., object] | None = None,
+        name: str | None = None,
+        prefix: str = "memoize/",
+    ) -> MemoizeDecorator:
+        """Return a decorator that caches the results of a function for `ttl_s` seconds, for all processes.
+
+        Results are stored as JSON, and read back as the return type in the function's annotation. A result that would
+        come back changed is returned without being cached, and a warning is logged. Exceptions are not cached.
+        Concurrent callers in a process share one run of the function. `Memoized` has the methods that invalidate.
+
+        If kvcore fails or is silent for a second, the function just runs, and calls bypass kvcore for 1 to 10 seconds.
+        The near cache is not used. A run that takes longer than both `ttl_s` and 10 minutes is not cached.
+
+        `key`: a function that gets the same arguments, and returns the values that decide the result. By default, all
+        arguments count, with their types. The order in a dict or a set does not count.
+        `name`: identifies the function. The default is its module and name, and for a nested function also its source
+        and the values that it has captured when it is decorated. A lambda needs a name.
+        `prefix`: the keys are `<prefix><name>/<digest of the arguments>`.
+
+        Raises:
+            TypeError: on a call, if an argument is not data, such as a connection. Pass `key`.
+        """
+
+        def decorate(function: Any) -> Any:
+            memo = Memo(self._memoizer, function, ttl_s=ttl_s, key=key, name=name, prefix=prefix)
+            return memo.wrap(self._run_steps)
+
+        return decorate
 
     def keys(
         self,
@@ -434,6 +550,73 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     metrics = async_method(Operations.metrics)
     whoami = async_method(Operations.whoami)
     cache_stats = async_method(Operations.cache_stats)
+
+    @overload
+    async def get_json(self, key: str, *, type: type[T], from_store: bool = ...) -> T | None: ...
+    @overload
+    async def get_json(self, key: str, *, type: type[T], default: T, from_store: bool = ...) -> T: ...
+    @overload
+    async def get_json(self, key: str, *, type: type[T], default: Default, from_store: bool = ...) -> T | Default: ...
+    @overload
+    async def get_json(self, key: str, *, type: Any = ..., default: Any = ..., from_store: bool = ...) -> Any: ...
+    async def get_json(self, key: str, *, type: Any = Any, default: Any = None, from_store: bool = False) -> Any:  # noqa: A002 - as in msgspec
+        """Return the decoded value of a key, or `default`. See `Client.get_json`."""
+        # Only a call without options takes the fast path of the near cache.
+        value = await self.get(key, from_store=True) if from_store else await self.get(key)
+        return decode_or_default(key, value, type, default)
+
+    @overload
+    async def update(
+        self,
+        key: str,
+        function: Callable[[T], T],
+        *,
+        type: type[T],
+        default: T = ...,
+        ttl_s: float | timedelta | None = ...,
+    ) -> T: ...
+    @overload
+    async def update(
+        self, key: str, function: Callable[[T], T], *, default: T, ttl_s: float | timedelta | None = ...
+    ) -> T: ...
+    @overload
+    async def update(
+        self,
+        key: str,
+        function: Callable[[Any], T],
+        *,
+        type: Any = ...,
+        default: Any = ...,
+        ttl_s: float | timedelta | None = ...,
+    ) -> T: ...
+    async def update(
+        self,
+        key: str,
+        function: Callable[[Any], Any],
+        *,
+        type: Any = Any,  # noqa: A002 - as in msgspec
+        default: Any = UNSET,
+        ttl_s: float | timedelta | None = None,
+    ) -> Any:
+        """Replace a JSON value with `function(value)`. The function must not be async. See `Client.update`."""
+        steps = self._updater.run(self._tracker, key, function, type_=type, default=default, ttl_s=ttl_s)
+        return await self._run_steps(steps)
+
+    def memoize(
+        self,
+        *,
+        ttl_s: float | timedelta,
+        key: Callable[..., object] | None = None,
+        name: str | None = None,
+        prefix: str = "memoize/",
+    ) -> AsyncMemoizeDecorator:
+        """Return a decorator that caches the results of an async function. See `Client.memoize`."""
+
+        def decorate(function: Any) -> Any:
+            memo = Memo(self._memoizer, function, ttl_s=ttl_s, key=key, name=name, prefix=prefix)
+            return memo.wrap_async(self._run_steps)
+
+        return decorate
 
     async def keys(
         self,

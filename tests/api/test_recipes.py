@@ -172,6 +172,15 @@ def test_an_email_has_one_user(embedded: NodeProcess) -> None:
         assert read_values(client, "emails/") == {read_values(client, "users/")[winner]["email"]: winner}
 
 
+def test_the_latest_items_are_kept(embedded: NodeProcess) -> None:
+    """The newest of ten comes first."""
+    recipe = load_recipe("Keep the latest items")
+    with Client(embedded.url) as client:
+        for product in range(11):
+            recipe["record_view"](client, "ada", product)
+        assert recipe["get_views"](client, "ada") == list(range(10, 0, -1))
+
+
 def test_a_rate_is_limited_for_one_window(embedded: NodeProcess) -> None:
     """Refused calls do not extend it."""
     is_allowed = load_recipe("Limit a rate")["is_allowed"]

@@ -4,18 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Sequence
+import multiprocessing
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from deploy.servers import ServerProcess, Service
+from deploy.servers.process import wait_until
+from deploy.servers.redis import redis_command
+from kvcore.client import Client
 from kvcore.testing.waiting import eventually
 from tests.support.connection import Connection, NoResponseError, Response
 from tests.support.topology import Topology
 
 JSON = {"Content-Type": "application/json"}
 RETRY_DELAY_S = 0.05
+PROCESSES = 16
+UPDATES = 100
 
 
 @pytest.mark.slow
@@ -29,6 +37,64 @@ async def test_while_an_embedded_node_is_killed(tmp_path: Path) -> None:
     """Stored increments and idempotency records survive the process."""
     with Service({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as service:
         await count_while_killing(service.urls, service.nodes * 3, clients=200)
+
+
+@pytest.mark.slow
+def test_update_while_the_node_restarts(tmp_path: Path) -> None:
+    """With the default settings of the client, no call fails."""
+    with Service({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as service:
+
+        def restart() -> None:
+            service.nodes[0].kill()
+            service.nodes[0].start()
+
+        update_during_faults(service.urls[0], [restart])
+
+
+@pytest.mark.slow
+def test_update_while_redis_is_flushed(fault_topology: Topology) -> None:
+    """An update does not depend on the cache."""
+    redis = fault_topology.redis
+
+    def flush() -> None:
+        assert redis_command(redis.current_master().port, "FLUSHALL", password=redis.password) == "OK"
+
+    update_during_faults(fault_topology.proxy.url, [flush] * 10)
+
+
+def update_during_faults(url: str, faults: Sequence[Callable[[], None]]) -> None:
+    """Spread the faults over the first half of the updates, and check that each number was returned once."""
+    total = PROCESSES * UPDATES
+    with Client(url) as client, ProcessPoolExecutor(PROCESSES, multiprocessing.get_context("spawn")) as pool:
+        expires_at = client.increment("updated", 0, ttl_s=3600).expires_at
+        futures = [pool.submit(update_repeatedly, url) for _ in range(PROCESSES)]
+
+        def wait_for_count(count: int) -> None:
+            wait_until(lambda: client.get_json("updated") >= count, timeout_s=90, what=f"{count} updates")
+
+        for number, fault in enumerate(faults, start=1):
+            wait_for_count(total // 2 * number // len(faults))
+            assert not all(future.done() for future in futures)
+            fault()
+
+        counts, durations_s = zip(*(call for future in futures for call in future.result()), strict=True)
+        final = client.get("updated")
+
+    print(f"the slowest update took {max(durations_s):.1f} s")
+    assert sorted(counts) == list(range(1, total + 1))
+    assert final is not None
+    assert (final.json(), final.expires_at) == (total, expires_at)
+
+
+def update_repeatedly(url: str) -> list[tuple[int, float]]:
+    """Return the result and the duration of each update."""
+    calls = []
+    with Client(url) as client:
+        for _ in range(UPDATES):
+            started_at = time.monotonic()
+            count = client.update("updated", lambda count: count + 1, type=int)
+            calls.append((count, time.monotonic() - started_at))
+    return calls
 
 
 async def count_while_killing(urls: list[str], processes: Sequence[ServerProcess], *, clients: int) -> None:

@@ -1,0 +1,444 @@
+"""The decorator of `Client.memoize`.
+
+Suppose that a call reads a price from a database, another process changes the price and invalidates the key, and the
+call then saves its result. The old price would stay for the whole TTL. To prevent this, a call first writes an empty
+value, the *lease*, and saves its result only if the key still has the version of the lease. An invalidation deletes the
+lease. Processes that compute at the same time share one lease, and the first result stays.
+
+Within a process, the callers of one key share a *flight*: its leader runs the function, and the others wait.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import operator
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import ContextVar
+from datetime import timedelta
+from functools import cached_property, lru_cache, update_wrapper
+from types import SimpleNamespace
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, get_type_hints, overload
+from urllib.parse import quote
+
+import msgspec
+from msgspec.structs import replace
+
+from kvcore.client._arguments import encode_value, to_str, to_whole_seconds
+from kvcore.client._memo_keys import describe, digest, get_captured_variables, get_full_name
+from kvcore.client._operations import Operations
+from kvcore.client._per_process import PerProcess
+from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait
+from kvcore.client._tracker import Tracker
+from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
+from kvcore.model import JSON, MAX_TTL_S
+from kvcore.wire.kv import Value
+from kvcore.wire.records import decode_value
+
+__all__ = ("AsyncMemoizeDecorator", "Memo", "MemoizeDecorator", "Memoized", "Memoizer")
+
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+T = TypeVar("T")
+Instance = TypeVar("Instance")
+Result_co = TypeVar("Result_co", covariant=True)
+Done_co = TypeVar("Done_co", covariant=True)
+
+_TIMEOUT_S: Final = 1.0
+_MIN_BYPASS_S: Final = 1.0
+_BYPASS_FACTOR: Final = 10
+"""After a failed request, calls bypass kvcore for this many times as long as the request has taken."""
+_MIN_LEASE_TTL_S: Final = 600
+_MISSING: Final = object()
+
+_logger: Final = logging.getLogger("kvcore.client")
+_own_flights: Final[ContextVar[frozenset[object]]] = ContextVar("kvcore_flights", default=frozenset())
+"""The flights that this thread or task leads. A function that calls itself again must not wait for its own flight."""
+
+
+# --- types ------------------------------------------------------------------------------------------------------------
+
+
+class Memoized(Protocol[P, Result_co, Done_co]):
+    """A function with `@client.memoize`. For an async function, await `invalidate` and `invalidate_all` too.
+
+    Unlike a call of the function, both methods raise `UnavailableError` if kvcore is down.
+    """
+
+    __name__: str
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result_co: ...
+
+    def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> Done_co:
+        """Delete the result for these arguments. For a method, pass the object first: `Shop.price.invalidate(shop)`."""
+        ...
+
+    def invalidate_all(self) -> Done_co:
+        """Delete all results of the function."""
+        ...
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    @overload
+    def __get__(self: Callable[Concatenate[Instance, Q], T], instance: Instance, owner: type, /) -> Callable[Q, T]: ...
+    @overload
+    def __get__(self, instance: object, owner: type, /) -> Self: ...
+
+
+class MemoizeDecorator(Protocol):
+    """What `Client.memoize` returns."""
+
+    def __call__(self, function: Callable[P, T], /) -> Memoized[P, T, None]: ...
+
+
+class AsyncMemoizeDecorator(Protocol):
+    """What `AsyncClient.memoize` returns."""
+
+    def __call__(
+        self, function: Callable[P, Awaitable[T]], /
+    ) -> Memoized[P, Coroutine[Any, Any, T], Coroutine[Any, Any, None]]: ...
+
+
+# --- a client ---------------------------------------------------------------------------------------------------------
+
+
+class _Breaker:
+    """Skips requests for a while after kvcore has failed, so that an outage does not delay every call."""
+
+    def __init__(self, action: str, clock: Callable[[], float]) -> None:
+        self._action = action
+        self._clock = clock
+        self._retry_at: float | None = None
+
+    def run(self, steps: Steps[T]) -> Steps[T]:
+        started_at = self._clock()
+        if (retry_at := self._retry_at) is not None:
+            if started_at < retry_at:
+                raise UnavailableError("kvcore has failed a moment ago")
+            self._retry_at = started_at + _TIMEOUT_S  # only this caller finds out whether kvcore is back
+
+        try:
+            result = yield from steps
+        except UnavailableError as error:
+            was_working = self._retry_at is None
+            lost_s = min(self._clock() - started_at, _TIMEOUT_S)
+            self._retry_at = self._clock() + max(lost_s * _BYPASS_FACTOR, _MIN_BYPASS_S)
+            if was_working:
+                _logger.warning("Memoized functions cannot %s results until kvcore is back: %s", self._action, error)
+            raise
+        self._retry_at = None
+        return result
+
+
+class Memoizer:
+    """What the memoized functions of a client share."""
+
+    def __init__(self, retrier: Retrier, retries: Retries, clock: Callable[[], float]) -> None:
+        timeout_s = min(retries.try_timeout_s, retries.deadline_s, _TIMEOUT_S)
+        once = replace(retries, tries=1, try_timeout_s=timeout_s, deadline_s=2 * timeout_s)
+        # These bypass the near cache, because its reads retry for a long time.
+        self.quick_operations = Operations(retrier.with_retries(once), Tracker())
+        self.operations = Operations(retrier, Tracker())
+        # While only the store is down, cached results can still be read.
+        self.reads = _Breaker("read", clock)
+        self.writes = _Breaker("save", clock)
+        self.flights: PerProcess[dict[str, Future[_Outcome | None]]] = PerProcess(dict)
+        self._get_captured_objects: Callable[[str], list[object]] = lru_cache(maxsize=256)(lambda _: [])
+
+    def choose_name(self, function: Callable[..., object]) -> str:
+        """Return a name that no other function has, or raise TypeError.
+
+        The closures from `make_converter("EUR")` and `make_converter("USD")` have the same name, so the name gets a
+        digest of their variables. If they differ only in an object such as a connection, the second one is refused.
+        """
+        if getattr(function, "__name__", "<lambda>") == "<lambda>":
+            raise TypeError("this function has no name: pass a unique `name` to memoize")
+
+        contents, objects = {}, []
+        for variable, value in get_captured_variables(function).items():
+            try:
+                contents[variable] = digest(value)
+            except (TypeError, RecursionError):
+                contents[variable] = get_full_name(value if inspect.isfunction(value) else type(value))
+                objects.append(value)
+
+        if "<locals>" in function.__qualname__:  # two branches of a function can define the same name
+            with suppress(OSError, TypeError):
+                contents["<source>"] = inspect.getsource(function)
+        name = get_full_name(function) + (f"-{digest(contents)}" if contents else "")
+
+        if objects:
+            earlier_objects = self._get_captured_objects(name)
+            if not all(map(operator.is_, earlier_objects, objects)):
+                raise TypeError(f"another function is memoized as {function.__qualname__}: pass a unique `name`")
+            earlier_objects[:] = objects
+        return name
+
+
+# --- a function -------------------------------------------------------------------------------------------------------
+
+
+class Memo:
+    """A memoized function. The arguments are those of `Client.memoize`."""
+
+    def __init__(
+        self,
+        memoizer: Memoizer,
+        function: Callable[..., Any],
+        *,
+        ttl_s: float | timedelta,
+        key: Callable[..., object] | None,
+        name: str | None,
+        prefix: str,
+    ) -> None:
+        if not callable(function) or isinstance(function, staticmethod):
+            raise TypeError("memoize needs a function: put it below @classmethod, @staticmethod or @property")
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("a generator cannot be memoized: return a list instead")
+        if key is not None and not callable(key):
+            raise TypeError("key must be a function of the same arguments, such as `lambda self, user_id: user_id`")
+        self.ttl_s = to_whole_seconds("ttl_s", ttl_s)
+        if not 1 <= (self.ttl_s or 0) <= MAX_TTL_S:
+            raise RequestError("ttl_s must be between 1 second and 100 years")
+
+        self._memoizer = memoizer
+        self._function = function
+        self._signature = inspect.signature(function)
+        self._select_arguments = key
+        self._name = memoizer.choose_name(function) if name is None else to_str("name", name)
+        self._prefix = f"{to_str('prefix', prefix)}{quote(self._name, safe=':')}/"
+        self._has_warned = False
+
+    # The wrappers are real functions, because FastAPI, Pydantic and pickle treat other callable objects differently.
+
+    def wrap(self, run_steps: Callable[[Steps[Any]], Any]) -> Any:
+        """Return the `Memoized` of a `Client`."""
+        if inspect.iscoroutinefunction(self._function):
+            raise TypeError("memoize an async function with an AsyncClient, because a Client blocks the event loop")
+
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            with _MemoCall(self._memoizer, self, self._build_key(args, kwargs)) as call:
+                result = run_steps(call.find())
+                if result is _MISSING:
+                    result = run_steps(call.save(self._function(*args, **kwargs)))
+                return result
+
+        return self._add_methods(wrapper, run_steps)
+
+    def wrap_async(self, run_steps: Callable[[Steps[Any]], Awaitable[Any]]) -> Any:
+        """Return the `Memoized` of an `AsyncClient`."""
+        if not inspect.iscoroutinefunction(inspect.unwrap(self._function, stop=inspect.iscoroutinefunction)):
+            raise TypeError("an AsyncClient memoizes only async functions: use a Client for this function")
+
+        async def wrapper(*args: Any, **kwargs: Any) -> Any:
+            with _MemoCall(self._memoizer, self, self._build_key(args, kwargs)) as call:
+                result = await run_steps(call.find())
+                if result is _MISSING:
+                    result = await run_steps(call.save(await self._function(*args, **kwargs)))
+                return result
+
+        return self._add_methods(wrapper, run_steps)
+
+    def _add_methods(self, wrapper: Any, run_steps: Callable[[Steps[Any]], Any]) -> Any:
+        update_wrapper(wrapper, self._function)
+        wrapper.invalidate = lambda *args, **kwargs: run_steps(self._invalidate(self._build_key(args, kwargs)))
+        wrapper.invalidate_all = lambda: run_steps(self._invalidate_all())
+        return wrapper
+
+    def _invalidate(self, key: str) -> Steps[None]:
+        yield from self._memoizer.operations.delete(key, ack="stored")
+        self._memoizer.flights.get().pop(key, None)
+
+    def _invalidate_all(self) -> Steps[None]:
+        yield from self._memoizer.operations.delete_prefix(self._prefix, undo=False, ack="stored")
+
+        flights = self._memoizer.flights.get()
+        for key in list(flights):
+            if key.startswith(self._prefix):
+                flights.pop(key, None)
+
+    def _build_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        try:
+            bound = self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"{self._name}({', '.join(self._signature.parameters)}): {error}") from None
+        bound.apply_defaults()
+
+        select = self._select_arguments
+        arguments = bound.arguments if select is None else select(*bound.args, **bound.kwargs)
+        try:
+            return self._prefix + digest(arguments)
+        except (TypeError, RecursionError) as error:
+            example = f"key=lambda {', '.join(self._signature.parameters)}: ..."
+            raise TypeError(
+                f"{self._name}: {error}. Pass `{example}` to memoize, and return the values that decide the result"
+            ) from None
+
+    @cached_property  # at the first call, because the annotation may name a class that is defined later
+    def _result_type(self) -> Any:
+        annotation = self._signature.return_annotation
+        if annotation is inspect.Signature.empty:
+            return Any
+
+        # The types of the parameters are left out, because they may be imported only for the type checker.
+        holder = SimpleNamespace(__annotations__={"return": annotation})
+        global_names = getattr(inspect.unwrap(self._function), "__globals__", {})
+        try:
+            hints = get_type_hints(holder, global_names, get_captured_variables(self._function), include_extras=True)
+        except (NameError, AttributeError, TypeError):
+            return Any
+        return hints["return"]
+
+    def decode(self, data: bytes) -> Any:
+        """Return a result, or `_MISSING` for a lease or a result that no longer matches the return type."""
+        try:
+            return decode_value(data, self._result_type)
+        except Exception:  # noqa: BLE001 - the validators of an application can raise anything
+            return _MISSING
+
+    def encode(self, result: object) -> tuple[bytes | None, Any]:
+        """Return the JSON of a result, and the result as a hit returns it. The JSON is None if a hit would differ."""
+        try:
+            data = encode_value(result, is_typed=True)
+            decoded = decode_value(data, self._result_type)
+            # Only an annotation may change a type, as `-> float` does with 0.
+            is_same = describe(decoded) == describe(result) if self._result_type is Any else bool(decoded == result)
+        except Exception as error:  # noqa: BLE001 - a cache must not fail a call that has succeeded
+            self.warn(error)
+            return None, result
+
+        if not is_same:
+            self.warn(f"this {type(result).__name__} would come back changed from JSON; annotate the exact return type")
+            return None, result
+        return data, decoded
+
+    def warn(self, reason: object) -> None:
+        """Log once why a result is not cached. The breakers log outages."""
+        if not self._has_warned and not isinstance(reason, UnavailableError):
+            self._has_warned = True
+            _logger.warning("A result of %s is not cached: %s", self._name, reason)
+
+
+# --- a call -----------------------------------------------------------------------------------------------------------
+
+
+class _Outcome(msgspec.Struct, frozen=True):
+    """How a flight has ended. `data` is empty if the result cannot be cached. A cancelled flight has no outcome."""
+
+    data: bytes = b""
+    error: Exception | None = None
+    may_be_invalidated: bool = False
+
+
+class _MemoCall:
+    """One call of a memoized function. Leaving the context ends the flight that the call leads."""
+
+    def __init__(self, memoizer: Memoizer, memo: Memo, key: str) -> None:
+        self._memoizer = memoizer
+        self._operations = memoizer.quick_operations
+        self._memo = memo
+        self._key = key
+        self._flight: Future[_Outcome | None] | None = None
+        self._outcome: _Outcome | None = None
+        self._lease_version: str | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
+        if self._flight is None:
+            return
+        flights = self._memoizer.flights.get()
+        if flights.get(self._key) is self._flight:
+            flights.pop(self._key, None)
+
+        _own_flights.set(_own_flights.get() - {self._flight})
+        self._flight.set_result(_Outcome(error=error) if isinstance(error, Exception) else self._outcome)
+
+    def find(self) -> Steps[Any]:
+        """Return the result from kvcore or from another caller. Return `_MISSING` if the function must run."""
+        try:
+            value = yield from self._memoizer.reads.run(self._operations.get(self._key))
+        except KvcoreError as error:
+            self._memo.warn(error)
+            return (yield from self._lead_or_wait())
+
+        result = _MISSING if value is None else self._memo.decode(value.data)
+        if result is _MISSING:
+            result = yield from self._lead_or_wait()
+        if self._flight is None:
+            return result
+
+        try:
+            value = yield from self._memoizer.writes.run(self._take_lease())
+        except KvcoreError as error:
+            self._memo.warn(error)
+            return _MISSING
+
+        result = _MISSING if value is None else self._memo.decode(value.data)
+        if value is not None and result is not _MISSING:  # another caller has saved a result since the first read
+            self._outcome = _Outcome(value.data)
+        return result
+
+    def _lead_or_wait(self) -> Steps[Any]:
+        """Start a flight and return `_MISSING`, or return the result of another caller's flight."""
+        own_flight: Future[_Outcome | None] = Future()
+        own_flight.set_running_or_notify_cancel()  # so that no waiter can cancel it
+
+        flight_is_older = True
+        while (flight := self._memoizer.flights.get().setdefault(self._key, own_flight)) is not own_flight:
+            if flight in _own_flights.get():
+                return _MISSING
+            while not flight.done():
+                yield Wait(flight, MAX_ATTEMPT_S)
+
+            # If the flight began before this call, another process may have invalidated the key in between.
+            outcome = flight.result()
+            if outcome is None or (outcome.may_be_invalidated and flight_is_older):
+                flight_is_older = False
+                continue
+            if outcome.error is not None:
+                raise outcome.error
+            return self._memo.decode(outcome.data)  # each caller gets its own copy
+
+        self._flight = own_flight
+        _own_flights.set(_own_flights.get() | {own_flight})
+        return _MISSING
+
+    def _take_lease(self) -> Steps[Value | None]:
+        """Write a lease. If the key exists, use its version as the lease, and return its value."""
+        ttl_s = max(self._memo.ttl_s, _MIN_LEASE_TTL_S)
+        with suppress(ConditionFailedError):
+            lease = yield from self._operations.put(self._key, b"", ttl_s=ttl_s, if_absent=True, idempotency_key=False)
+            self._lease_version = lease.version
+            return None
+
+        value = yield from self._operations.get(self._key, from_store=True)
+        self._lease_version = None if value is None else value.version
+        return value
+
+    def save(self, result: object) -> Steps[Any]:
+        """Cache the result of the function if that is possible, and return the result."""
+        data, result = self._memo.encode(result)
+
+        has_lost_lease = False
+        if data is not None and self._lease_version is not None:
+            write = self._operations.put(
+                self._key,
+                data,
+                media_type=JSON,
+                ttl_s=self._memo.ttl_s,
+                if_match=self._lease_version,
+                idempotency_key=False,
+            )
+            try:
+                yield from self._memoizer.writes.run(write)
+            except ConditionFailedError:
+                has_lost_lease = True
+            except KvcoreError as error:
+                self._memo.warn(error)
+
+        self._outcome = _Outcome(data or b"", may_be_invalidated=has_lost_lease)
+        return result

@@ -1,0 +1,197 @@
+"""Reading a value as a type, and changing it with a function, without I/O.
+
+A *round* of an update reads the key, calls the function, and writes the result with a condition. Only a failed
+condition starts another round. If a response is lost, the client repeats the same write with the same idempotency key,
+and the store replies with the result of the first attempt. A new round at that point could apply the function twice.
+"""
+
+from __future__ import annotations
+
+import inspect
+import random
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager
+from copy import deepcopy
+from datetime import timedelta
+from typing import Any, Final, cast
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from kvcore.client._arguments import encode_value, to_key, to_whole_seconds
+from kvcore.client._batch_operations import Get
+from kvcore.client._operations import Operations
+from kvcore.client._per_process import PerProcess
+from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait
+from kvcore.client._tracker import Tracker
+from kvcore.errors import ConditionFailedError, KeyNotFoundError, RequestError
+from kvcore.model import JSON
+from kvcore.wire.kv import Value
+from kvcore.wire.records import decode_value, get_fields
+
+__all__ = ("Updater", "decode_or_default")
+
+_MIN_ROUND_S: Final = 0.002
+_MAX_PAUSE_ROUNDS: Final = 16
+"""The longest pause, in durations of a round. With longer pauses, a caller that has lost often would rarely try."""
+_PLAIN_TYPES: Final = frozenset((type(None), bool, int, float, str, list, dict))
+
+
+def decode_or_default(key: str, value: Value | None, type_: Any, default: Any) -> Any:
+    """Return the result of `Client.get_json`."""
+    if value is None:
+        return default
+
+    try:
+        return decode_value(value.data, _choose_type(type_, default))
+    except msgspec.ValidationError as error:
+        raise msgspec.ValidationError(f"the value of {key!r} does not match the type: {error}") from error.__cause__
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        raise msgspec.DecodeError(f"the value of {key!r} is {value.media_type}, not JSON: read it with `get`") from None
+
+
+def _choose_type(type_: Any, default: object) -> Any:
+    """With `default=Cart()` and no type, the caller expects a `Cart` from an existing key too, not a dict."""
+    if type_ is Any and type(default) not in _PLAIN_TYPES and get_fields(default) is not None:
+        return type(default)
+    return type_
+
+
+class Updater:
+    """Runs the updates of a client and of its sessions."""
+
+    def __init__(self, retrier: Retrier, retries: Retries, clock: Callable[[], float]) -> None:
+        # A caller cannot safely repeat an update whose outcome is unknown. So requests are retried until their
+        # deadline, which outlasts the restart of a node. The default of four tries would end within a second.
+        self._retrier = retrier.with_retries(replace(retries, tries=sys.maxsize))
+        self._retries = retries
+        self._clock = clock
+        self._last_turns: PerProcess[dict[str, Future[None]]] = PerProcess(dict)
+
+    def run(
+        self,
+        tracker: Tracker,
+        key: str,
+        function: Callable[[Any], Any],
+        *,
+        type_: Any,
+        default: Any,
+        ttl_s: float | timedelta | None,
+    ) -> Steps[Any]:
+        """Return the new value. See `Client.update`."""
+        if not callable(function) or inspect.iscoroutinefunction(function):
+            raise TypeError("update needs a function that returns the new value, and is not async")
+        key = to_key(key)
+        update = _Update(key, function, _choose_type(type_, default), default, to_whole_seconds("ttl_s", ttl_s))
+        operations = Operations(self._retrier, tracker)
+
+        # This deadline never cuts a request short, because the outcome of a write would then be unknown.
+        deadline_at = self._clock() + self._retries.deadline_s
+        conflicts = 0
+        with ExitStack() as stack:
+            while True:
+                started_at = self._clock()
+                result = yield from update.run_round(operations)
+                if not isinstance(result, ConditionFailedError):
+                    return result
+
+                conflicts += 1
+                remaining_s = min(deadline_at - self._clock(), MAX_ATTEMPT_S)
+                previous_turn = stack.enter_context(self._take_turn(key)) if conflicts == 1 else None
+                if remaining_s <= 0:
+                    raise result.with_message(
+                        f"{key!r} was not updated, because others kept changing it for {self._retries.deadline_s:g} s:"
+                        " try again, or use increment, merge or a lock"
+                    )
+
+                if previous_turn is not None:
+                    yield Wait(previous_turn, remaining_s)
+                else:
+                    yield min(self._choose_pause_s(conflicts, self._clock() - started_at), remaining_s)
+
+    def _choose_pause_s(self, conflicts: int, round_s: float) -> float:
+        """Return a random pause. It grows with the duration of a round, so a busy node gets fewer attempts."""
+        longest_s = max(round_s, _MIN_ROUND_S) * min(2**conflicts, _MAX_PAUSE_ROUNDS)
+        return random.uniform(0, min(longest_s, self._retries.max_delay_s))  # noqa: S311 - not a secret
+
+    @contextmanager
+    def _take_turn(self, key: str) -> Iterator[Future[None] | None]:
+        """Line up behind the other updates of this process that have had a conflict. Yield the one to wait for.
+
+        If 1,000 tasks kept competing for a key, they could need 500,000 rounds. In a line, they need 2,000. The line
+        needs no lock, because two threads that take the same place merely compete.
+        """
+        last_turns = self._last_turns.get()
+        turn: Future[None] = Future()
+        turn.set_running_or_notify_cancel()  # so that no waiter can cancel it
+
+        previous_turn = last_turns.get(key)
+        try:
+            last_turns[key] = turn
+            yield previous_turn
+        finally:
+            turn.set_result(None)
+            if last_turns.get(key) is turn:
+                last_turns.pop(key, None)
+
+
+class _Update(msgspec.Struct, frozen=True):
+    """The arguments of one update."""
+
+    key: str
+    function: Callable[[Any], Any]
+    type_: Any
+    default: Any
+    ttl_s: int | None
+
+    def run_round(self, operations: Operations) -> Steps[Any]:
+        """Return the new value, or the `ConditionFailedError` of the write."""
+        # Only a transaction reads the state that the condition is checked against. A cache can be stale, and a read
+        # from the store misses a put that is still queued.
+        results = yield from operations.transaction([Get(self.key)])
+        current = cast("Value | None", results[0])
+        data, new_value = self._call_function(current)
+
+        if current is None:
+            write = operations.put(self.key, data, media_type=JSON, ttl_s=self.ttl_s, ack="stored", if_absent=True)
+        else:
+            write = operations.put(
+                self.key,
+                data,
+                media_type=current.media_type,
+                expires_at=current.expires_at,
+                ack="stored",
+                if_match=current.version,
+            )
+
+        try:
+            yield from write
+        except ConditionFailedError as error:
+            return error
+        return new_value
+
+    def _call_function(self, current: Value | None) -> tuple[bytes, Any]:
+        """Return the new value as JSON, and as a later read would return it."""
+        if current is not None:
+            old_value = decode_or_default(self.key, current, self.type_, None)
+        elif self.default is not UNSET:
+            old_value = deepcopy(self.default)  # the function may change its argument, and may run again
+        else:
+            raise KeyNotFoundError(f"{self.key!r} does not exist: pass `default` to create it")
+
+        new_value = self.function(old_value)
+        # `lambda items: items.append(1)` would replace the whole list with null.
+        if new_value is None and self.type_ is Any and isinstance(old_value, list | dict):
+            raise TypeError(
+                "the function must return the new value, but has returned None."
+                " To store null, pass a type that allows it, such as `type=dict | None`"
+            )
+
+        data = encode_value(new_value, is_typed=self.type_ is not Any)
+        try:
+            return data, decode_value(data, self.type_)
+        except msgspec.ValidationError as error:
+            raise RequestError(f"the function must return a new value that matches the type: {error}") from None

@@ -1,0 +1,310 @@
+"""`memoize` of the Python client. mypy checks each `assert_type`."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import os
+import subprocess
+import sys
+import threading
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import date, timedelta
+from decimal import Decimal
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any, assert_type
+
+import httpx
+import pytest
+from pydantic import BaseModel
+
+from deploy.servers.nodes import NodeProcess
+from kvcore.client import AsyncClient, Client
+from kvcore.client._retry import Wait
+from kvcore.errors import UnavailableError
+from tests.support.fake_node import FakeNode, FakeTransport, problem, value_response
+
+SCRIPT = """
+import os, sys, threading
+from kvcore.client import Client
+
+parent, started, finished = os.getpid(), threading.Event(), threading.Event()
+
+@Client(sys.argv[1]).memoize(ttl_s=60)
+def get_pid(names):
+    if os.getpid() == parent and not names:
+        started.set()
+        finished.wait()
+    return os.getpid()
+
+print(get_pid(set("abcdefgh")), flush=True)
+get_pid.invalidate(None)
+threading.Thread(target=get_pid, args=[None]).start()
+started.wait()
+if os.fork() == 0:
+    os._exit(get_pid(None) != os.getpid())
+_, status = os.wait()
+finished.set()
+assert status == 0
+"""
+
+
+class User(BaseModel):
+    """An argument and a result."""
+
+    born: date
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    """On a busy machine, a slow response of a real node must not count as an outage."""
+    if "embedded" in request.fixturenames:
+        monkeypatch.setattr("kvcore.client._memoize._TIMEOUT_S", 10)
+
+
+@pytest.fixture
+def client(embedded: NodeProcess) -> Iterator[Client]:
+    """Provide a client of the node."""
+    with Client(embedded.url) as client:
+        yield client
+
+
+@pytest.fixture
+def waiters(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
+    """Provide a semaphore that is released whenever a caller begins to wait for another."""
+    semaphore = threading.Semaphore(0)
+
+    def wait(*arguments: Any) -> Wait:
+        semaphore.release()
+        return Wait(*arguments)
+
+    monkeypatch.setattr("kvcore.client._memoize.Wait", wait)
+    return semaphore
+
+
+def test_equal_calls_share_a_result(client: Client, key: str) -> None:
+    """Types count. The way of passing an argument, and the order in a dict or a set, do not."""
+    numbers = count()
+
+    @client.memoize(ttl_s=timedelta(minutes=1), prefix=key)
+    def number(first: object, second: int = 2) -> int:
+        return next(numbers)
+
+    assert assert_type(number(1), int) == number(1, 2) == number(second=2, first=1)
+    assert number({"a": {0, 8}, 1: 2}) == number({1: 2, "a": {8, 0}})
+    different: list[object] = [1, True, 1.0, "1", b"1", Decimal(1), [1], (1,), {1}, {1: 0}, {"1": 0}, None, math.nan]
+    different += [OrderedDict(a=1, b=1), OrderedDict(b=1, a=1), User(born=date.min), User(born=date.max)]
+    assert len(set(map(number, different * 2))) == len(different)
+    assert {item.expires_at is None for item in client.keys(key)} == {False}
+
+    one, text = number(1), number("1")
+    assert_type(number.invalidate(first=1), None)
+    assert (number(1) == one, number("1") == text) == (False, True)
+    number.invalidate_all()
+    assert number("1") != text
+
+
+@pytest.mark.parametrize(
+    ("annotation", "result", "runs"),
+    [
+        (None, None, 1),
+        (Any, {"a": [False]}, 1),
+        ("OnlyForTypeCheckers", 1, 1),
+        ("list[User]", [User(born=date.min)], 1),
+        (tuple[bytes, Decimal, dict[int, date]], (b"\xff", Decimal("0.10"), {1: date.min}), 1),
+        (Any, (1, 2), 2),
+        (Any, Counter("a"), 2),
+        (Any, object(), 2),
+        (int, None, 2),
+        pytest.param(str, "x" * (1 << 20), 2, id="too large"),
+    ],
+)
+def test_a_hit_is_like_a_miss(
+    client: Client, key: str, caplog: pytest.LogCaptureFixture, *, annotation: object, result: object, runs: int
+) -> None:
+    """A result that cannot be cached exactly is returned anyway, with one warning."""
+    numbers = count()
+
+    def compute() -> object:
+        next(numbers)
+        return result
+
+    compute.__annotations__["return"] = annotation
+    memoized = client.memoize(ttl_s=60, name=key)(compute)
+    assert repr(memoized()) == repr(memoized()) == repr(result)
+    assert (next(numbers), caplog.text.count("is not cached")) == (runs, runs - 1)
+
+
+def test_a_result_of_an_earlier_return_type_is_replaced(client: Client, key: str) -> None:
+    """A new release of an application needs no invalidation for this."""
+    client.memoize(ttl_s=60, name=key)(lambda: "old")()
+    numbers = count()
+
+    @client.memoize(ttl_s=60, name=key)
+    def number() -> int:
+        return next(numbers)
+
+    assert number() == number() == 0
+
+
+def test_methods(client: Client) -> None:
+    """The object is an argument like any other, so an object with a connection needs `key`."""
+    numbers = count()
+
+    @dataclass
+    class Shop:
+        name: str
+        connection: object = None
+
+        @client.memoize(ttl_s=60)
+        def plain(self) -> str:
+            return self.name
+
+        @client.memoize(ttl_s=60, key=lambda self, item: (self.name, item))
+        def price(self, item: str = "tea") -> int:
+            return next(numbers)
+
+    assert (Shop("a").plain(), Shop("b").plain()) == ("a", "b")
+    shop = Shop("a", object())
+    with pytest.raises(TypeError, match="key=lambda self: "):
+        shop.plain()
+
+    assert assert_type(shop.price(), int) == Shop("a").price(item="tea") == 0
+    Shop.price.invalidate(shop)
+    assert shop.price() == 1
+
+
+def test_functions_with_equal_names_share_nothing(client: Client) -> None:
+    """Functions that cannot be told apart are refused."""
+
+    def make(value: object) -> Callable[[], str]:
+        @client.memoize(ttl_s=60)
+        def show() -> str:
+            return str(value)
+
+        return show
+
+    assert (make(1)(), make(2)()) == ("1", "2")
+
+    def version() -> int:
+        return 1
+
+    assert client.memoize(ttl_s=60)(version)() == 1
+
+    def version() -> int:  # type: ignore[no-redef]  # the same name on purpose
+        return 2
+
+    assert client.memoize(ttl_s=60)(version)() == 2
+
+    make(object())
+    with pytest.raises(TypeError, match="unique `name`"):
+        make(object())
+    with pytest.raises(TypeError, match="unique `name`"):
+        client.memoize(ttl_s=60)(lambda: 1)
+    with pytest.raises(TypeError, match="AsyncClient"):
+        client.memoize(ttl_s=60)(asyncio.sleep)
+
+
+def test_a_function_can_call_itself_with_the_same_arguments(client: Client) -> None:
+    """A function that retries in this way does not wait for itself."""
+    attempts = count()
+
+    @client.memoize(ttl_s=60)
+    def fetch() -> int:
+        return next(attempts) or fetch()
+
+    assert fetch() == fetch() == 1
+
+
+def test_threads_share_one_run(client: Client, waiters: threading.Semaphore) -> None:
+    """They share an exception too, which is not cached. Each thread gets its own copy of a result."""
+    runs = count()
+
+    @client.memoize(ttl_s=60)
+    def divide() -> list[float]:
+        assert all(waiters.acquire(timeout=20) for _ in range(3))
+        return [1 / next(runs)]
+
+    with ThreadPoolExecutor(4) as pool:
+        futures = [pool.submit(divide) for _ in range(4)]
+        assert {type(future.exception()) for future in futures} == {ZeroDivisionError}
+        results = list(pool.map(lambda _: divide(), range(4)))
+    assert results == [[1]] * 4
+    assert len(set(map(id, results))) == 4
+
+
+@pytest.mark.parametrize("event", ["cancel", "invalidate", "invalidate_all"])
+async def test_waiters_outlive_a_useless_run(
+    embedded: NodeProcess, client: Client, key: str, waiters: threading.Semaphore, event: str
+) -> None:
+    """The first caller is cancelled, or another client invalidates meanwhile. One more run serves all waiters."""
+    started, may_finish, runs = asyncio.Event(), asyncio.Event(), count()
+    async with AsyncClient(embedded.url) as async_client:
+
+        @async_client.memoize(ttl_s=60, name=key)
+        async def number() -> int:
+            run = next(runs)
+            started.set()
+            await may_finish.wait()
+            return run
+
+        first = asyncio.create_task(number())
+        await started.wait()
+        if event != "cancel":
+            getattr(client.memoize(ttl_s=60, name=key)(lambda: 0), event)()
+
+        impatient, *others = [asyncio.create_task(number()) for _ in range(3)]
+        for _ in range(3):
+            assert await asyncio.to_thread(waiters.acquire, timeout=20)
+        impatient.cancel()
+        if event == "cancel":
+            first.cancel()
+        may_finish.set()
+
+        assert await asyncio.gather(*others) == [1, 1]
+        assert assert_type(await number(), int) == 1
+        await number.invalidate()
+        assert await number() == 2
+        assert inspect.iscoroutinefunction(number)
+
+
+def test_a_silent_node_delays_one_call_in_ten_seconds(caplog: pytest.LogCaptureFixture) -> None:
+    """The function just runs. An invalidation must not fail silently."""
+    node, elapsed_s = FakeNode(), [0.0]
+
+    def hang(request: httpx.Request) -> httpx.Response:
+        elapsed_s.append(request.extensions["timeout"]["read"])
+        raise httpx.ReadTimeout("")
+
+    transport = partial(FakeTransport, node)
+    client = Client("http://node", transport=transport, sleep=elapsed_s.append, clock=lambda: sum(elapsed_s))
+    absolute: Any = client.memoize(ttl_s=60)(abs)
+    node.respond_with(hang)
+    assert [absolute(-number) for number in range(100)] == list(range(100))
+    assert (sum(elapsed_s), len(caplog.records)) == (1, 1)
+
+    elapsed_s.append(10)
+    node.respond_with(problem(404, "key-not-found"), problem(503, "unavailable"), value_response(b'"hit"'), hang)
+    assert (absolute(1), absolute(2)) == (1, "hit")
+    with pytest.raises(UnavailableError):
+        absolute.invalidate(1)
+
+
+@pytest.mark.slow
+def test_processes_share_results(embedded: NodeProcess, tmp_path: Path) -> None:
+    """A script shares with its import, but not with another script. A fork does not wait for its parent's run."""
+    for name in ("first", "second"):
+        (tmp_path / f"{name}.py").write_text(SCRIPT)
+
+    def run(seed: int, *arguments: str) -> bytes:
+        environment = os.environ | {"PYTHONHASHSEED": str(seed)}
+        command = [sys.executable, *arguments, embedded.url]
+        return subprocess.check_output(command, cwd=tmp_path, env=environment, timeout=60)
+
+    assert run(1, "first.py") == run(2, "-c", "import first") != run(1, "second.py")

@@ -1,0 +1,169 @@
+"""`get_json` and `update` of the Python client. mypy checks each `assert_type`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from datetime import UTC, date, datetime, timedelta
+from typing import Any, assert_type
+
+import httpx
+import msgspec
+import pytest
+from pydantic import BaseModel, Field
+
+from deploy.servers.nodes import NodeProcess
+from kvcore.client import AsyncClient, Client, Retries
+from kvcore.errors import ConditionFailedError, KeyNotFoundError, RequestError, UnavailableError
+from tests.api.calls import Endpoint
+from tests.support.intercepting_proxy import Forward, intercepting_proxy
+
+
+class Cart(BaseModel):
+    """A typed value with a rule."""
+
+    items: list[str] = Field(default=[], max_length=2)
+
+    def add_tea(self) -> Cart:
+        self.items.append("tea")
+        return self
+
+
+@pytest.fixture
+def client(node: Endpoint) -> Iterator[Client]:
+    """Provide a client of the node."""
+    with Client(node.url) as client:
+        yield client
+
+
+@pytest.mark.parametrize("value", [None, False, 0, []])
+def test_only_a_missing_key_gets_the_default(client: Client, key: str, value: object) -> None:
+    """A stored null or false is a value."""
+    assert client.get_json(key, default="default") == "default"
+    with pytest.raises(KeyNotFoundError, match="pass `default`"):
+        client.update(key, lambda old: [old])
+
+    client.put(key, value)
+    assert client.get_json(key, default="default") == value
+    assert client.update(key, lambda old: [old], default=["default"]) == [value]
+
+
+def test_values_have_their_types(client: Client, key: str) -> None:
+    """A model as the default implies the type. A result that no reader could decode is not written."""
+    assert assert_type(client.get_json(key), Any) is None
+    assert assert_type(client.get_json(key, type=Cart), Cart | None) is None
+    assert assert_type(client.get_json(key, type=list[int], default=[]), list[int]) == []
+    assert assert_type(client.get_json(key, type=int, default=None), int | None) is None
+
+    for count in (1, 2):
+        assert assert_type(client.update(key, Cart.add_tea, default=Cart()), Cart).items == ["tea"] * count
+    with pytest.raises(RequestError, match="at most 2"):
+        client.update(key, Cart.add_tea, type=Cart)
+    assert client.get_json(key, default=Cart(), from_store=True) == Cart(items=["tea", "tea"])
+    with pytest.raises(msgspec.ValidationError, match=r"test_values.*Expected `bool`"):
+        assert_type(client.get_json(key, type=bool, default=False), bool)
+
+    days = client.update(f"{key}/days", lambda days: days | {date.min}, type=set[date], default=set())
+    assert assert_type(days, set[date]) == {date.min}
+
+
+def test_mistakes_change_nothing(client: Client, key: str) -> None:
+    """A function may forget to return, or raise the error of a conflict. The value may not be JSON."""
+    client.put(key, [1])
+    with pytest.raises(TypeError, match="must return"):
+        client.update(key, lambda items: items.append(2))
+    with pytest.raises(ConditionFailedError, match=r"^(?!.*kept changing)"):
+        client.update(key, lambda _: client.put(key, 0, if_absent=True))
+    assert client.get_json(key) == [1]
+    assert client.update(key, lambda _: None, type=list | None) is None
+
+    client.put(key, b"hello", media_type="text/plain")
+    with pytest.raises(msgspec.DecodeError, match="text/plain, not JSON"):
+        client.update(key, str.upper)
+
+
+def test_the_expiry_and_the_media_type_stay(client: Client, key: str) -> None:
+    """`ttl_s` applies only to a new key."""
+    expires_at = datetime(2090, 1, 1, microsecond=123_000, tzinfo=UTC)
+    client.put(key, b"1", media_type="application/geo+json", expires_at=expires_at)
+    client.update(key, lambda count: count + 1, ttl_s=5)
+
+    value = client.get(key)
+    assert value is not None
+    assert (value.data, value.media_type, value.expires_at) == (b"2", "application/geo+json", expires_at)
+
+
+def test_each_round_starts_afresh(client: Client, key: str) -> None:
+    """Another writer creates the key during the first round, and the key expires during the second."""
+    default: list[str] = []
+    expiries = [None, datetime(2020, 1, 1, tzinfo=UTC)]
+
+    def append(items: list[str]) -> list[str]:
+        if expiries:
+            client.put(key, ["other"], expires_at=expiries.pop(0), ack="stored")
+        items.append("own")
+        return items
+
+    assert client.update(key, append, default=default, ttl_s=timedelta(hours=1)) == ["own"]
+    assert default == []
+    value = client.get(key)
+    assert value is not None
+    assert value.expires_at is not None
+    assert value.expires_at.timestamp() == pytest.approx(time.time() + 3600, abs=100)
+
+
+@pytest.mark.parametrize("other_is_first", [False, True])
+def test_lost_responses_neither_repeat_nor_drop_an_update(
+    embedded: NodeProcess, key: str, other_is_first: bool
+) -> None:
+    """More responses are lost than `Retries.tries` allows, while another client changes the key."""
+    losses = iter(range(5))
+
+    def lose(request: httpx.Request, forward: Forward) -> httpx.Response | None:
+        if request.method != "PUT" or next(losses, None) is None:
+            return forward()
+        if other_is_first:
+            other.increment(key, 10)
+        forward()
+        if not other_is_first:
+            other.increment(key, 10)
+        return None
+
+    with (
+        Client(embedded.url) as other,
+        intercepting_proxy(embedded.url, lose) as url,
+        Client(url, retries=Retries(max_delay_s=0.001)) as client,
+    ):
+        assert client.update(key, lambda count: count + 1, default=0) == (51 if other_is_first else 1)
+        assert other.get_json(key) == 51
+
+
+def test_conflicts_and_outages_end_at_the_deadline(embedded: NodeProcess, key: str) -> None:
+    """In both cases, the caller learns that nothing was changed."""
+    pauses_s: list[float] = []
+    fake_time: dict[str, Any] = {"sleep": pauses_s.append, "clock": lambda: 10.0 * len(pauses_s)}
+
+    with Client(embedded.url, **fake_time) as client, pytest.raises(ConditionFailedError, match="for 30 s"):
+        client.update(key, lambda _: client.increment(key).json(), default=0)
+    assert len(pauses_s) == 3
+
+    with Client("http://127.0.0.1:1", **fake_time) as client, pytest.raises(UnavailableError) as caught:
+        client.update(key, abs)
+    assert caught.value.outcome == "not-applied"
+
+
+async def test_tasks_take_turns(embedded: NodeProcess, key: str) -> None:
+    """The number of rounds grows only in proportion to the number of tasks. The near cache sees the result at once."""
+    rounds = []
+
+    def add_one(count: int) -> int:
+        rounds.append(count)
+        return count + 1
+
+    async with AsyncClient(embedded.url, cache_prefixes=[key]) as client:
+        assert assert_type(await client.get_json(key, type=int), int | None) is None
+        counts = await asyncio.gather(*(client.update(key, add_one, default=0) for _ in range(50)))
+        assert assert_type(await client.get_json(key, type=int, default=0), int) == 50
+    assert sorted(assert_type(counts, list[int])) == list(range(1, 51))
+    assert len(rounds) < 125
