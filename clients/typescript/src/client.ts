@@ -65,9 +65,11 @@ import type {
   Result,
   UndoCounts,
   UndoOptions,
+  UpdateOptions,
   WatchOptions,
   Written,
 } from "./types.js";
+import { update } from "./update.js";
 import type { Value } from "./value.js";
 import { buildChangesCall, watchPages } from "./watch.js";
 
@@ -122,6 +124,22 @@ export class Client {
     checkOptions(options, ...OPTIONS.delete, "ack", "signal");
     const target = `/kv${buildQuery({ key: checkText("key", key), ack: options.ack })}`;
     return this.#write({ method: "DELETE", target, parse: parseWritten }, options, isConditional(options));
+  }
+
+  /**
+   * Replace a JSON value with `change(value)`, and return the new value. The expiry and the media type stay.
+   *
+   * No concurrent update is lost, and none is applied twice. The exception is a write with `ack: "accepted"` that the
+   * cache loses while it is still queued: that write later replaces the update, so write such keys with
+   * `ack: "stored"`, as this method does.
+   *
+   * If the key changes meanwhile, `change` runs again. Conflicts and outages are retried for `retries.deadlineMs`.
+   * @throws RequestError with the type "/problems/key-not-found" if the key does not exist and there is no `default`.
+   * @throws ConditionFailedError if others kept changing the key until the deadline.
+   * @throws SyntaxError if the value is not JSON, and RangeError if it has an integer that a number would round.
+   */
+  async update<T>(key: string, change: (value: T) => T | Promise<T>, options: UpdateOptions<T> = {}): Promise<T> {
+    return update(this.#transport, key, change, options);
   }
 
   /** Add to a counter, and return its new value. A counter is a signed 64-bit integer, and starts at 0. */

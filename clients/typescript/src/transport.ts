@@ -22,6 +22,8 @@ export interface Call<T> {
 interface Slots {
   requests: Semaphore;
   lockWatches: Semaphore;
+  /** For each key, the last of the updates that have lined up. It is released when that update ends. */
+  lastUpdateTurns: Map<string, Semaphore>;
 }
 
 // Node.js opens a connection for each concurrent fetch, until it or the node has none left.
@@ -65,7 +67,11 @@ export class Transport {
    */
   getSlots(): Slots {
     if (!this.#slots && (this.#fetch || !isNodeJs())) void Promise.resolve().then(() => (this.#slots = undefined));
-    return (this.#slots ??= { requests: new Semaphore(MAX_REQUESTS), lockWatches: new Semaphore(MAX_LOCK_WATCHES) });
+    return (this.#slots ??= {
+      requests: new Semaphore(MAX_REQUESTS),
+      lockWatches: new Semaphore(MAX_LOCK_WATCHES),
+      lastUpdateTurns: new Map(),
+    });
   }
 
   /** Return the result of a call, and retry it when that is safe. */

@@ -76,6 +76,12 @@ export interface DeleteOptions extends Pick<Conditions, "ifMatch">, Idempotent {
 /** `ttlSeconds` applies only if the patch creates the key. */
 export interface PatchOptions extends Expiring, Conditions, Idempotent {}
 
+/** `ttlSeconds` applies only if the update creates the key. */
+export interface UpdateOptions<T> extends Expiring, Abortable {
+  /** If the key does not exist, the function gets a copy of this value. */
+  default?: T | undefined;
+}
+
 export interface ListOptions extends Abortable {
   /** Only this key and higher ones, also with `reverse`. */
   start?: string | undefined;

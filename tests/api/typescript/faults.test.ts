@@ -288,3 +288,40 @@ test("a watch throws at a gap", async () => {
   const proxy = await startProxy([pass, refuse(410, "cursor-expired")]);
   await expect(proxy.client.watch(newKey()).next()).rejects.toMatchObject({ type: "/problems/cursor-expired" });
 });
+
+describe("update", () => {
+  test("counts once, however many responses are lost", async () => {
+    const key = newKey();
+    const proxy = await startProxy([pass, lose, truncate, badGateway, lose, notApplied]);
+    const count: number = await proxy.client.update(key, (old) => old + 1, { default: 0, ttlSeconds: 600 });
+    const value = await client.get(key);
+    expect([count, value?.json(), value?.expiresAt]).toEqual([1, 1, expect.any(Date)]);
+  });
+
+  test("lets concurrent calls take turns, each with a copy of the default", async () => {
+    const [key, options] = [newKey(), { default: [] as number[] }];
+    const append = vi.fn(async (items: number[]) => (items.push(items.length), items));
+    await Promise.all(Array.from({ length: 50 }, () => client.update(key, append, options)));
+    expect([(await client.get(key))?.json(), options.default]).toEqual([[...Array(50).keys()], []]);
+    expect(append.mock.calls.length).toBeLessThan(125);
+  });
+
+  test("keeps the expiry and the media type, and takes null for a value", async () => {
+    const [key, kept] = [newKey(), { mediaType: "application/geo+json", expiresAt: new Date(4e12 + 123) }];
+    await client.put(key, Buffer.from("null"), kept);
+    expect(await client.update<unknown>(key, (old) => [old], { default: 1, ttlSeconds: 5 })).toEqual([null]);
+    expect(await client.get(key)).toMatchObject(kept);
+  });
+
+  test("refuses to lose data, and gives up at the deadline", async () => {
+    const key = newKey();
+    await expect(client.update(key, () => 1)).rejects.toMatchObject({ type: "/problems/key-not-found" });
+    await expect(client.update<unknown>(key, () => {}, { default: 1 })).rejects.toThrow("must return");
+    await client.put(key, { id: 2n ** 63n - 1n });
+    await expect(client.update(key, (old) => old)).rejects.toThrow(RangeError);
+
+    await client.put(key, 1);
+    const hasty = new Client(url, { retries: { deadlineMs: 2000 } });
+    await expect(hasty.update(key, () => client.put(key, 1, STORED))).rejects.toThrow("kept changing");
+  });
+});
