@@ -125,7 +125,8 @@ def connected(command: Callable[..., None]) -> Callable[..., None]:
     If the command has its own parameter with the name of such an option, that parameter replaces the option.
     """
     own = dict(inspect.signature(command, eval_str=True).parameters)
-    del own["connection"]
+    if own.pop("connection", None) is None:
+        raise TypeError(f"the command {command.__name__} has @connected, so it needs a parameter named `connection`")
     added = {name: option for name, option in _OPTIONS.items() if name not in own}
 
     @wraps(command)
