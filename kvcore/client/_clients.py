@@ -229,7 +229,7 @@ class Client(_BaseClient[Connections]):
     `headers`: more headers for every request.
     `cache_prefixes`: `get` and `get_many` keep the keys with these prefixes in a near cache, which follows the change
     feed. It serves no value more than 5 s after a newer one was stored. `cache_max_bytes`: its size; None is 64 MiB.
-    `transport`, `sleep` and `clock` (in seconds) are for kvcore's tests.
+    `transport`, `sleep` and `clock`: for kvcore's tests. They count in seconds.
 
     The client uses `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables, and raises `SettingsError` if a
     variable is invalid.

@@ -1,4 +1,4 @@
-"""Writes the pages of the documentation that are made from the code: commands, settings, problems and metrics.
+"""Writes the pages that are made from the code: commands, settings, problems, metrics and the Python client.
 
 python scripts/docs/generate.py            write them
 python scripts/docs/generate.py --check    only compare; exit 1 and name the pages that differ
@@ -27,6 +27,7 @@ from kvcore.node.metrics.types import LabelValues
 from kvcore.registry import load_plugins
 from kvcore.system.secret import Secret
 from kvcore.wire.problems import PROBLEMS
+from scripts.docs.client_reference import client_page, errors_page
 
 FOLDER: Final = Path(__file__).parents[2] / "docs/reference"
 
@@ -313,6 +314,8 @@ PAGES: Final = {
     "settings.md": settings_page,
     "problems.md": problems_page,
     "metrics.md": metrics_page,
+    "python/client.md": client_page,
+    "python/errors.md": errors_page,
 }
 
 

@@ -10,26 +10,6 @@ import griffe
 class Kvcore(griffe.Extension):
     """Griffe reads the code without running it."""
 
-    def on_attribute(self, *, attr: griffe.Attribute, **_: object) -> None:
-        """Show `get = sync_method(Operations.get)` as a method, with the signature and docstring of its operation."""
-        call = attr.value
-        if not isinstance(call, griffe.ExprCall) or "sync_method" not in call.canonical_name:
-            return
-        (argument,) = call.arguments
-        assert isinstance(argument, griffe.Expr)
-        assert attr.parent is not None
-        operation = attr.modules_collection[argument.canonical_path]
-        method = griffe.Function(
-            attr.name,
-            lineno=attr.lineno,
-            parameters=operation.parameters,
-            returns=operation.returns.slice,  # T of Steps[T]
-            docstring=operation.docstring,
-        )
-        if "async_method" in call.canonical_name:
-            method.labels.add("async")
-        attr.parent.set_member(attr.name, method)
-
     def on_class(self, *, cls: griffe.Class, **_: object) -> None:
         """Give a msgspec struct or a named tuple an `__init__`, so that its signature shows its fields."""
         if "__init__" not in cls.members and (fields := _list_fields(cls)):

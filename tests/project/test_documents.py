@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import shlex
 import subprocess
@@ -16,7 +17,7 @@ import typer
 from typer.main import get_command
 
 from deploy.nginx.__main__ import app as nginx_app
-from kvcore import hookspecs
+from kvcore import client, hookspecs
 from kvcore.backends import Capability
 from kvcore.cli._app import app as kvctl_app
 from kvcore.config import describe, resolve
@@ -61,6 +62,19 @@ def test_a_generated_page_is_up_to_date(name: str) -> None:
     """After a change to a command, a setting, a metric, a problem or the API, scripts/docs/generate.py has been run."""
     is_current = DOCUMENTS[f"docs/reference/{name}"] == PAGES[name]()
     assert is_current, "run python scripts/docs/generate.py"
+
+
+@pytest.mark.parametrize("name", ["Client", "AsyncClient", "Admin", "AsyncAdmin", "Lock", "AsyncLock"])
+def test_the_reference_has_each_method_with_its_parameters(name: str) -> None:
+    """This includes the methods that `sync_method` makes. An async class shares the sections of its twin."""
+    page = DOCUMENTS["docs/reference/python/client.md"]
+    for method, function in inspect.getmembers(getattr(client, name), inspect.isfunction):
+        if not method.startswith("_"):
+            text = page.partition(f"### {name.removeprefix('Async')}.{method}\n")[2].partition("\n```\n")[0]
+            _, *parameters = inspect.signature(function).parameters
+            assert f"{method}(" in text
+            assert [parameter for parameter in parameters if f"{parameter}:" not in text] == []
+    assert "Steps" not in page
 
 
 def test_links_lead_somewhere() -> None:

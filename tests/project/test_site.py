@@ -15,7 +15,7 @@ from typing import Protocol
 import msgspec
 import pytest
 
-from kvcore import backends, client, model
+from kvcore import backends, model
 from kvcore.backends import slots
 
 ROOT = Path(__file__).parents[2]
@@ -35,19 +35,6 @@ def read_signature(page: str, path: str) -> str:
     """Return the text of the signature below the heading of an object, or an empty string if it has none."""
     section = page.partition(f'id="{path}"')[2].partition('<div class="doc doc-contents')[0].partition("<pre")[2]
     return html.unescape(re.sub(r"<[^>]*>", "", "<pre" + section)) if section else ""
-
-
-@pytest.mark.parametrize("name", ["Client", "AsyncClient", "Admin", "AsyncAdmin"])
-def test_the_reference_has_each_method_with_its_parameters(site: Path, name: str) -> None:
-    """This includes the methods that `sync_method` and `async_method` make."""
-    page = (site / "docs/reference/python/client.html").read_text(encoding="utf-8")
-    for method, function in inspect.getmembers(getattr(client, name), inspect.isfunction):
-        if not method.startswith("_"):
-            text = read_signature(page, f"kvcore.client.{name}.{method}")
-            _, *parameters = inspect.signature(function).parameters
-            assert f"{method}(" in text
-            assert [parameter for parameter in parameters if f"{parameter}:" not in text] == []
-            assert "Steps" not in text
 
 
 @pytest.mark.parametrize("module", [backends, slots, model], ids=lambda module: module.__name__)
