@@ -243,11 +243,25 @@ class Memo:
 
     def _add_methods(self, wrapper: Any, run_steps: Callable[[Steps[Any]], Any]) -> Any:
         update_wrapper(wrapper, self._function)
-        wrapper.invalidate = lambda *args, **kwargs: run_steps(self._invalidate(self._build_key(args, kwargs)))
+        wrapper.invalidate = lambda *args, **kwargs: run_steps(self._invalidate(args, kwargs))
         wrapper.invalidate_all = lambda: run_steps(self._invalidate_all())
         return wrapper
 
-    def _invalidate(self, key: str) -> Steps[None]:
+    def _check_receiver(self, args: tuple[Any, ...]) -> None:
+        """Refuse `shop.price.invalidate("tea")`, which could take "tea" for `self` and silently delete nothing."""
+        receiver_name = next(iter(self._signature.parameters), "")
+        class_name = getattr(self._function, "__qualname__", "").rpartition(".")[0]
+        is_method = receiver_name in ("self", "cls") and class_name and not class_name.endswith("<locals>")
+        if not (is_method and args):
+            return
+
+        classes = (args[0] if isinstance(args[0], type) else type(args[0])).__mro__
+        if all(class_.__qualname__ != class_name for class_ in classes):
+            raise TypeError(f"to invalidate a method of {class_name}, pass its `{receiver_name}` as the first argument")
+
+    def _invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[None]:
+        self._check_receiver(args)
+        key = self._build_key(args, kwargs)
         yield from self._memoizer.operations.delete(key, ack="stored")
         self._memoizer.flights.get().pop(key, None)
 

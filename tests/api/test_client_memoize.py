@@ -176,6 +176,8 @@ def test_methods(client: Client) -> None:
         shop.plain()
 
     assert assert_type(shop.price(), int) == Shop("a").price(item="tea") == 0
+    with pytest.raises(TypeError, match="first argument"):
+        shop.price.invalidate("tea")  # type: ignore[attr-defined]  # mypy refuses this mistake too
     Shop.price.invalidate(shop)
     assert shop.price() == 1
 
