@@ -13,7 +13,20 @@ from functools import partial, wraps
 from ssl import SSLContext
 from threading import Semaphore
 from types import TracebackType
-from typing import Any, ClassVar, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Generic,
+    NoReturn,
+    ParamSpec,
+    Self,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -37,6 +50,9 @@ from kvcore.errors import KvcoreError, RequestError, SettingsError
 from kvcore.system.secret import Secret
 from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm  # unlike `type`, it covers unions (PEP 747)
 
 __all__ = ("AsyncClient", "Client")
 
@@ -278,13 +294,11 @@ class Client(_BaseClient[Connections]):
     cache_stats = sync_method(Operations.cache_stats)
 
     @overload
-    def get_json(self, key: str, *, type: type[T], from_store: bool = ...) -> T | None: ...
+    def get_json(self, key: str, *, type: TypeForm[T], from_store: bool = ...) -> T | None: ...
     @overload
-    def get_json(self, key: str, *, type: type[T], default: T, from_store: bool = ...) -> T: ...
+    def get_json(self, key: str, *, type: TypeForm[T], default: Default, from_store: bool = ...) -> T | Default: ...
     @overload
-    def get_json(self, key: str, *, type: type[T], default: Default, from_store: bool = ...) -> T | Default: ...
-    @overload
-    def get_json(self, key: str, *, type: Any = ..., default: Any = ..., from_store: bool = ...) -> Any: ...
+    def get_json(self, key: str, *, default: Any = ..., from_store: bool = ...) -> Any: ...
     def get_json(self, key: str, *, type: Any = Any, default: Any = None, from_store: bool = False) -> Any:  # noqa: A002 - as in msgspec
         """Return the value of a key, decoded from JSON, or `default` if the key does not exist.
 
@@ -305,23 +319,22 @@ class Client(_BaseClient[Connections]):
         key: str,
         function: Callable[[T], T],
         *,
-        type: type[T],
+        type: TypeForm[T],
         default: T = ...,
         ttl_s: float | timedelta | None = ...,
     ) -> T: ...
-    @overload
-    def update(
-        self, key: str, function: Callable[[T], T], *, default: T, ttl_s: float | timedelta | None = ...
-    ) -> T: ...
-    @overload
+    @overload  # `default=[]` says nothing about the items
     def update(
         self,
         key: str,
         function: Callable[[Any], T],
         *,
-        type: Any = ...,
-        default: Any = ...,
+        default: list[Any] | dict[Any, Any] = ...,
         ttl_s: float | timedelta | None = ...,
+    ) -> T: ...
+    @overload
+    def update(
+        self, key: str, function: Callable[[T], T], *, default: T, ttl_s: float | timedelta | None = ...
     ) -> T: ...
     def update(
         self,
@@ -552,13 +565,13 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     cache_stats = async_method(Operations.cache_stats)
 
     @overload
-    async def get_json(self, key: str, *, type: type[T], from_store: bool = ...) -> T | None: ...
+    async def get_json(self, key: str, *, type: TypeForm[T], from_store: bool = ...) -> T | None: ...
     @overload
-    async def get_json(self, key: str, *, type: type[T], default: T, from_store: bool = ...) -> T: ...
+    async def get_json(
+        self, key: str, *, type: TypeForm[T], default: Default, from_store: bool = ...
+    ) -> T | Default: ...
     @overload
-    async def get_json(self, key: str, *, type: type[T], default: Default, from_store: bool = ...) -> T | Default: ...
-    @overload
-    async def get_json(self, key: str, *, type: Any = ..., default: Any = ..., from_store: bool = ...) -> Any: ...
+    async def get_json(self, key: str, *, default: Any = ..., from_store: bool = ...) -> Any: ...
     async def get_json(self, key: str, *, type: Any = Any, default: Any = None, from_store: bool = False) -> Any:  # noqa: A002 - as in msgspec
         """Return the decoded value of a key, or `default`. See `Client.get_json`."""
         # Only a call without options takes the fast path of the near cache.
@@ -571,23 +584,22 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         key: str,
         function: Callable[[T], T],
         *,
-        type: type[T],
+        type: TypeForm[T],
         default: T = ...,
         ttl_s: float | timedelta | None = ...,
     ) -> T: ...
-    @overload
-    async def update(
-        self, key: str, function: Callable[[T], T], *, default: T, ttl_s: float | timedelta | None = ...
-    ) -> T: ...
-    @overload
+    @overload  # `default=[]` says nothing about the items
     async def update(
         self,
         key: str,
         function: Callable[[Any], T],
         *,
-        type: Any = ...,
-        default: Any = ...,
+        default: list[Any] | dict[Any, Any] = ...,
         ttl_s: float | timedelta | None = ...,
+    ) -> T: ...
+    @overload
+    async def update(
+        self, key: str, function: Callable[[T], T], *, default: T, ttl_s: float | timedelta | None = ...
     ) -> T: ...
     async def update(
         self,

@@ -51,6 +51,7 @@ _MIN_BYPASS_S: Final = 1.0
 _BYPASS_FACTOR: Final = 10
 """After a failed request, calls bypass kvcore for this many times as long as the request has taken."""
 _MIN_LEASE_TTL_S: Final = 600
+_DESCRIPTORS: Final[tuple[type, ...]] = (classmethod, staticmethod, property)
 _MISSING: Final = object()
 
 _logger: Final = logging.getLogger("kvcore.client")
@@ -79,6 +80,11 @@ class Memoized(Protocol[P, Result_co, Done_co]):
         """Delete all results of the function."""
         ...
 
+    # A class method, a method on its class, a method on an object, and a static method.
+    @overload
+    def __get__(  # type: ignore[misc]  # mypy doubts this type of `self`, but applies it
+        self: Callable[Concatenate[type[Instance], Q], T], instance: Instance | None, owner: type[Instance], /
+    ) -> Callable[Q, T]: ...
     @overload
     def __get__(self, instance: None, owner: type, /) -> Self: ...
     @overload
@@ -193,7 +199,7 @@ class Memo:
         name: str | None,
         prefix: str,
     ) -> None:
-        if not callable(function) or isinstance(function, staticmethod):
+        if type(function) in _DESCRIPTORS:
             raise TypeError("memoize needs a function: put it below @classmethod, @staticmethod or @property")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError("a generator cannot be memoized: return a list instead")

@@ -82,8 +82,8 @@ class Updater:
         ttl_s: float | timedelta | None,
     ) -> Steps[Any]:
         """Return the new value. See `Client.update`."""
-        if not callable(function) or inspect.iscoroutinefunction(function):
-            raise TypeError("update needs a function that returns the new value, and is not async")
+        if inspect.iscoroutinefunction(function):
+            raise TypeError("the function of an update must not be async: await what it needs before the update")
         key = to_key(key)
         update = _Update(key, function, _choose_type(type_, default), default, to_whole_seconds("ttl_s", ttl_s))
         operations = Operations(self._retrier, tracker)

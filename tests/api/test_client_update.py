@@ -55,6 +55,8 @@ def test_values_have_their_types(client: Client, key: str) -> None:
     assert assert_type(client.get_json(key, type=Cart), Cart | None) is None
     assert assert_type(client.get_json(key, type=list[int], default=[]), list[int]) == []
     assert assert_type(client.get_json(key, type=int, default=None), int | None) is None
+    assert assert_type(client.get_json(key, type=Cart | int, default="none"), Cart | int | str) == "none"
+    assert assert_type(client.update(f"{key}/count", lambda count: count + 1, default=0), int) == 1
 
     for count in (1, 2):
         assert assert_type(client.update(key, Cart.add_tea, default=Cart()), Cart).items == ["tea"] * count
@@ -76,7 +78,7 @@ def test_mistakes_change_nothing(client: Client, key: str) -> None:
     with pytest.raises(ConditionFailedError, match=r"^(?!.*kept changing)"):
         client.update(key, lambda _: client.put(key, 0, if_absent=True))
     assert client.get_json(key) == [1]
-    assert client.update(key, lambda _: None, type=list | None) is None
+    assert client.update(key, lambda _: None, type=list[int] | None) is None
 
     client.put(key, b"hello", media_type="text/plain")
     with pytest.raises(msgspec.DecodeError, match="text/plain, not JSON"):
