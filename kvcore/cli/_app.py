@@ -22,6 +22,7 @@ from kvcore.cli import (
     _doctor,
     _history,
     _keys,
+    _list,
     _lock,
     _node,
     _patches,
@@ -39,7 +40,7 @@ from kvcore.system.secret import HIDDEN, Secret, redact, register_secrets
 
 __all__ = ("app",)
 
-_ALIASES: Final = {"set": "put", "del": "delete", "ls": "list"}
+_ALIASES: Final = {"set": "put", "del": "delete", "rm": "delete", "ls": "list", "incr": "increment"}
 _KEY_COMMANDS: Final = {
     "get",
     "put",
@@ -150,7 +151,7 @@ app = typer.Typer(
 
     \b
     kvctl serve                          run a node at 127.0.0.1:8000
-    kvctl put greeting hello             write a key; set, del and ls work too
+    kvctl put greeting hello             write a key; set, del, rm, ls and incr work too
     kvctl get greeting                   read it
     kvctl list --url 10.0.0.1:8000       list the keys of another node
     kvctl config show                    show all settings
@@ -170,7 +171,7 @@ app.command()(_keys.delete)
 app.command(cls=NumberCommand)(_patches.increment)
 app.command()(_patches.merge)
 app.command()(_patches.expire)
-app.command("list")(_keys.list_keys)
+app.command("list")(_list.list_keys)
 app.command()(_prefixes.du)
 app.command()(_watch.watch)
 app.command()(_history.undo)

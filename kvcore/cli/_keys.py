@@ -1,12 +1,9 @@
-"""The commands for keys: `get`, `put`, `delete` and `list`."""
+"""The commands for keys: `get`, `put` and `delete`."""
 
 from __future__ import annotations
 
-import heapq
 import sys
 from collections.abc import Iterable, Mapping
-from itertools import islice
-from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
@@ -20,13 +17,13 @@ from kvcore.cli._options import (
     IfNoneMatch,
     Key,
     NoCache,
-    Prefix,
     Yes,
     check_conditions,
     check_version,
     describe_write,
     parse_ttl,
     read_key,
+    refuse_options,
     resolve_idempotency_key,
 )
 from kvcore.cli._output import (
@@ -51,7 +48,7 @@ from kvcore.wire.decoding import json_decoder
 if TYPE_CHECKING:
     from kvcore.client import Client, ListedKey, Value, Written
 
-__all__ = ("delete", "get", "list_keys", "put")
+__all__ = ("delete", "get", "put")
 
 T = TypeVar("T")
 
@@ -109,7 +106,7 @@ def get(
     """
     keys = _check_keys_or_prefix(keys, prefix)
     if len(keys) != 1:
-        _refuse_options(
+        refuse_options(
             "it needs exactly one KEY",
             output=output,
             version=version,
@@ -125,7 +122,7 @@ def get(
         return
     (key,) = keys
     if version is not None:
-        _refuse_options(
+        refuse_options(
             "it cannot be used with --version", min_version=min_version, if_none_match=if_none_match, head=head
         )
     if head and (output or if_none_match):
@@ -163,7 +160,12 @@ def put(
         typer.Option("--file", metavar="FILE", help="Store the bytes of this file, or of stdin if it is '-'."),
     ] = None,
     media_type: Annotated[
-        str | None, typer.Option(metavar="TYPE", help="The media type of --file. Default: application/octet-stream.")
+        str | None,
+        typer.Option(
+            metavar="TYPE",
+            help="The media type of --file. Default: from its extension, such as .json or .png, or else"
+            " application/octet-stream.",
+        ),
     ] = None,
     ttl: Annotated[
         int | None,
@@ -187,7 +189,7 @@ def put(
     kvctl put limits '{"per_minute": 60}' --json-value
     kvctl put session 4711 --ttl 3600
     kvctl put leader node-1 --if-none-match
-    kvctl put report --file report.txt --media-type text/plain
+    kvctl put report --file report.txt
     """
     if (value is None) == (file is None):
         raise typer.BadParameter("give either VALUE or --file", param_hint="VALUE")
@@ -197,6 +199,9 @@ def put(
         raise typer.BadParameter("use --media-type application/json with --file", param_hint="--json-value")
     check_conditions(if_match, if_none_match)
     data = _read_file(file) if file is not None else _parse_value(value or "", json_value=json_value)
+    if file is not None and media_type is None:
+        media_type = _guess_media_type(file, data)
+
     effective_key, unknown_outcome_hint = resolve_idempotency_key(
         idempotency_key, is_needed=if_match is not None or if_none_match
     )
@@ -246,9 +251,9 @@ def delete(
     """
     keys = _check_keys_or_prefix(keys, prefix)
     if len(keys) != 1:
-        _refuse_options("it needs exactly one KEY", if_match=if_match, idempotency_key=idempotency_key)
+        refuse_options("it needs exactly one KEY", if_match=if_match, idempotency_key=idempotency_key)
     if keys:
-        _refuse_options("it needs --prefix", no_undo=no_undo)
+        refuse_options("it needs --prefix", no_undo=no_undo)
     absent = _find_absent_keys(connection, keys) if keys and if_match is None else set()
     if len(keys) > 1:
         with connection.open() as client:
@@ -265,87 +270,10 @@ def delete(
     _print_absent(absent)
 
 
-@connected
-def list_keys(
-    connection: Connection,
-    prefix: Prefix = "",
-    start: Annotated[str | None, typer.Option(metavar="KEY", help="List only this key and higher ones.")] = None,
-    end: Annotated[str | None, typer.Option(metavar="KEY", help="List only keys below this one.")] = None,
-    reverse: Annotated[bool, typer.Option("--reverse", help="List in descending order.")] = False,
-    delimiter: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Print folders that end with TEXT instead of the keys in them.")
-    ] = None,
-    limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Print at most N keys and folders.")] = None,
-    cursor: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Continue a listing that --limit has ended.")
-    ] = None,
-    values: Annotated[bool, typer.Option("--values", help="Include the values. Needs --json.")] = False,
-    count: Annotated[bool, typer.Option("--count", help="Print only the number of keys and folders.")] = False,
-    as_json: AsJson = False,
-) -> None:
-    """List keys in the order of their bytes, one per line.
-
-    A key is printed as a JSON string if it begins with a hyphen, or has a space, a quote, a backslash or a control
-    character. So xargs cannot take it for an option or for several keys.
-
-    If --limit ends the listing early, the cursor is printed on stderr, or with --json as the member "cursor" of the
-    last line. With --json, a folder has the member "prefix" instead of "key".
-
-    \b
-    kvctl list
-    kvctl list session/ --limit 10
-    kvctl list session/ --count
-    kvctl list --delimiter /
-    kvctl list log/ --start log/2026-03 --end log/2026-04 --reverse
-    kvctl list session/ --values --json | jq .value
-    """
-    if count:
-        _refuse_options("it cannot be used with --count", values=values, limit=limit)
-    if values and not as_json:
-        raise typer.BadParameter("it needs --json, because a value can have several lines", param_hint="--values")
-    with connection.open() as client:
-        remaining, total = limit or sys.maxsize, 0
-        while remaining > 0:
-            page = client.page(
-                prefix,
-                start=start,
-                end=end,
-                reverse=reverse,
-                delimiter=delimiter,
-                values=values,
-                limit=min(remaining, _PAGE_SIZE),
-                cursor=cursor,
-            )
-            cursor = page.cursor
-            keys = [(item.key, item) for item in page.items]
-            folders = [(folder, {"prefix": folder}) for folder in page.prefixes]
-            lines: Iterable[tuple[str, object]] = heapq.merge(keys, folders, key=itemgetter(0), reverse=reverse)
-            for name, entry in islice(lines, remaining):
-                remaining, total = remaining - 1, total + 1
-                if not count:
-                    members = _with_cursor(entry, cursor) if cursor and not remaining else entry
-                    show(members, format_key(name), as_json=as_json)
-            if cursor is None:
-                break
-    if count:
-        show({"count": total}, str(total), as_json=as_json)
-    if not total:
-        hint_at_pattern(prefix)
-    if cursor is not None and not as_json:
-        print_message(f"there may be more keys: continue with --cursor={cursor}")
-
-
 def _check_keys_or_prefix(keys: list[str] | None, prefix: str | None) -> list[str]:
     if bool(keys) == (prefix is not None):
         raise typer.BadParameter("give either KEY or --prefix", param_hint="KEY")
     return keys or []
-
-
-def _refuse_options(reason: str, **options: object) -> None:
-    """Raise BadParameter if one of the options was given."""
-    for name, value in options.items():
-        if value is not None and value is not False:
-            raise typer.BadParameter(reason, param_hint=f"--{name.replace('_', '-')}")
 
 
 def _show_value(key: str, value: Value, output: Path | None, *, as_json: bool) -> None:
@@ -453,12 +381,6 @@ def _exit_if_failed(failed: list[dict[str, str]]) -> None:
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _with_cursor(entry: object, cursor: str) -> dict[str, object]:
-    import msgspec
-
-    return {**json_decoder(dict[str, msgspec.Raw]).decode(msgspec.json.encode(entry)), "cursor": cursor}
-
-
 def _describe_delete(result: Written, absent: set[str]) -> tuple[dict[str, object], str]:
     members, text = describe_write(result, "deleted")
     return (members | {"existed": False}, f"absent {result.version}") if result.key in absent else (members, text)
@@ -532,3 +454,22 @@ def _read_file(file: str) -> bytes:
         return Path(file).read_bytes()
     except OSError as error:
         raise typer.BadParameter(f"cannot read {file}: {error.strerror}", param_hint="--file") from None
+
+
+def _guess_media_type(file: str, data: bytes) -> str | None:
+    """Return the media type that the extension of a file stands for, or None."""
+    from mimetypes import MimeTypes
+
+    from kvcore.model import JSON
+    from kvcore.wire.validation.strict_json import check_json
+
+    # A new instance has only Python's own table, so the result does not depend on the files of this machine.
+    _, standard_types = MimeTypes().types_map
+    media_type = standard_types.get(Path(file).suffix.lower())
+    if media_type == JSON:
+        try:
+            check_json(data)
+        except KvcoreError as error:
+            message = f"{error}. To store the file as it is, add --media-type application/octet-stream"
+            raise typer.BadParameter(message, param_hint="--file") from None
+    return media_type

@@ -27,14 +27,17 @@ __all__ = (
     "Key",
     "NoCache",
     "Prefix",
+    "PrefixOption",
     "Yes",
     "check_conditions",
     "check_version",
+    "choose_prefix",
     "confirm",
     "describe_write",
     "parse_duration",
     "parse_ttl",
     "read_key",
+    "refuse_options",
     "resolve_idempotency_key",
 )
 
@@ -105,6 +108,9 @@ Key = Annotated[str, typer.Argument(metavar="KEY", show_default=False, parser=re
 Prefix = Annotated[
     str, typer.Argument(metavar="[PREFIX]", show_default=False, parser=read_key, help="What the keys begin with.")
 ]
+PrefixOption = Annotated[
+    str | None, typer.Option("--prefix", metavar="TEXT", parser=read_key, help="The same as PREFIX.")
+]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 Ack = Annotated[
     Literal["accepted", "stored"] | None,
@@ -136,6 +142,20 @@ IdempotencyKey = Annotated[
         " printed if the outcome is unknown, and works for 5 minutes. '' turns it off.",
     ),
 ]
+
+
+def choose_prefix(argument: str, option: str | None) -> str:
+    """Return the prefix of a command that takes both `Prefix` and `PrefixOption`."""
+    if argument and option is not None:
+        raise typer.BadParameter("give either PREFIX or --prefix", param_hint="--prefix")
+    return option or argument
+
+
+def refuse_options(reason: str, **options: object) -> None:
+    """Raise BadParameter if one of the options was given."""
+    for name, value in options.items():
+        if value is not None and value is not False:
+            raise typer.BadParameter(reason, param_hint=f"--{name.replace('_', '-')}")
 
 
 def check_conditions(if_match: str | None, if_none_match: bool) -> None:

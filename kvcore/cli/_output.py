@@ -114,7 +114,10 @@ def hint_at_pattern(text: str) -> None:
     """Print a hint if a key or a prefix looks like a pattern. It is not expanded, because keys can contain `*`."""
     if match := re.search(r"[*?]|\[.+\]", text):
         prefix = text[: match.start()]
-        print_message(f"{text!r} is not a pattern. To select many keys, use the prefix {prefix!r}")
+        print_message(
+            f"{text!r} is not a pattern. To select many keys, use the prefix {prefix!r},"
+            f" or `kvctl list --match {shlex.quote(text)}`"
+        )
 
 
 def hint_at_prefix(key: str) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import typer
 
 from kvcore.cli._connection import Connection, connected
-from kvcore.cli._options import Prefix, confirm
+from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, confirm
 from kvcore.cli._output import AsJson, format_key, format_table, hint_at_pattern, print_message, progress_bar, show
 from kvcore.errors import (
     ForbiddenError,
@@ -43,6 +43,7 @@ _KEEPS_NOTHING: Final = "warning: the node keeps no deletions (history.undo_s), 
 def du(
     connection: Connection,
     prefix: Prefix = "",
+    prefix_option: PrefixOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Show the number of keys and the bytes of their values by folder, largest first.
@@ -54,6 +55,7 @@ def du(
     kvctl du
     kvctl du shop/
     """
+    prefix = choose_prefix(prefix, prefix_option)
     counts: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
     with connection.open() as client, progress_bar("keys counted") as update_progress:

@@ -63,6 +63,9 @@ def _retry_until_ready(attempt: Callable[[], Sequence[str]], timeout_s: float) -
             if str(error) != last_reason:
                 last_reason = str(error)
                 print_message(f"trying again for up to {timeout_s:g} s, because {last_reason}")
+
+            # A database does not announce that it is ready, so poll it. Without a pause, the attempts would flood
+            # a server that is busy starting, or collide again with the migration that has caused a conflict.
             time.sleep(error.retry_after_s)
 
 

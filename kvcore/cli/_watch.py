@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvcore.cli._connection import Connection, connected
-from kvcore.cli._options import Prefix
+from kvcore.cli._options import Prefix, PrefixOption, choose_prefix
 from kvcore.cli._output import format_json_line, hint_at_pattern, print_message, show
 from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, UnavailableError
 from kvcore.system.environment import decode_text
@@ -33,6 +33,7 @@ __all__ = ("watch",)
 def watch(
     connection: Connection,
     prefix: Prefix = "",
+    prefix_option: PrefixOption = None,
     values: Annotated[bool, typer.Option("--values", help="Include the values.")] = False,
     after: Annotated[
         str, typer.Option("--after", metavar="CURSOR", help='A cursor, or "beginning" to get all existing keys first.')
@@ -66,6 +67,7 @@ def watch(
     kvctl watch user/ --after beginning | jq .key
     kvctl watch config/ --cursor-file config.cursor --exec ./reload.sh
     """
+    prefix = choose_prefix(prefix, prefix_option)
     if command is not None and not command.strip():
         raise typer.BadParameter("the command is empty", param_hint="--exec")
     position = _Position(cursor_file, after)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -234,3 +235,38 @@ def test_an_atomic_batch_is_all_or_nothing(embedded: NodeProcess, key: str) -> N
     assert [json.loads(line).get("value") for line in first.stdout.splitlines()] == [2, None, 2]
     assert (second.exit_code, second.stdout, "line 3" in second.stderr) == (4, "", True)
     assert kvctl("get", key, "--url", embedded.url).stdout == "2\n"
+
+
+def test_a_long_listing_has_size_age_and_expiry(embedded: NodeProcess, key: str) -> None:
+    """A folder has none of them."""
+    with Client(embedded.url) as client:
+        client.put(f"{key}/a", b"x" * 1234, ttl_s=3 * 86_400)
+        client.put_many({f"{key}/b": 1, f"{key}/c/d": 1})
+    output = kvctl("ls", "-l", f"{key}/", "--delimiter", "/", "--url", embedded.url).stdout
+    expected = rf"BYTES AGE EXPIRES KEY 1,234 \d+s 3d {key}/a 1 \d+s never {key}/b - - - {key}/c/"
+    assert re.fullmatch(expected, " ".join(output.split()))
+
+
+def test_a_listing_by_pattern_continues_after_its_limit(embedded: NodeProcess, key: str) -> None:
+    """--limit and --count apply to the matches, and the cursor skips none."""
+    with Client(embedded.url) as client:
+        client.put_many({f"{key}/{number:02}": 1 for number in range(30)})
+    command = ("ls", "--match", f"{key}*[7]", "--url", embedded.url)
+    first = kvctl_json(*command, "--limit", "1")
+    rest = kvctl(*command, "--cursor", first["cursor"]).stdout.split()
+    assert [first["key"], *rest] == [f"{key}/07", f"{key}/17", f"{key}/27"]
+    assert kvctl_json(*command, "--count") == {"count": 3}
+
+
+def test_the_extension_of_a_file_sets_the_media_type(embedded: NodeProcess, key: str, tmp_path: Path) -> None:
+    """--media-type overrides the extension, for example for a file that is not valid JSON."""
+    url = ("--url", embedded.url)
+    types = {"a.JSON": "application/json", "a.png": "image/png", "a.json.gz": "application/(octet-stream|gzip)"}
+    for name, media_type in types.items():
+        (tmp_path / name).write_text("{}\n")
+        kvctl("put", key, "--file", tmp_path / name, *url)
+        assert re.fullmatch(media_type, kvctl_json("get", key, *url)["media_type"])
+
+    (tmp_path / "a.JSON").write_text("{")
+    assert "--media-type" in kvctl("put", key, "--file", tmp_path / "a.JSON", *url).stderr
+    assert kvctl("put", key, "--file", tmp_path / "a.JSON", "--media-type", "text/plain", *url).exit_code == 0
