@@ -19,7 +19,9 @@ from kvcore.cli import (
     _admin,
     _batch,
     _config,
+    _copy,
     _doctor,
+    _edit,
     _history,
     _keys,
     _list,
@@ -45,6 +47,9 @@ _KEY_COMMANDS: Final = {
     "get",
     "put",
     "delete",
+    "edit",
+    "cp",
+    "mv",
     "increment",
     "merge",
     "expire",
@@ -168,6 +173,9 @@ app.command()(_node.worker)
 app.command()(_keys.get)
 app.command(cls=NumberCommand)(_keys.put)
 app.command()(_keys.delete)
+app.command()(_edit.edit)
+app.command()(_copy.cp)
+app.command()(_copy.mv)
 app.command(cls=NumberCommand)(_patches.increment)
 app.command()(_patches.merge)
 app.command()(_patches.expire)

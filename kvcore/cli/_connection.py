@@ -35,7 +35,7 @@ from kvcore.system.environment import (
 if TYPE_CHECKING:
     from kvcore.client import Client, Retries, TlsContext
 
-__all__ = ("READ_FIRST_HINT", "RETRY_HINT", "Connection", "connected", "format_error")
+__all__ = ("READ_FIRST_HINT", "RETRY_HINT", "Connection", "connected", "format_error", "long_retries")
 
 RETRY_HINT: Final = "it is safe to send it again"
 READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
@@ -139,6 +139,13 @@ def connected(command: Callable[..., None]) -> Callable[..., None]:
     vars(run)["__signature__"] = inspect.Signature(list(parameters.values()))
     run.__annotations__ = {name: parameter.annotation for name, parameter in parameters.items()}
     return run
+
+
+def long_retries() -> Retries:
+    """Return the retry policy for transfers: wait up to two minutes for a node that is down or overloaded."""
+    from kvcore.client import Retries
+
+    return Retries(tries=10_000, deadline_s=120.0, max_delay_s=1.0)
 
 
 def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) -> str:

@@ -34,6 +34,7 @@ __all__ = (
     "choose_prefix",
     "confirm",
     "describe_write",
+    "has_terminal",
     "parse_duration",
     "parse_ttl",
     "read_key",
@@ -74,12 +75,13 @@ def confirm(question: str | Callable[[], str], *, yes: bool) -> None:
     """
     if yes:
         return
-    if not _has_terminal():
+    if not has_terminal():
         raise typer.BadParameter("there is no terminal to ask for confirmation: add --yes", param_hint="--yes")
     typer.confirm(redact(escape_controls(question if isinstance(question, str) else question())), abort=True, err=True)
 
 
-def _has_terminal() -> bool:
+def has_terminal() -> bool:
+    """Return True if a user can answer questions."""
     return sys.stdin is not None and sys.stdin.isatty()
 
 

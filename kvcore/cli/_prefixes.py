@@ -28,7 +28,7 @@ from kvcore.system.environment import LOCAL_URL
 if TYPE_CHECKING:
     from kvcore.client import Ack, Client, DeletedCount
 
-__all__ = ("confirm_prefix", "delete_prefix", "du")
+__all__ = ("build_prefix_warning", "confirm_prefix", "delete_prefix", "du")
 
 _DELIMITER: Final = re.compile("[/:]")
 """The characters that end a folder, as in the console."""
@@ -152,12 +152,12 @@ def confirm_prefix(
             lines = _describe_keys(client, prefix)
         except (ForbiddenError, RequestError) as error:  # a token may change what it cannot read
             lines = [f"Cannot count the keys: {error}"]
-        lines += filter(None, [_build_prefix_warning(client, prefix), build_remark()])
+        lines += filter(None, [build_prefix_warning(client, prefix), build_remark()])
         keys = f"all keys that begin with {prefix!r}" if prefix else "ALL keys"
         return "\n".join([*lines, f"{action} {keys} at {url}?"])
 
     confirm(build_question, yes=yes)
-    if yes and (warning := _build_prefix_warning(client, prefix)):
+    if yes and (warning := build_prefix_warning(client, prefix)):
         print_message(warning)
 
 
@@ -185,7 +185,7 @@ def _describe_keys(client: Client, prefix: str) -> list[str]:
     return [f"{amount}{':' if examples else '.'}", *examples, *(["  ..."] if count > len(examples) else [])]
 
 
-def _build_prefix_warning(client: Client, prefix: str) -> str | None:
+def build_prefix_warning(client: Client, prefix: str) -> str | None:
     """Return a warning if the prefix ends inside a name, as `shop` does in `shopping/`."""
     if not prefix or _DELIMITER.match(prefix[-1]):
         return None

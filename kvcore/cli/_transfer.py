@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from kvcore.cli._connection import Connection, connected
+from kvcore.cli._connection import Connection, connected, long_retries
 from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, print_message, progress_bar, show, write_json_lines
 from kvcore.cli.files import is_stdout, is_stream
 from kvcore.errors import AccessError, RequestError, SettingsError
@@ -18,16 +18,9 @@ from kvcore.errors import AccessError, RequestError, SettingsError
 if TYPE_CHECKING:
     from kvcore.cli.transfer.exporter import ExportSummary
     from kvcore.cli.transfer.importer import BatchWriter, ImportSummary
-    from kvcore.client import Limits, Retries
+    from kvcore.client import Limits
 
 __all__ = ("export", "import_keys")
-
-
-def _long_retries() -> Retries:
-    """Return the retry policy for transfers: wait up to two minutes for a node that is down or overloaded."""
-    from kvcore.client import Retries
-
-    return Retries(tries=10_000, deadline_s=120.0, max_delay_s=1.0)
 
 
 @connected
@@ -74,7 +67,7 @@ def export(
     with connection.open() as client:
         client.page(prefix, limit=1)  # fail early if the URL is wrong
     with (
-        connection.open(retries=_long_retries()) as client,
+        connection.open(retries=long_retries()) as client,
         progress_bar("keys exported", hidden=output is None and sys.stdout.isatty()) as update_progress,
     ):
         if output is None:
@@ -148,7 +141,7 @@ def import_keys(
         failed, progress_path = _choose_files(source.path, failed, dry_run=dry_run)
         options = ImportOptions(prefix=prefix, keep_versions=keep_versions, media_type=media_type)
         limits = _fetch_limits(connection, required=dry_run)
-        client = stack.enter_context(connection.open(retries=_long_retries()))
+        client = stack.enter_context(connection.open(retries=long_retries()))
         write_batch: BatchWriter = ItemWriter(client, keep_versions=keep_versions)
         if limits and dry_run:
             from kvcore.cli.transfer.dry_run import DryRunWriter

@@ -38,7 +38,7 @@ def client(history_node: NodeProcess) -> Iterator[Client]:
 def _connect_kvctl(history_node: NodeProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let kvctl use that node, as if it had a terminal."""
     monkeypatch.setenv("KVCORE_URL", history_node.url)
-    monkeypatch.setattr(_options, "_has_terminal", lambda: True)
+    monkeypatch.setattr(_options, "has_terminal", lambda: True)
 
 
 def read(client: Client, prefix: str) -> dict[str, Any]:

@@ -274,7 +274,7 @@ def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pyt
     result = kvctl("delete", "--prefix", "a/", "--yes")
     warning = "warning: the node keeps no deletions (history.undo_s), so you cannot undo this\n"
     assert (result.stdout, result.stderr) == ("deleted 3\n", f"kvctl: {warning}")  # the responses have no id
-    monkeypatch.setattr(_options, "_has_terminal", lambda: True)
+    monkeypatch.setattr(_options, "has_terminal", lambda: True)
     node.respond_with(page("a/1"), data_response([], cursor=None, enabled=False))
     refused = kvctl("delete", "--prefix", "a/", stdin=b"n\n")
     assert (refused.exit_code, [request.method for request in node.requests[2:]]) == (1, ["GET", "GET"])

@@ -1,0 +1,196 @@
+"""The `edit` command."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+import typer
+
+from kvcore.cli._connection import READ_FIRST_HINT, Connection, connected
+from kvcore.cli._options import Key, describe_write, has_terminal
+from kvcore.cli._output import AsJson, print_message, show
+from kvcore.cli.files import open_output, translate_write_errors
+from kvcore.errors import ConditionFailedError, RequestError, SettingsError, UnavailableError
+from kvcore.model import JSON
+from kvcore.system.signals import signal_handler
+
+if TYPE_CHECKING:
+    from kvcore.client import Value, Written
+
+__all__ = ("edit",)
+
+
+@connected
+def edit(connection: Connection, key: Key, as_json: AsJson = False) -> None:
+    """Edit a value in $VISUAL or $EDITOR.
+
+    The key keeps its media type and its expiry. A JSON string is edited as plain text. JSON on one line is indented for
+    the editor, and stored on one line again. A missing key is created: as JSON if you write JSON, and else as text.
+
+    If the key changes while you edit, nothing is written and the exit code is 4. Whenever your text cannot be stored,
+    kvctl keeps it in a private file and prints the path.
+
+    \b
+    kvctl edit limits
+    VISUAL='code --wait' kvctl edit limits
+    """
+    editor = _choose_editor()
+    with connection.open() as client:
+        value = client.get(key)
+    if value is None:
+        print_message(f"the key {key!r} does not exist yet")
+    original = _to_text(key, value)
+
+    name = re.sub(r"[^A-Za-z0-9_.]+", "-", key)[-60:] + (".json" if _is_edited_as_json(value) else ".txt")
+    written = None
+    started_at = time.monotonic()
+    with _draft_file(name, original) as path:
+        while written is None:
+            _run_editor(editor, path)
+            text = _read_draft(path, original)
+            if text == original:
+                break
+
+            try:
+                written = _save(connection, key, text, value)
+            except (RequestError, UnavailableError) as error:
+                if not has_terminal():
+                    raise
+                print_message(str(error))
+                typer.confirm("Go back to the editor, and then try again?", default=True, abort=True, err=True)
+
+    if written is None:
+        result = {"key": key, "version": value.version if value else None, "detail": "unchanged"}
+        show(result, "unchanged", as_json=as_json)
+        if time.monotonic() - started_at < 2:
+            print_message("if the editor is still open, it needs an option to wait, as in VISUAL='code --wait'")
+    else:
+        show(*describe_write(written, "stored"), as_json=as_json)
+
+
+def _choose_editor() -> str:
+    for variable in ("VISUAL", "EDITOR"):
+        if editor := os.environ.get(variable, "").strip():
+            return editor
+
+    if has_terminal():
+        for editor in ("editor", "nano", "vi", "notepad"):
+            if shutil.which(editor):
+                return editor
+    raise SettingsError("choose an editor with the variable EDITOR, as in `EDITOR=nano kvctl edit KEY`")
+
+
+def _run_editor(editor: str, path: Path) -> None:
+    """Run the editor in a shell, as Git does, so that it can have arguments."""
+    # Some editors use Ctrl-C as a command. It must end neither the shell nor kvctl, which would kill the editor.
+    is_windows = sys.platform == "win32"
+    command = f'{editor} "{path}"' if is_windows else f"trap : INT; {editor} {shlex.quote(str(path))}"
+    with signal_handler("SIGINT", lambda _: None):
+        exit_code = subprocess.call(command, shell=True)  # noqa: S602 - the user has chosen this command
+    if exit_code:
+        raise SettingsError(f"the editor `{editor}` has failed with exit code {exit_code}, so nothing was written")
+
+
+@contextmanager
+def _draft_file(name: str, original: bytes) -> Iterator[Path]:
+    """Yield a temporary file. Delete it afterwards, unless the block fails and the file has changes."""
+    # Values can be secrets. A private folder also hides the editor's backup and swap files.
+    with translate_write_errors(Path(name)):
+        folder = Path(tempfile.mkdtemp(prefix="kvctl-edit-"))
+        path = folder / name
+        with open_output(path) as file:
+            file.write(original)
+
+    try:
+        yield path
+    except BaseException:  # also Ctrl-C; raised again
+        with suppress(OSError):
+            if path.read_bytes() == original:
+                path.unlink()
+                folder.rmdir()  # fails if an editor that has crashed left a swap file with the user's text
+        if folder.exists():
+            print_message(f"your text is kept in {path if path.exists() else folder}")
+        raise
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def _read_draft(path: Path, original: bytes) -> bytes:
+    """Return the edited text, without the final newline that many editors add by themselves."""
+    try:
+        text = path.read_bytes()
+    except OSError as error:
+        raise SettingsError(f"cannot read {path}: {error.strerror}") from None
+    return text if original.endswith(b"\n") else re.sub(rb"\r?\n\Z", b"", text)
+
+
+def _save(connection: Connection, key: str, text: bytes, old: Value | None) -> Written:
+    data = _from_text(text, old)
+    try:
+        with connection.open(unknown_outcome_hint=READ_FIRST_HINT) as client:
+            if old is None:
+                return client.put(key, data, media_type=JSON, if_absent=True, ack="stored")
+            return client.put(
+                key, data, media_type=old.media_type, expires_at=old.expires_at, if_match=old.version, ack="stored"
+            )
+    except ConditionFailedError as error:
+        event = "has changed" if error.version else "has expired or was deleted"
+        raise error.with_message(
+            f"the key {key!r} {event} meanwhile, so nothing was written. Edit it again, and copy your changes in"
+        ) from None
+
+
+def _is_edited_as_json(value: Value | None) -> bool:
+    return value is not None and value.is_json and not value.data.lstrip().startswith(b'"')
+
+
+def _to_text(key: str, value: Value | None) -> bytes:
+    """Return what the editor shows. Raise RequestError for a binary value, which an editor could damage."""
+    if value is None:
+        return b""
+    if _is_edited_as_json(value):
+        return value.data if b"\n" in value.data else msgspec.json.format(value.data, indent=2)
+    if value.is_json:
+        return value.json(str).encode()
+
+    with suppress(UnicodeDecodeError):
+        if "\0" not in value.text():
+            return value.data
+    raise RequestError(
+        f"the value of {key!r} is binary ({value.media_type}). Use `kvctl get --output` and `kvctl put --file`"
+    )
+
+
+def _from_text(text: bytes, old: Value | None) -> bytes:
+    """Return the value to store, in the form of the old value. Raise RequestError if the text is not valid."""
+    from kvcore.wire.validation.strict_json import check_json
+
+    if old is None:
+        try:
+            check_json(text)
+        except RequestError:
+            if text.lstrip().startswith((b"{", b"[")):  # probably JSON with a typing error
+                raise
+        else:
+            return text
+    elif not old.is_json:
+        return text
+    elif _is_edited_as_json(old):
+        check_json(text)
+        return text if b"\n" in old.data else msgspec.json.format(text, indent=-1)
+
+    try:
+        return msgspec.json.encode(text.decode())
+    except UnicodeDecodeError:
+        raise RequestError("the text is not valid UTF-8: choose that encoding in your editor") from None

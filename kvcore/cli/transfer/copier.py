@@ -1,0 +1,121 @@
+"""Copying and moving keys within one service.
+
+A move writes the copy and deletes the source in one transaction, which never uses the queue. So after any interruption,
+the store has each value under exactly one of its two names, and the same move can continue with what is left.
+
+The delete requires the version that was copied. Otherwise a write between the read and the transaction would be lost:
+kvctl reads `a = 1`, a client writes `a = 2`, and kvctl stores `b = 1` and deletes `a`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from kvcore.client import Client, Delete, Get, Put, Value
+from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, UnsupportedError
+
+__all__ = ("Copier", "Outcome")
+
+_MAX_GROUP_KEYS: Final = 250
+_MAX_GROUP_BYTES: Final = 2 << 20
+_MAX_READS: Final = 20
+"""How often a move reads a source that keeps changing."""
+
+Outcome = Literal["done", "missing"] | KvcoreError
+"""What happened to a source key. After an error, neither the source nor its target has changed."""
+
+
+@dataclass(frozen=True)
+class Copier:
+    """Copies or moves keys to names that begin with `target` instead of `source`.
+
+    The methods raise KvcoreError if the node is unavailable, or if the token may not write the keys.
+    """
+
+    client: Client
+    source: str
+    target: str
+    is_move: bool
+    overwrite: bool
+
+    def copy_key(self) -> Outcome:
+        """Copy or move the key `source`."""
+        return dict(self._copy([self.source]))[self.source]
+
+    def copy_prefix(self) -> Iterator[tuple[str, Outcome]]:
+        """Copy or move all keys that begin with `source`, and yield each key with its outcome."""
+        group: list[str] = []
+        group_bytes = 0
+        for item in self.client.keys(self.source):
+            item_bytes = len(item.key) + item.size_bytes
+            if len(group) == _MAX_GROUP_KEYS or group_bytes + item_bytes > _MAX_GROUP_BYTES:
+                yield from self._copy(group)
+                group, group_bytes = [], 0
+            group.append(item.key)
+            group_bytes += item_bytes
+        yield from self._copy(group)
+
+    def _copy(self, keys: list[str], reads: int = 0) -> Iterator[tuple[str, Outcome]]:
+        # Only the cache has writes that are still queued. But after a conflict, the cache may be the stale one.
+        results = self.client.batch(map(Get, keys), from_store=reads > 0)
+        values: dict[str, Value] = {}
+        for key, result in zip(keys, results, strict=True):
+            if isinstance(result, UnavailableError):
+                raise result
+            if isinstance(result, Value):
+                values[key] = result
+            else:
+                yield key, result if isinstance(result, KvcoreError) else "missing"
+        yield from self._commit(values, reads + 1)
+
+    def _commit(self, values: dict[str, Value], reads: int) -> Iterator[tuple[str, Outcome]]:
+        """Write the values in one transaction. If some keys fail it, write the other keys without them."""
+        try:
+            self.client.transaction(self._build_operations(values))
+        except ConditionFailedError as error:
+            yield from self._resolve_conflicts(values, {failure.key for failure in error.operations}, reads)
+        except UnsupportedError:
+            raise
+        except RequestError as error:  # the node has lower limits, or refuses a key or a value
+            keys = list(values)
+            if len(keys) == 1:
+                yield keys[0], error.with_message(str(error).removeprefix("operation 0: "))
+                return
+            middle = len(keys) // 2
+            for half in (keys[:middle], keys[middle:]):
+                yield from self._commit({key: values[key] for key in half}, reads)
+        else:
+            for key in values:
+                yield key, "done"
+
+    def _resolve_conflicts(
+        self, values: dict[str, Value], conflicts: set[str], reads: int
+    ) -> Iterator[tuple[str, Outcome]]:
+        unaffected: dict[str, Value] = {}
+        changed: list[str] = []
+        for key, value in values.items():
+            target = self._rename(key)
+            if target in conflicts:
+                yield key, ConditionFailedError(f"the key {target!r} exists. To replace it, add --overwrite")
+            elif key not in conflicts:
+                unaffected[key] = value
+            elif reads < _MAX_READS:
+                changed.append(key)
+            else:
+                yield key, ConditionFailedError(f"the key {key!r} keeps changing. Stop its writers, and try again")
+
+        yield from self._commit(unaffected, reads)
+        for key in changed:  # one at a time, so that a busy key holds up no other
+            yield from self._copy([key], reads)
+
+    def _build_operations(self, values: dict[str, Value]) -> Iterator[Put | Delete]:
+        for key, value in values.items():
+            target = self._rename(key)
+            yield Put(target, value.data, value.media_type, expires_at=value.expires_at, if_absent=not self.overwrite)
+            if self.is_move:
+                yield Delete(key, if_match=value.version)
+
+    def _rename(self, key: str) -> str:
+        return self.target + key.removeprefix(self.source)

@@ -1,0 +1,130 @@
+"""`kvctl edit` against a real node, with shell commands as editors."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import Result
+
+from deploy.servers.nodes import NodeProcess
+from kvcore.client import Client
+from kvcore.errors import UnavailableError
+from kvcore.model import JSON
+from tests.support.kvctl import kvctl
+
+
+@pytest.fixture
+def kv(embedded: NodeProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """Provide a client of the node that kvctl uses. Drafts go to `tmp_path`."""
+    monkeypatch.setenv("KVCORE_URL", embedded.url)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with Client(embedded.url) as client:
+        yield client
+
+
+@pytest.fixture
+def key(tmp_path: Path) -> str:
+    """Provide a key that no other test uses, and that would be a dangerous file name."""
+    return f"test/../{tmp_path.name} $(false)'"
+
+
+def edit(key: str, script: str, stdin: bytes | None = None) -> Result:
+    """Edit a key with a script that gets the file as $0. VISUAL must win over EDITOR."""
+    return kvctl("edit", key, stdin=stdin, VISUAL=f"sh -c {shlex.quote(script)}", EDITOR="false")
+
+
+def read_draft(result: Result, folder: Path) -> str:
+    """Return the text that a failed edit has kept, after checking that the file is named and private."""
+    (path,) = folder.glob("*/*")
+    assert str(path) in result.stderr
+    assert (path.stat().st_mode | path.parent.stat().st_mode) & 0o077 == 0
+    return path.read_text()
+
+
+@pytest.mark.parametrize(
+    ("data", "media_type"),
+    [
+        (b'"old\\n\\"text\\""', JSON),
+        (b'{"old":[1.0,12345678901234567890123]}', JSON),
+        (b'{\n\t"old": 1\n}\n', JSON),
+        (b"old", "text/plain"),
+        (b"a\r\nold\r\n", "text/csv"),
+    ],
+)
+def test_only_the_edited_part_changes(kv: Client, key: str, tmp_path: Path, data: bytes, media_type: str) -> None:
+    """Layout, media type and expiry stay, although the editor replaces the file and ends it with a newline."""
+    script = """awk '{ sub("old", "new"); print }' "$0" > "$0~" && mv "$0~" "$0" """
+    kv.put(key, data, media_type=media_type, ttl_s=3600)
+    old = kv.get_many([key])[key]
+    assert edit(key, script).stdout.startswith("stored")
+    new = kv.get_many([key])[key]
+    assert (new.data, new.media_type, new.expires_at) == (data.replace(b"old", b"new"), media_type, old.expires_at)
+
+    assert edit(key, script).stdout == "unchanged\n"
+    assert (kv.get(key), list(tmp_path.iterdir())) == (new, [])
+
+
+@pytest.mark.parametrize(("text", "value"), [("[1]", [1]), ("word", "word")])
+def test_a_missing_key_is_created(kv: Client, key: str, text: str, value: object) -> None:
+    """JSON is stored as JSON, and anything else as text."""
+    edit(key, f"echo '{text}' > \"$0\"")
+    assert kv.get_many([key])[key].json() == value
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_a_concurrent_write_stays(
+    kv: Client, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool
+) -> None:
+    """The user's text stays too, in a file."""
+
+    def edit_slowly(editor: str, path: Path) -> None:
+        kv.put(key, "theirs")
+        path.write_text("mine")
+
+    if exists:
+        kv.put(key, "old")
+    monkeypatch.setattr("kvcore.cli._edit._run_editor", edit_slowly)
+    result = edit(key, "")
+    assert (result.exit_code, read_draft(result, tmp_path), kv.get_many([key])[key].json()) == (4, "mine", "theirs")
+
+
+@pytest.mark.parametrize(("text", "editor_exit_code"), [("{", 0), ("2", 1)])
+def test_invalid_json_or_a_failed_editor_writes_nothing(
+    kv: Client, key: str, tmp_path: Path, text: str, editor_exit_code: int
+) -> None:
+    """The text is kept."""
+    kv.put(key, 1)
+    result = edit(key, f"printf '{text}' > \"$0\"; exit {editor_exit_code}")
+    assert (result.exit_code, read_draft(result, tmp_path), kv.get_many([key])[key].json()) == (1, text, 1)
+
+
+@pytest.mark.usefixtures("kv")
+@pytest.mark.parametrize("error", [UnavailableError("no node responds"), KeyboardInterrupt()])
+def test_the_text_outlives_a_failed_save(
+    key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    """The node is down, or the user stops waiting for it."""
+
+    def fail(*args: Any, **kwargs: Any) -> None:
+        raise error
+
+    monkeypatch.setattr(Client, "put", fail)
+    assert read_draft(edit(key, 'printf mine > "$0"'), tmp_path) == "mine"
+
+
+def test_a_mistake_can_be_corrected_on_a_terminal(kv: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The editor opens again with the user's text."""
+    monkeypatch.setattr("kvcore.cli._edit.has_terminal", lambda: True)
+    edit(key, 'if [ -s "$0" ]; then echo "]"; else echo "[1"; fi >> "$0"', stdin=b"y\n")
+    assert kv.get_many([key])[key].json() == [1]
+
+
+def test_a_binary_value_is_refused(kv: Client, key: str) -> None:
+    """An editor could damage it."""
+    for data in (b"\xff", b"a\0"):
+        kv.put(key, data)
+        assert "is binary" in edit(key, "true").stderr
