@@ -36,7 +36,7 @@ class Item(msgspec.Struct, frozen=True, gc=False):
     media_type: str
     version: str | None = None
     expires_at: datetime | None = None
-    dropped: str = ""
+    dropped: tuple[str, ...] = ()
 
 
 class ExportLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):
@@ -97,10 +97,7 @@ def parse_item(entry: str, media_type: str = OCTET_STREAM) -> Item:
         try:
             return _line_to_item(_decode(data))
         except msgspec.ValidationError:
-            item = _parse_etcd_or_consul(json.loads(data), media_type)
-            if item is None:
-                raise
-            return item
+            return _parse_etcd_or_consul(json.loads(data), media_type) or _parse_other_object(data)
     except UnicodeError:
         raise RequestError("this is not valid UTF-8") from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -128,11 +125,24 @@ def _parse_etcd_or_consul(entry: Any, media_type: str) -> Item | None:
     members = {name.lower(): member for name, member in entry.items()}  # the API of Consul writes "Key", not "key"
     if members.keys() >= _ETCD_MEMBERS:
         etcd = convert(members, EtcdEntry)
-        return Item(etcd.key.decode(), etcd.value, media_type, dropped="leases" if int(etcd.lease) else "")
-    if members.keys() >= _CONSUL_MEMBERS:
+        return Item(etcd.key.decode(), etcd.value, media_type, dropped=("leases",) if int(etcd.lease) else ())
+    has_consul_types = type(members.get("flags")) is int and isinstance(members.get("value"), str | None)
+    if members.keys() >= _CONSUL_MEMBERS and has_consul_types:
         consul = convert(members, ConsulEntry)
-        return Item(consul.key, consul.value or b"", media_type, dropped="flags" if consul.flags else "")
+        return Item(consul.key, consul.value or b"", media_type, dropped=("flags",) if consul.flags else ())
     return None
+
+
+def _parse_other_object(data: bytes) -> Item:
+    """Return the key in an object that has more members than a line of an export. The item names them as dropped."""
+    members = json_decoder(dict[str, Raw]).decode(data)
+    known = {name: raw for name, raw in members.items() if name in ExportLine.__struct_fields__}
+    if "version" in known and not bytes(known["version"]).startswith(b'"'):  # another system's version, such as 3
+        del known["version"]
+
+    item = _line_to_item(_decode(_encode(known)))
+    dropped = tuple(f"members {name[:40]!r}" for name in members if name not in known)
+    return msgspec.structs.replace(item, dropped=dropped)
 
 
 def _fits_in_a_line(value: bytes) -> bool:

@@ -7,7 +7,6 @@ counted entries says where to continue.
 from __future__ import annotations
 
 import json
-import math
 import os
 import time
 from collections import deque
@@ -32,6 +31,7 @@ __all__ = ("BatchWriter", "ImportOptions", "ImportSummary", "Importer", "ItemWri
 _MAX_BATCH_ITEMS: Final = 1000
 _MAX_BATCH_CHARS: Final = 2 << 20
 _MAX_CONCURRENT_BATCHES: Final = 3
+_MAX_DROPPED_KINDS: Final = 10
 
 Result = Literal["written", "expired", "newer"] | KvcoreError
 """What happened to an entry. "newer": the node has a newer version. An error: it cannot be written as it is."""
@@ -71,6 +71,13 @@ class ImportSummary(msgspec.Struct, kw_only=True):
     bytes: int = 0
     seconds: float = 0.0
 
+    def count_dropped(self, features: tuple[str, ...]) -> None:
+        """Count what an entry has lost. Only the first kinds get names, because each entry could bring a new kind."""
+        for feature in features:
+            has_room = feature in self.dropped or len(self.dropped) < _MAX_DROPPED_KINDS
+            kind = feature if has_room else "other members"
+            self.dropped[kind] = self.dropped.get(kind, 0) + 1
+
 
 class Progress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The saved progress of an import. `file` identifies the file by its size and time of change."""
@@ -84,10 +91,9 @@ class Progress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
 class ItemWriter:
     """Writes items to a node: with new versions, or if `keep_versions` is set, with the versions in the file."""
 
-    def __init__(self, client: Client, *, keep_versions: bool, now_s: Callable[[], float] = time.time) -> None:
+    def __init__(self, client: Client, *, keep_versions: bool) -> None:
         self._client = client
         self._keep_versions = keep_versions
-        self._now_s = now_s
 
     def __call__(self, items: Sequence[Item]) -> list[Result]:
         """Write items and return the result of each.
@@ -111,7 +117,7 @@ class ItemWriter:
 
     def _put(self, items: Sequence[Item]) -> list[Result]:
         operations = [
-            Put(item.key, item.value, media_type=item.media_type, ttl_s=_ttl_s(item, self._now_s())) for item in items
+            Put(item.key, item.value, media_type=item.media_type, expires_at=item.expires_at) for item in items
         ]
         # With ack="accepted" the store could still reject a write that was counted as written.
         results = self._client.batch(operations, ack="stored")
@@ -129,10 +135,6 @@ class ItemWriter:
             result if isinstance(result, KvcoreError) else "written" if result.detail == "restored" else result.detail
             for result in results
         ]
-
-
-def _ttl_s(item: Item, now_s: float) -> int | None:
-    return None if item.expires_at is None else max(1, math.ceil(item.expires_at.timestamp() - now_s))
 
 
 class Importer:
@@ -267,8 +269,7 @@ class Importer:
             elif isinstance(item, Item) and result == "written":
                 summary.written += 1
                 summary.bytes += len(item.key.encode()) + len(item.value)
-                if item.dropped:
-                    summary.dropped[item.dropped] = summary.dropped.get(item.dropped, 0) + 1
+                summary.count_dropped(item.dropped)
             else:
                 summary.failed += 1
                 failed += _encode_failed_entry(record, str(result))

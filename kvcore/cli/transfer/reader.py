@@ -135,12 +135,20 @@ def _read_any_format(text: TextStream) -> Iterator[Record]:
     start = text.buffer.peek(1).decode(text.encoding, "ignore").lstrip(_SPACE)
     if start.startswith("["):
         yield from _read_array(text, _ARRAY)
-    elif _ETCD.match(start):
+    elif _ETCD.match(start) and not _begins_with_entry(start):
         yield from _read_array(text, _ETCD_KEYS)
     elif _INDENTED.match(start):
         yield from _read_elements(text, "", in_array=False)
     else:
         yield from _read_lines(text)
+
+
+def _begins_with_entry(start: str) -> bool:
+    """Return True if the first object has a key. An entry can have a member "header", as etcd's document does."""
+    try:
+        return "key" in _decoder.raw_decode(start)[0]
+    except (ValueError, RecursionError):
+        return False
 
 
 def _read_lines(text: TextStream) -> Iterator[Record]:

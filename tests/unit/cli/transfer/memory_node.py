@@ -35,7 +35,6 @@ class BatchItem(msgspec.Struct):
     value: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     value_base64: bytes | None = None
     media_type: str = JSON
-    ttl: int | None = None
     version: str | None = None
     expires_at: datetime | None = None
 
@@ -56,7 +55,6 @@ class MemoryNode:
 
     def __init__(self) -> None:
         self.entries: dict[str, Value] = {}
-        self.ttls: dict[str, int | None] = {}
         self.invalid_keys: set[str] = set()
         self.forbidden_keys: set[str] = set()
         self.on_request: Callable[[httpx.Request], object] = lambda request: None
@@ -127,10 +125,9 @@ class MemoryNode:
         entry = self.entries.get(item.key)
         if item.version is not None and entry is not None and entry.version > item.version:
             return stored_result(item.key, entry.version) | {"detail": "newer"}
-        restored = {} if item.version is None else {"version": item.version, "expires_at": item.expires_at}
+        restored = {} if item.version is None else {"version": item.version}
         data = bytes(item.value) if item.value_base64 is None else item.value_base64
-        self.put(item.key, data, item.media_type, **restored)
-        self.ttls[item.key] = item.ttl
+        self.put(item.key, data, item.media_type, expires_at=item.expires_at, **restored)
         return stored_result(item.key, self.entries[item.key].version) | {
             "detail": "restored" if restored else "stored"
         }

@@ -205,18 +205,18 @@ def test_a_line_has_the_documented_format() -> None:
         '{"key":"k","value_base64":"?"}',
         '{"key":"k","value":1,"media_type":"text/plain"}',
         '{"key":"k","value":1,"expires_at":"2030-01-01T00:00:00"}',
-        '{"key":"k","value":1,"tttl":5}',
+        '{"key":"k","value":1,"id":5,"expires_at":"soon"}',
         '{"key":"k","value":"\udcff"}',
         '{"key":"k","value":1}{"key":"l","value":1}',
         '{"key":"k","value":' + "[" * 1_000_000 + "]" * 1_000_000 + "}",  # Python 3.14 recurses until its stack is full
         '{"key":"a","value":"dGV4dA==","create_revision":1,"mod_revision":1,"version":1}',
-        '{"key":"a","value":{"no":"thing"},"flags":0}',
+        '{"key":"a","value":"?","flags":0}',
         "[1]",
         "nonsense",
     ],
     ids=lambda line: ascii(line[:60]),
 )
 def test_an_invalid_entry_is_refused(line: str) -> None:
-    """What is truncated, unknown, of a wrong type or not UTF-8 must not be imported."""
+    """What is truncated, of a wrong type or not UTF-8 must not be imported."""
     with pytest.raises(RequestError):
         parse_item(line)

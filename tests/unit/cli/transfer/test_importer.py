@@ -56,9 +56,7 @@ class ImportRunner:
         import_options = ImportOptions(**options)  # type: ignore[arg-type]  # as the test gives them
         with Source(str(self.path)) as source, make_client(self._node) as client:
             importer = Importer(source, import_options, self.failed, self.progress, resume=resume, now_s=NOW.timestamp)
-            return importer.run(
-                ItemWriter(client, keep_versions=import_options.keep_versions, now_s=NOW.timestamp), on_progress
-            )
+            return importer.run(ItemWriter(client, keep_versions=import_options.keep_versions), on_progress)
 
     def failures(self) -> list[int]:
         """Return the numbers of the failed lines."""
@@ -152,11 +150,25 @@ def test_the_last_value_of_a_key_wins(node: MemoryNode, run: ImportRunner, betwe
 
 
 def test_a_key_expires_when_it_would_have(node: MemoryNode, run: ImportRunner) -> None:
-    """The remaining time is rounded up to whole seconds; keys that have expired are skipped."""
+    """The time is kept to the millisecond; keys that have expired are skipped."""
     times = {"later": 90.5, "soon": 0.2, "now": 0, "past": -5}
     summary = run(b"".join(line(key, expires_at=(NOW + timedelta(seconds=s)).isoformat()) for key, s in times.items()))
-    assert node.ttls == {"later": 91, "soon": 1}
+    expected = {key: NOW + timedelta(seconds=times[key]) for key in ("later", "soon")}
+    assert {key: value.expires_at for key, value in node.entries.items()} == expected
     assert (summary.written, summary.skipped.expired, summary.failed) == (2, 2, 0)
+
+
+def test_other_members_are_dropped_and_counted(node: MemoryNode, run: ImportRunner) -> None:
+    """This includes members whose names mean something in the exports of kvctl, etcd or Consul."""
+    data = b'{"header":{},"key":"a","value":1.10}\n' + line("b", ttl=5, version=3) + line("c", ttl=5, flags=0)
+    assert run(data).dropped == {
+        "members 'header'": 1,
+        "members 'ttl'": 2,
+        "members 'version'": 1,
+        "members 'flags'": 1,
+    }
+    assert {key: value.data for key, value in node.entries.items()} == {"a": b"1.10", "b": b"1", "c": b"1"}
+    assert run(line("a", **dict.fromkeys("abcdefghijklm"))).dropped["other members"] == 3
 
 
 def test_versions_can_be_kept(node: MemoryNode, run: ImportRunner) -> None:
@@ -172,7 +184,7 @@ def test_versions_can_be_kept(node: MemoryNode, run: ImportRunner) -> None:
 
 def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: ImportRunner) -> None:
     """An element that cannot be read affects no other, and what kvcore does not have is counted."""
-    bad = b'{"key":1,"value":""},{"key":"x","value":{"no":"thing"},"flags":0},"text",7'
+    bad = b'{"key":1,"value":""},{"key":"x","value":"?","flags":0},"text",7'
     data = b'[{"key":"a","flags":7,"value":"MQ=="},%s,{"key":"b","flags":0,"value":""}]' % bad
     summary = run(data, prefix="consul/")
     assert (summary.written, summary.dropped, run.failures()) == (2, {"flags": 1}, [2, 3, 4, 5])
