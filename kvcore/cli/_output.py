@@ -250,21 +250,21 @@ def value_to_dict(value: Value) -> dict[str, object]:
 
 
 @contextmanager
-def progress_bar(label: str, total_bytes: int | None = None, *, hidden: bool = False) -> Iterator[Callable[..., None]]:
+def progress_bar(label: str, total: int | None = None, *, hidden: bool = False) -> Iterator[Callable[..., None]]:
     """Show the progress on stderr, if stderr is a terminal.
 
-    Yields a function that takes how many keys are done and, for a file of `total_bytes`, how many bytes were read.
+    Yields a function that takes how many keys are done and how much of `total` is done, such as the bytes of a file.
     """
     if hidden or not sys.stderr.isatty():
-        yield lambda keys, done_bytes=0: None  # older versions of Rich print an empty line for a disabled bar
+        yield lambda keys, done=0: None  # older versions of Rich print an empty line for a disabled bar
         return
 
     from rich.console import Console
     from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeRemainingColumn
 
     columns: list[ProgressColumn] = [TextColumn("{task.fields[keys]:,} {task.description}")]
-    if total_bytes is not None:
+    if total is not None:
         columns += [BarColumn(), TimeRemainingColumn()]
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(label, total=total_bytes, keys=0)
-        yield lambda keys, done_bytes=0: bar.update(task, keys=keys, completed=done_bytes)
+        task = bar.add_task(label, total=total, keys=0)
+        yield lambda keys, done=0: bar.update(task, keys=keys, completed=done)

@@ -3,24 +3,32 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
 from kvcore.cli._connection import Connection, connected, long_retries
+from kvcore.cli._options import refuse_options
 from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, print_message, progress_bar, show, write_json_lines
 from kvcore.cli.files import is_stdout, is_stream
-from kvcore.errors import AccessError, RequestError, SettingsError
+from kvcore.errors import AccessError, KvcoreError, RequestError, SettingsError
+from kvcore.system.extras import install_hint
 
 if TYPE_CHECKING:
     from kvcore.cli.transfer.exporter import ExportSummary
     from kvcore.cli.transfer.importer import BatchWriter, ImportSummary
-    from kvcore.client import Limits
+    from kvcore.client import Client, Limits
 
 __all__ = ("export", "import_keys")
+
+_URL: Final = re.compile(r"(?:redis|valkey|unix)[\w+-]*:/", re.IGNORECASE)
+_LARGEST_VALUE_BYTES: Final = 64 << 20
+"""No store takes more. An import from Redis assumes this limit if a proxy hides the node's own."""
 
 
 @connected
@@ -92,7 +100,13 @@ def _format_export_summary(summary: ExportSummary) -> str:
 @connected
 def import_keys(
     connection: Connection,
-    file: Annotated[str, typer.Argument(metavar="FILE", show_default=False, help="The file, or '-' for stdin.")],
+    file: Annotated[
+        str,
+        typer.Argument(metavar="FILE|URL", show_default=False, help="A file, '-' for stdin, or the URL of a Redis."),
+    ],
+    match: Annotated[
+        str | None, typer.Option(metavar="GLOB", help="Import only the keys of Redis that match, as in SCAN.")
+    ] = None,
     keep_versions: Annotated[
         bool,
         typer.Option(
@@ -119,20 +133,38 @@ def import_keys(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check all entries, but write nothing.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Import keys from a file.
+    """Import keys from a file, or from Redis or Valkey. Existing keys are overwritten.
 
     FILE is an export of kvctl, `etcdctl get --prefix "" -w json` or `consul kv export`, or any JSON array or JSON lines
     with the members "key" and "value". It may be compressed with gzip or zstd. Expired keys are skipped. Entries that
     cannot be imported are kept in a file with the reasons, which can be imported later. The exit code is then 1,
     as it is for a file that is cut off or says that it is incomplete.
 
+    URL has the form redis://USER:PASSWORD@HOST:PORT/DATABASE, or rediss:// for TLS. The password can also be in
+    REDISCLI_AUTH. The import only reads Redis. It copies strings and hashes with their expiry, and counts the keys of
+    other types. Keys that fail are named on stderr, and the exit code is then 1.
+
     \b
     kvctl import backup.jsonl.zst --keep-versions
     etcdctl get --prefix "" -w json | kvctl import - --prefix etcd/
     kvctl import backup.jsonl --resume
+    kvctl import redis://127.0.0.1:6379/0 --match 'session:*' --dry-run
     """
-    from kvcore.cli.transfer.importer import Importer, ImportOptions, ItemWriter
+    from kvcore.cli.transfer.importer import Importer, ImportOptions
     from kvcore.cli.transfer.reader import Source
+
+    if _URL.match(file):
+        has_media_type = media_type != "application/octet-stream"
+        refuse_options(
+            "it works only for a file",
+            keep_versions=keep_versions,
+            media_type=has_media_type,
+            failed=failed,
+            resume=resume,
+        )
+        _import_redis(connection, file, "*" if match is None else match, prefix, dry_run=dry_run, as_json=as_json)
+        return
+    refuse_options("it needs the URL of a Redis", match=match)
 
     with ExitStack() as stack:
         source = stack.enter_context(Source(file))
@@ -142,11 +174,7 @@ def import_keys(
         options = ImportOptions(prefix=prefix, keep_versions=keep_versions, media_type=media_type)
         limits = _fetch_limits(connection, required=dry_run)
         client = stack.enter_context(connection.open(retries=long_retries()))
-        write_batch: BatchWriter = ItemWriter(client, keep_versions=keep_versions)
-        if limits and dry_run:
-            from kvcore.cli.transfer.dry_run import DryRunWriter
-
-            write_batch = DryRunWriter(limits, keep_versions=keep_versions)
+        write_batch = _choose_writer(client, limits, keep_versions=keep_versions, dry_run=dry_run)
         importer = Importer(source, options, failed, progress_path, resume=resume)
         update_progress = stack.enter_context(
             progress_bar("entries read", source.stat.st_size if source.stat else None)
@@ -170,6 +198,64 @@ def import_keys(
         print_message(f"{file} is an unfinished export, so keys are missing. Finish it with `kvctl export --resume`")
     if summary.failed or is_partial:
         raise typer.Exit(ExitCode.FAILED)
+
+
+def _import_redis(connection: Connection, url: str, pattern: str, prefix: str, *, dry_run: bool, as_json: bool) -> None:
+    if not find_spec("redis"):
+        raise SettingsError(f"an import from Redis needs redis-py: {install_hint('redis')}")
+    from kvcore.cli.transfer.importer import ImportSummary, write_batches
+    from kvcore.cli.transfer.redis_connection import RedisConnection
+    from kvcore.cli.transfer.redis_reader import RedisReader
+
+    summary = ImportSummary()
+
+    def report(failures: list[tuple[bytes, KvcoreError]]) -> None:
+        for name, error in failures:
+            print_message(f"cannot import {_format_redis_name(name)}: {error}")
+        done = summary.read + reader.skipped_types.total()
+        update_progress(done, done)
+
+    with closing(RedisConnection(url)) as redis:
+        limits = _fetch_limits(connection, required=dry_run)
+        max_value_bytes = limits.max_value_bytes if limits else _LARGEST_VALUE_BYTES
+        reader = RedisReader(redis, pattern=pattern, prefix=prefix, max_value_bytes=max_value_bytes)
+        for warning in reader.check_server():
+            print_message(f"warning: {warning}")
+
+        try:
+            with (
+                connection.open(retries=long_retries()) as client,
+                progress_bar("keys read", reader.count_keys()) as update_progress,
+            ):
+                write_batch = _choose_writer(client, limits, keep_versions=False, dry_run=dry_run)
+                write_batches(reader.read_batches(), write_batch, summary, report)
+        except BaseException:  # also Ctrl-C; raised again
+            if summary.read:
+                print_message(f"the import was interrupted after {summary.read:,} keys. Run the same command again")
+            raise
+
+    text = _format_import_summary(summary, dry_run=dry_run)
+    if skipped := reader.skipped_types.most_common():
+        text += "\nskipped other types: " + ", ".join(f"{count:,} {kind}" for kind, count in skipped)
+    show({"url": redis.name, "summary": summary, "skipped_types": dict(skipped)}, text, as_json=as_json)
+    if summary.failed:
+        raise typer.Exit(ExitCode.FAILED)
+
+
+def _format_redis_name(name: bytes) -> str:
+    try:
+        return repr(name.decode()[:200])
+    except UnicodeDecodeError:
+        return repr(name[:200]).removeprefix("b")
+
+
+def _choose_writer(client: Client, limits: Limits | None, *, keep_versions: bool, dry_run: bool) -> BatchWriter:
+    from kvcore.cli.transfer.dry_run import DryRunWriter
+    from kvcore.cli.transfer.importer import ItemWriter
+
+    if limits and dry_run:
+        return DryRunWriter(limits, keep_versions=keep_versions)
+    return ItemWriter(client, keep_versions=keep_versions)
 
 
 def _choose_files(source: Path | None, failed: Path | None, *, dry_run: bool) -> tuple[Path, Path | None]:
@@ -213,7 +299,7 @@ def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
 
 def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
     skipped, dropped = summary.skipped, summary.dropped
-    older = "" if dry_run else f" {skipped.newer:,} older than on the node,"  # a dry run compares no versions
+    older = f" {skipped.newer:,} older than on the node," if skipped.newer else ""
     return (
         f"read {summary.read:,} entries in {summary.seconds:,.1f} s:"
         f" {summary.written:,} {'valid' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB),"

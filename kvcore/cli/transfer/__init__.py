@@ -1,4 +1,4 @@
-"""Export and import: all keys as lines of a file, and back; also from what etcd and Consul export.
+"""Moving many keys: to a file and back, from etcd, Consul and Redis, and to other names.
 
-Files are streamed, so their size does not matter. Every entry that cannot be imported is kept with the reason.
+Keys are streamed, so their number does not matter. Every key that fails is reported with the reason.
 """

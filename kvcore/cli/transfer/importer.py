@@ -10,12 +10,12 @@ import json
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import chain, islice
 from pathlib import Path
-from typing import IO, Final, Literal
+from typing import IO, Final, Literal, TypeVar
 
 import msgspec
 
@@ -26,7 +26,18 @@ from kvcore.client import Client, EntryToRestore, Put
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
 from kvcore.wire.decoding import convert, json_decoder
 
-__all__ = ("BatchWriter", "ImportOptions", "ImportSummary", "Importer", "ItemWriter", "Result")
+__all__ = (
+    "Batch",
+    "BatchWriter",
+    "ImportOptions",
+    "ImportSummary",
+    "Importer",
+    "ItemWriter",
+    "Result",
+    "write_batches",
+)
+
+Origin = TypeVar("Origin")
 
 _MAX_BATCH_ITEMS: Final = 1000
 _MAX_BATCH_CHARS: Final = 2 << 20
@@ -37,8 +48,8 @@ Result = Literal["written", "expired", "newer"] | KvcoreError
 """What happened to an entry. "newer": the node has a newer version. An error: it cannot be written as it is."""
 BatchWriter = Callable[[Sequence[Item]], list[Result]]
 """Writes items and returns their results. Raises KvcoreError if the node is unavailable or refuses everything."""
-Batch = list[tuple[Record, Item | Result]]
-"""Records, each with the item to send, or with its result if there is nothing to send."""
+Batch = list[tuple[Origin, Item | Result]]
+"""Records of a file or names in Redis, each with the item to send, or with its result if there is nothing to send."""
 
 
 class ImportOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -71,7 +82,21 @@ class ImportSummary(msgspec.Struct, kw_only=True):
     bytes: int = 0
     seconds: float = 0.0
 
-    def count_dropped(self, features: tuple[str, ...]) -> None:
+    def count_entry(self, item: Item | Result, result: Result) -> None:
+        """Count an entry of a batch with its result."""
+        self.read += 1
+        if result == "expired":
+            self.skipped.expired += 1
+        elif result == "newer":
+            self.skipped.newer += 1
+        elif isinstance(item, Item) and result == "written":
+            self.written += 1
+            self.bytes += len(item.key.encode()) + len(item.value)
+            self._count_dropped(item.dropped)
+        else:
+            self.failed += 1
+
+    def _count_dropped(self, features: tuple[str, ...]) -> None:
         """Count what an entry has lost. Only the first kinds get names, because each entry could bring a new kind."""
         for feature in features:
             has_room = feature in self.dropped or len(self.dropped) < _MAX_DROPPED_KINDS
@@ -137,6 +162,51 @@ class ItemWriter:
         ]
 
 
+def write_batches(
+    batches: Iterable[Batch[Origin]],
+    write: BatchWriter,
+    summary: ImportSummary,
+    on_batch: Callable[[list[tuple[Origin, KvcoreError]]], object],
+) -> None:
+    """Write several batches at once. In their order, count each in `summary`, and pass its failures to `on_batch`.
+
+    Raises:
+        KvcoreError: the node is unavailable, or refuses every request.
+    """
+    started_at = time.monotonic()
+    in_flight: deque[tuple[Batch[Origin], set[str], Future[list[Result]]]] = deque()
+
+    def finish_oldest() -> None:
+        batch, _, future = in_flight.popleft()
+        results = iter(future.result())
+        failures = []
+        for origin, item in batch:
+            result = next(results) if isinstance(item, Item) else item
+            summary.count_entry(item, result)
+            if isinstance(result, KvcoreError):
+                failures.append((origin, result))
+        summary.seconds = time.monotonic() - started_at
+        on_batch(failures)
+
+    pool = ThreadPoolExecutor(_MAX_CONCURRENT_BATCHES)
+    try:
+        for batch in batches:
+            items = [item for _, item in batch if isinstance(item, Item)]
+            keys = {item.key for item in items}
+            # If a key comes twice, the last value must win.
+            while len(in_flight) == _MAX_CONCURRENT_BATCHES or any(
+                not keys.isdisjoint(others) for _, others, _ in in_flight
+            ):
+                finish_oldest()
+            in_flight.append((batch, keys, pool.submit(write, items)))
+        while in_flight:
+            finish_oldest()
+    except UnavailableError as error:
+        raise error.after(may_have_applied=True) from None  # even if this batch was not written, others were
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, do not wait for a node that is down
+
+
 class Importer:
     """Imports a file.
 
@@ -192,44 +262,26 @@ class Importer:
         return not is_stream(path) and path.is_file() and path.stat().st_size > 0
 
     def _run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
-        started_at = time.monotonic()
         batches = self._batches()
         first = next(batches, [])
         if first and not self._resume_offset and all(isinstance(result, RequestError) for _, result in first):
             raise SettingsError(f"no entry of the file can be imported; the first one: {first[0][1]}")
         self._save_progress()
-        in_flight: deque[tuple[Batch, set[str], Future[list[Result]]]] = deque()
 
-        def finish_oldest() -> None:
-            batch, _, results = in_flight.popleft()
-            self._record_results(batch, results.result())
-            self.summary.seconds = time.monotonic() - started_at
+        def finish_batch(failures: list[tuple[Record, KvcoreError]]) -> None:
+            if failures:
+                self._keep_failed(b"".join(_encode_failed_entry(record, str(error)) for record, error in failures))
+            self._save_progress()
             on_progress(self.summary)
 
-        pool = ThreadPoolExecutor(_MAX_CONCURRENT_BATCHES)
-        try:
-            for batch in chain([first], batches):
-                items = [item for _, item in batch if isinstance(item, Item)]
-                keys = {item.key for item in items}
-                # If a key is in the file twice, the last value must win.
-                while len(in_flight) == _MAX_CONCURRENT_BATCHES or any(
-                    not keys.isdisjoint(others) for _, others, _ in in_flight
-                ):
-                    finish_oldest()
-                in_flight.append((batch, keys, pool.submit(write, items)))
-            while in_flight:
-                finish_oldest()
-        except UnavailableError as error:
-            raise error.after(may_have_applied=True) from None  # even if this batch was not written, others were
-        finally:
-            pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, do not wait for a node that is down
+        write_batches(chain([first], batches), write, self.summary, finish_batch)
         if self._progress_path:
             self._progress_path.unlink()
         return self.summary
 
-    def _batches(self) -> Iterator[Batch]:
+    def _batches(self) -> Iterator[Batch[Record]]:
         """Yield the entries that were not imported before."""
-        batch: Batch = []
+        batch: Batch[Record] = []
         chars = 0
         for record in islice(read_records(self._source.text), self._resume_offset, None):
             if batch and (len(batch) == _MAX_BATCH_ITEMS or chars + len(record.text) > _MAX_BATCH_CHARS):
@@ -254,28 +306,6 @@ class Importer:
         if item.expires_at and item.expires_at.timestamp() <= self._now_s():
             return record, "expired"
         return record, msgspec.structs.replace(item, key=self._options.prefix + item.key)
-
-    def _record_results(self, batch: Batch, results: Sequence[Result]) -> None:
-        """Count the results of a batch, keep the entries that failed, and save the progress."""
-        summary, remaining = self.summary, iter(results)
-        failed = b""
-        for record, item in batch:
-            result = next(remaining) if isinstance(item, Item) else item
-            summary.read += 1
-            if result == "expired":
-                summary.skipped.expired += 1
-            elif result == "newer":
-                summary.skipped.newer += 1
-            elif isinstance(item, Item) and result == "written":
-                summary.written += 1
-                summary.bytes += len(item.key.encode()) + len(item.value)
-                summary.count_dropped(item.dropped)
-            else:
-                summary.failed += 1
-                failed += _encode_failed_entry(record, str(result))
-        if failed:
-            self._keep_failed(failed)
-        self._save_progress()
 
     def _keep_failed(self, lines: bytes) -> None:
         with translate_write_errors(self._failed_path), ExitStack() as stack:

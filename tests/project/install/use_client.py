@@ -32,7 +32,10 @@ REMOTE_COMMANDS = (
     "purge",
     "batch operations.jsonl",
     "export --output keys.jsonl.zst",
-    "delete greeting",
+    "cp greeting copy",
+    "mv --prefix copy moved --overwrite",
+    "list -l",
+    "delete greeting moved",
     "import keys.jsonl.zst --dry-run",
     "import keys.jsonl.zst",
 )
@@ -111,6 +114,7 @@ def main() -> None:
     for command in (*REMOTE_COMMANDS, f"doctor --url {url}"):
         kvctl(command)
     assert kvctl("get greeting") == "hello\n"
+    assert "pip install 'kvcore[redis]'" in kvctl("import redis://cache", 1)
     asyncio.run(check_async_client(url))
     for command, extra in EXTRA_BY_SERVER_COMMAND.items():
         output = kvctl(command, 1)

@@ -1,0 +1,244 @@
+"""Reading the strings and hashes of a live Redis or Valkey.
+
+Each page of SCAN takes three steps: the types of its keys, their sizes, and then the values with their expiry times.
+The sizes divide the last step into groups, so that neither kvctl nor Redis must buffer a thousand large values.
+
+The reader needs no transaction and no script, so it works on a replica and for a user with only `+@read`. In return, a
+key can vanish or change its type between two steps. Source for the replies: https://redis.io/docs/latest/commands/.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from kvcore.cli.transfer.entries import OCTET_STREAM, Item
+from kvcore.cli.transfer.importer import Batch, Result
+from kvcore.cli.transfer.redis_connection import RedisConnection, ReplyError
+from kvcore.errors import RequestError, SettingsError, unwrap
+from kvcore.model import JSON, to_datetime
+from kvcore.wire.validation.entries import check_expiry
+from kvcore.wire.validation.strict_json import check_json
+
+__all__ = ("RedisReader",)
+
+_PAGE_KEYS: Final = 1000
+_MAX_GROUP_BYTES: Final = 2 << 20
+_MAX_READS: Final = 3
+"""How often a key is read if its type keeps changing."""
+_READ_COMMANDS: Final = {b"string": "GET", b"hash": "HGETALL"}
+_NO_EXPIRY: Final = -1
+_NO_KEY: Final = -2
+_MAY_BE_JSON: Final = re.compile(rb'\s*(?:[-0-9"\[{]|true|false|null)')
+"""Spares most text the full check, which is slow when it has to explain an error."""
+
+
+class RedisReader:
+    """Reads the keys that match the glob `pattern` as items, and puts `prefix` before their names.
+
+    Attributes:
+        skipped_types: The number of keys of each type that kvcore does not have, such as "list".
+
+    Raises:
+        SettingsError: from all methods, if the connection fails or Redis refuses a command that the reader needs.
+    """
+
+    def __init__(self, redis: RedisConnection, *, pattern: str, prefix: str, max_value_bytes: int) -> None:
+        self._redis = redis
+        self._pattern = pattern
+        self._prefix = prefix
+        self._max_value_bytes = max_value_bytes
+        self._expiry_command = ""
+        self.skipped_types: Counter[str] = Counter()
+
+    def check_server(self) -> list[str]:
+        """Refuse a server that does not have all keys. Return warnings about data that the import will miss."""
+        # A read-only user may not call INFO, and servers before Redis 6 have neither users nor HELLO.
+        info, hello = self._redis.run([("INFO",), ("HELLO", 2)])
+        text = "" if isinstance(info, ReplyError) else info.decode(errors="replace")
+        facts = dict(re.findall(r"^(\w+):(\S*)", text, re.MULTILINE))
+        greeting = _pair_up(hello) if isinstance(hello, list) else {}
+        mode = greeting.get(b"mode", b"").decode() or facts.get("redis_mode")
+        if mode == "sentinel":
+            raise SettingsError(f"{self._redis.name} is a Sentinel. Use the URL of the master or of a replica")
+        if mode == "cluster":
+            raise SettingsError(
+                f"{self._redis.name} belongs to a Redis Cluster, so it has only a part of the keys. For each master,"
+                " save an RDB file with `redis-cli --rdb`, load that file into a temporary Redis, and import from there"
+            )
+
+        warnings = []
+        database = f"db{self._redis.database}"
+        if others := [name[2:] for name in facts if re.fullmatch(r"db\d+", name) and name != database]:
+            warnings.append(f"this reads only database {self._redis.database}. Others have keys: {', '.join(others)}")
+        if facts.get("master_link_status") == "down":
+            warnings.append("this replica has no link to its master, so keys may be old or missing")
+        if re.search(r"(subexpiry|keys_with_volatile_items)=[1-9]", facts.get(database, "")):  # Redis 7.4, Valkey 9
+            warnings.append("some fields of hashes have their own TTL. In kvcore, they last as long as their key")
+        return warnings
+
+    def count_keys(self) -> int | None:
+        """Return how many keys there are to read, or None if that is not known."""
+        count = self._redis.call("DBSIZE")
+        return count if self._pattern == "*" and isinstance(count, int) else None
+
+    def read_batches(self) -> Iterator[Batch[bytes]]:
+        """Yield the names of the keys, each with its item, or with the reason why it has none.
+
+        If Redis shrinks its table meanwhile, SCAN can return a key on two pages. The key is then read twice, because
+        remembering all names would take memory without a bound.
+        """
+        cursor = b"0"
+        while True:
+            cursor, names = unwrap(self._redis.call("SCAN", cursor, "MATCH", self._pattern, "COUNT", _PAGE_KEYS))
+            yield from self._read_keys(names, reads=1)
+            if cursor == b"0":
+                return
+
+    def _read_keys(self, names: list[bytes], reads: int) -> Iterator[Batch[bytes]]:
+        types, batch = self._read_types(names)
+        group: dict[bytes, bytes] = {}
+        group_bytes = 0
+        for name, size in self._read_sizes(types).items():
+            if size > self._max_value_bytes:
+                message = f"the value has more than {self._max_value_bytes} bytes (limits.max_value_bytes)"
+                batch.append((name, RequestError(message)))
+                continue
+            if group and group_bytes + size > _MAX_GROUP_BYTES:
+                yield from self._read_values(group, reads)
+                group, group_bytes = {}, 0
+            group[name] = types[name]
+            group_bytes += size
+
+        if group:
+            yield from self._read_values(group, reads)
+        if batch or not group:  # even an empty batch lets the caller show its progress
+            yield batch
+
+    def _read_types(self, names: list[bytes]) -> tuple[dict[bytes, bytes], Batch[bytes]]:
+        """Return the types of the keys to import, and the results of the keys that are gone or forbidden."""
+        replies = dict(zip(names, self._redis.run(("TYPE", name) for name in names), strict=True))
+        types: dict[bytes, bytes] = {}
+        batch: Batch[bytes] = []
+        for name, reply in replies.items():
+            if isinstance(reply, ReplyError):
+                if not reply.is_denied:
+                    raise reply
+                batch.append((name, reply))  # SCAN also returns the keys that the user's ACL does not cover
+            elif reply in _READ_COMMANDS:
+                types[name] = reply
+            elif reply == b"none":
+                batch.append((name, "expired"))
+            else:
+                self.skipped_types[reply.decode()] += 1
+        return types, batch
+
+    def _read_sizes(self, types: dict[bytes, bytes]) -> dict[bytes, int]:
+        """Return the size of each value in bytes. A size within the limit may be an estimate."""
+        replies = self._redis.run(
+            ("STRLEN", name) if kind == b"string" else ("MEMORY", "USAGE", name, "SAMPLES", 1000)
+            for name, kind in types.items()
+        )
+        sizes = {}
+        for (name, kind), reply in zip(types.items(), replies, strict=True):
+            if kind == b"string":
+                sizes[name] = 0 if _has_other_type(reply) else unwrap(reply)
+            elif isinstance(reply, int) and reply <= self._max_value_bytes:
+                sizes[name] = reply
+            else:  # MEMORY USAGE includes Redis's overhead, and old or managed servers lack the command
+                sizes[name] = self._measure_hash(name)
+        return sizes
+
+    def _measure_hash(self, name: bytes) -> int:
+        """Return the bytes in a hash, but stop counting at the limit. HGETALL of a huge hash would block Redis."""
+        cursor, size = b"0", 0
+        while size <= self._max_value_bytes:
+            reply = self._redis.call("HSCAN", name, cursor, "COUNT", 32)
+            if _has_other_type(reply):
+                break
+            cursor, fields_and_values = unwrap(reply)
+            size += sum(map(len, fields_and_values))
+            if cursor == b"0":
+                break
+        return size
+
+    def _read_values(self, types: dict[bytes, bytes], reads: int) -> Iterator[Batch[bytes]]:
+        if not self._expiry_command:  # only Redis 7 and later tell the exact time
+            is_old = isinstance(self._redis.call("PEXPIRETIME", next(iter(types))), ReplyError)
+            self._expiry_command = "PTTL" if is_old else "PEXPIRETIME"
+
+        replies = self._redis.run(
+            (command, name) for name, kind in types.items() for command in (_READ_COMMANDS[kind], self._expiry_command)
+        )
+        now_ms = int(time.time() * 1000)
+
+        batch: Batch[bytes] = []
+        changed = []
+        for name, value, expiry in zip(types, replies[::2], replies[1::2], strict=True):
+            if not _has_other_type(value):
+                batch.append((name, self._build_item(name, unwrap(value), unwrap(expiry), now_ms)))
+            elif reads < _MAX_READS:
+                changed.append(name)
+            else:
+                batch.append((name, RequestError("its type keeps changing")))
+        yield batch
+        if changed:
+            yield from self._read_keys(changed, reads + 1)
+
+    def _build_item(self, name: bytes, value: bytes | list[bytes] | None, expiry: int, now_ms: int) -> Item | Result:
+        if value is None or value == [] or expiry == _NO_KEY:
+            return "expired"
+
+        expires_at_ms = None
+        if expiry != _NO_EXPIRY:
+            expires_at_ms = now_ms + expiry if self._expiry_command == "PTTL" else expiry
+            if expires_at_ms <= now_ms:
+                return "expired"
+
+        try:
+            key = self._prefix + name.decode()
+            check_expiry(expires_at_ms, now_ms)
+            data, media_type = self._convert_string(value) if isinstance(value, bytes) else (_convert_hash(value), JSON)
+        except UnicodeDecodeError:
+            return RequestError("the name of a key must be UTF-8")
+        except RequestError as error:
+            return error
+        return Item(key, data, media_type, expires_at=to_datetime(expires_at_ms))
+
+    def _convert_string(self, value: bytes) -> tuple[bytes, str]:
+        """Return the value to store and its media type. JSON is never encoded again, so numbers keep all digits."""
+        try:
+            text = value.decode()
+        except UnicodeDecodeError:
+            return value, OCTET_STREAM
+
+        if _MAY_BE_JSON.match(value):
+            with suppress(RequestError):
+                check_json(value)  # the node's own rules, which also refuse 1e999 and repeated members
+                return value, JSON
+
+        quoted = msgspec.json.encode(text)
+        if len(quoted) > self._max_value_bytes:  # escapes can make text six times as long
+            return value, "text/plain; charset=utf-8"
+        return quoted, JSON
+
+
+def _convert_hash(reply: list[bytes]) -> bytes:
+    try:
+        return msgspec.json.encode(_pair_up([part.decode() for part in reply]))
+    except UnicodeDecodeError:
+        raise RequestError("the hash has a binary field, which a JSON object cannot hold") from None
+
+
+def _pair_up(reply: list[Any]) -> dict[Any, Any]:
+    return dict(zip(reply[::2], reply[1::2], strict=True))
+
+
+def _has_other_type(reply: object) -> bool:
+    return isinstance(reply, ReplyError) and "WRONGTYPE" in str(reply)
