@@ -48,7 +48,10 @@ def describe(value: object) -> object:
 
 def _describe_content(value: Any) -> object:
     if isinstance(value, Mapping):
-        pairs = [[describe(name), describe(member)] for name, member in value.items()]
+        # For the query `tag=a&tag=b`, the `items` of Django, Flask, Starlette and HTTPX have only one of the values.
+        get_list = getattr(type(value), "getlist", None) or getattr(type(value), "get_list", None)
+        items = [(name, get_list(value, name)) for name in value] if get_list else value.items()
+        pairs = [[describe(name), describe(member)] for name, member in items]
         return pairs if isinstance(value, OrderedDict) else sorted(pairs, key=lambda pair: json.dumps(pair[0]))
     if isinstance(value, set | frozenset):
         return sorted(map(describe, value), key=json.dumps)

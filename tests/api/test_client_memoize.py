@@ -23,6 +23,7 @@ from typing import Any, assert_type
 import httpx
 import pytest
 from pydantic import BaseModel
+from starlette.datastructures import QueryParams
 
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import AsyncClient, Client
@@ -100,6 +101,8 @@ def test_equal_calls_share_a_result(client: Client, key: str) -> None:
     assert number({"a": {0, 8}, 1: 2}) == number({1: 2, "a": {8, 0}})
     different: list[object] = [1, True, 1.0, "1", b"1", Decimal(1), [1], (1,), {1}, {1: 0}, {"1": 0}, None, math.nan]
     different += [OrderedDict(a=1, b=1), OrderedDict(b=1, a=1), User(born=date.min), User(born=date.max)]
+    queries = ("a=1&a=2", "a=1", "a=2")
+    different += [*map(httpx.QueryParams, queries), *map(QueryParams, queries)]
     assert len(set(map(number, different * 2))) == len(different)
     assert {item.expires_at is None for item in client.keys(key)} == {False}
 
