@@ -8,12 +8,12 @@ has already done so.
 from __future__ import annotations
 
 import dataclasses
-import inspect
+import re
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from typing import Any, Final, NewType
 
 import msgspec
@@ -23,6 +23,7 @@ from kvcore.wire.decoding import json_decoder
 __all__ = ("decode_value", "encode_model", "get_fields", "is_model_class")
 
 _MASKED_SECRET: Final = '"**********"'  # noqa: S105 - what Pydantic writes instead of a secret
+_OLD_PYDANTIC: Final = re.compile(r"2\.(\d|10)(?!\d)")
 _SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None)))
 
 
@@ -138,8 +139,13 @@ def _validate(validate_json: Callable[..., Any], data: bytes) -> Any:
         raise msgspec.ValidationError(str(error)) from error
 
 
-@cache
 def _get_validation_options() -> dict[str, bool]:
-    """Accept each field under its alias and under its name, which is possible since Pydantic 2.11."""
-    parameters = inspect.signature(sys.modules["pydantic"].BaseModel.model_validate_json).parameters
-    return {"by_alias": True, "by_name": True} if "by_name" in parameters else {}
+    """Accept each field under its alias and under its name.
+
+    Raises:
+        TypeError: Pydantic is too old for that. It would miss such a field, and silently use the field's default.
+    """
+    version = sys.modules["pydantic"].VERSION
+    if _OLD_PYDANTIC.match(version):
+        raise TypeError(f"reading a model needs Pydantic 2.11 or newer, but {version} is installed")
+    return {"by_alias": True, "by_name": True}

@@ -100,6 +100,14 @@ def test_a_model_comes_back_equal(node: FakeNode, value: object, type_: Any) -> 
         decode(b'[{"kind": "cow"}]', type_)
 
 
+@pytest.mark.parametrize("type_", [Renamed, Renamed | None, Renamed | Dog])
+def test_an_old_pydantic_is_refused(monkeypatch: pytest.MonkeyPatch, type_: Any) -> None:
+    """It would return the default of a field that has an alias."""
+    monkeypatch.setattr("pydantic.VERSION", "2.10.6")
+    with pytest.raises((TypeError, msgspec.ValidationError), match=r"2\.11 or newer"):
+        decode(b'{"read": 2}', type_)
+
+
 @pytest.mark.parametrize("operation", [Put("k", CAT), Merge("k", {"pet": CAT}), Check("k", value=CAT)])
 def test_each_operation_writes_a_model_with_its_aliases(node: FakeNode, operation: Put) -> None:
     """Other programs expect these names."""
