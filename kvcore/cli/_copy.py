@@ -62,7 +62,7 @@ def mv(
     skips that key, moves the others, and exits with 4.
 
     A prefix does not move all at once. If the move is interrupted, run the same command again. Like `list`, --prefix
-    misses new keys that are still in the queue.
+    misses new keys that are still in the queue. If neither prefix has keys, the exit code is 3.
 
     \b
     kvctl mv draft published
@@ -102,7 +102,7 @@ def _copy_prefix(
     from kvcore.cli.transfer.copier import Copier
 
     with connection.open() as client:
-        _check_prefixes(client, source, target)
+        _check_prefixes(client, source, target, is_move=is_move)
 
     verb = "moved" if is_move else "copied"
     counts = {verb: 0, "skipped": 0, "failed": 0}
@@ -129,8 +129,8 @@ def _copy_prefix(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _check_prefixes(client: Client, source: str, target: str) -> None:
-    """Refuse prefixes that overlap, and point out likely mistakes."""
+def _check_prefixes(client: Client, source: str, target: str, *, is_move: bool) -> None:
+    """Refuse prefixes that overlap or select nothing, and point out likely mistakes."""
     # No new name may begin with `source`, or this run or a repeated one would take that key again. A move up, from a/b/
     # to a/, gives such a name only to the keys under a/b/b/.
     moves_up = source.startswith(target)
@@ -144,6 +144,10 @@ def _check_prefixes(client: Client, source: str, target: str) -> None:
     if not _has_keys(client, source):
         print_message(f"no key begins with {source!r}")
         hint_at_pattern(source)
+        # A move can be interrupted after its last key. Repeating that move must succeed.
+        may_have_moved = is_move and _has_keys(client, target)
+        if not may_have_moved:
+            raise typer.Exit(ExitCode.NOT_FOUND)
     elif warning := build_prefix_warning(client, source):
         print_message(warning)
 

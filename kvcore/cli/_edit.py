@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import typer
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
     from kvcore.client import Value, Written
 
 __all__ = ("edit",)
+
+_SECTION_HEADER: Final = re.compile(rb"\s*\[+[A-Za-z][^,\n]*\]")
+"""The start of an INI or TOML file, such as `[db]`."""
 
 
 @connected
@@ -160,7 +163,7 @@ def _to_text(key: str, value: Value | None) -> bytes:
     if value is None:
         return b""
     if _is_edited_as_json(value):
-        return value.data if b"\n" in value.data else msgspec.json.format(value.data, indent=2)
+        return value.data if b"\n" in value.data.rstrip() else msgspec.json.format(value.data, indent=2)
     if value.is_json:
         return value.json(str).encode()
 
@@ -179,16 +182,19 @@ def _from_text(text: bytes, old: Value | None) -> bytes:
     if old is None:
         try:
             check_json(text)
-        except RequestError:
-            if text.lstrip().startswith((b"{", b"[")):  # probably JSON with a typing error
-                raise
+        except RequestError as error:
+            is_mistyped_json = text.lstrip().startswith((b"{", b"[")) and not _SECTION_HEADER.match(text)
+            if is_mistyped_json:
+                raise error.with_message(f"{error}. To store it as text, use `kvctl put KEY - < FILE`") from None
         else:
             return text
     elif not old.is_json:
         return text
     elif _is_edited_as_json(old):
         check_json(text)
-        return text if b"\n" in old.data else msgspec.json.format(text, indent=-1)
+        old_json = old.data.rstrip()
+        line_end = old.data.removeprefix(old_json)
+        return text if b"\n" in old_json else msgspec.json.format(text, indent=-1) + line_end
 
     try:
         return msgspec.json.encode(text.decode())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
@@ -187,7 +188,7 @@ def put(
     \b
     kvctl put greeting hello
     kvctl put limits '{"per_minute": 60}' --json-value
-    kvctl put session 4711 --ttl 3600
+    kvctl put session ada --ttl 3600
     kvctl put leader node-1 --if-none-match
     kvctl put report --file report.txt
     """
@@ -217,6 +218,8 @@ def put(
             idempotency_key=effective_key,
         )
     show(*describe_write(result, "stored"), as_json=as_json)
+    if isinstance(data, str) and not as_json:
+        _hint_at_json_value(data)
 
 
 @connected
@@ -445,6 +448,15 @@ def _parse_value(text: str, *, json_value: bool) -> Any:
     except (msgspec.DecodeError, RecursionError) as error:
         message = f"{error}. If it is text, leave out --json-value"
         raise typer.BadParameter(message, param_hint="VALUE") from None
+
+
+def _hint_at_json_value(text: str) -> None:
+    """Print a hint if text is also JSON, because a program that reads the string "false" takes it for true."""
+    import msgspec
+
+    with suppress(msgspec.DecodeError, RecursionError):
+        json_decoder().decode(text.encode())
+        print_message("the value was stored as a string. To store a boolean, a number or other JSON, add --json-value")
 
 
 def _read_file(file: str) -> bytes:

@@ -7,7 +7,6 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator
-from fnmatch import fnmatchcase
 from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Final
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvcore.cli._connection import Connection, connected
+from kvcore.cli._glob import compile_glob
 from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, refuse_options
 from kvcore.cli._output import AsJson, format_key, hint_at_pattern, print_message, show
 from kvcore.wire.decoding import json_decoder
@@ -41,7 +41,7 @@ def list_keys(
         str | None,
         typer.Option(
             metavar="GLOB",
-            help="List only keys whose whole name matches, with *, ?, [a-z] and [!a-z]. * also matches /.",
+            help="List only keys whose whole name matches, with *, ?, [a-z], [^a-z] and \\ to escape. * also matches /.",
         ),
     ] = None,
     long: Annotated[
@@ -114,7 +114,7 @@ def _show_end(total: int, prefix: str, cursor: str | None, *, count: bool, as_js
 
 def _narrow_prefix(prefix: str, pattern: str) -> str:
     """Return the longest prefix of all keys that can match, so that the node lists fewer keys."""
-    literal = re.split(r"[*?\[]", pattern)[0]
+    literal = re.split(r"[*?\[\\]", pattern)[0]
     return literal if literal.startswith(prefix) else prefix
 
 
@@ -122,13 +122,14 @@ def _read_pages(
     read_page: Callable[..., KeyPage], cursor: str | None, pattern: str | None, limit: int, *, reverse: bool
 ) -> Iterator[tuple[list[_Line], str | None]]:
     """Yield the matching lines of each page, up to `limit` in all, and the cursor that continues after these lines."""
+    matches = compile_glob("*" if pattern is None else pattern).fullmatch
     page_size = _PAGE_SIZE
     while limit > 0:
         page = read_page(cursor=cursor, limit=min(limit, page_size) if pattern is None else page_size)
         keys: list[_Line] = [(item.key, item) for item in page.items]
         folders: list[_Line] = [(folder, None) for folder in page.prefixes]
         lines = list(heapq.merge(keys, folders, key=itemgetter(0), reverse=reverse))
-        positions = [index for index, (name, _) in enumerate(lines) if pattern is None or fnmatchcase(name, pattern)]
+        positions = [index for index, (name, _) in enumerate(lines) if matches(name)]
 
         if pattern is not None and len(positions) > limit:
             # The cursor of this page would skip the matches beyond the limit. So read a page that ends before them.

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = ("export", "import_keys")
 
 _URL: Final = re.compile(r"(?:redis|valkey|unix)[\w+-]*:/", re.IGNORECASE)
+_ADDRESS: Final = re.compile(r"localhost|.+:\d+(/\d*)?")
 _LARGEST_VALUE_BYTES: Final = 64 << 20
 """No store takes more. An import from Redis assumes this limit if a proxy hides the node's own."""
 
@@ -164,6 +165,8 @@ def import_keys(
         )
         _import_redis(connection, file, "*" if match is None else match, prefix, dry_run=dry_run, as_json=as_json)
         return
+    if _ADDRESS.fullmatch(file) and not Path(file).exists():
+        raise typer.BadParameter("there is no such file. For a Redis, use redis://HOST:PORT", param_hint="FILE|URL")
     refuse_options("it needs the URL of a Redis", match=match)
 
     with ExitStack() as stack:

@@ -67,6 +67,8 @@ def test_a_mistake_changes_nothing(kv: Client, key: str) -> None:
         "cp ~/b ~/a/1": 4,
         "mv ~/b ~/a/1": 4,
         "mv ~/none ~/b --overwrite": 3,
+        "cp --prefix ~/none/ ~/a/": 3,
+        "mv --prefix ~/none/ ~/c/": 3,
         "mv ~/b ~/b --overwrite": 2,
         "mv ~/b ~/a/": 2,
         "mv --prefix ~/a/ ~/a/ --overwrite": 2,
@@ -124,6 +126,7 @@ def test_an_interrupted_move_can_be_repeated(kv: Client, key: str, monkeypatch: 
     assert "run the same command again" in kvctl(*command).stderr
     assert sorted(read(kv, key).values()) == list(range(300))
     assert kvctl(*command).stdout == "moved 50\n"
+    assert kvctl(*command).exit_code == 0
     assert (read(kv, f"{key}/a/"), read(kv, f"{key}/b/")) == ({}, values)
 
 

@@ -51,6 +51,7 @@ def read_draft(result: Result, folder: Path) -> str:
         (b'"old\\n\\"text\\""', JSON),
         (b'{"old":[1.0,12345678901234567890123]}', JSON),
         (b'{\n\t"old": 1\n}\n', JSON),
+        (b'{"old":1}\n', JSON),
         (b"old", "text/plain"),
         (b"a\r\nold\r\n", "text/csv"),
     ],
@@ -68,7 +69,7 @@ def test_only_the_edited_part_changes(kv: Client, key: str, tmp_path: Path, data
     assert (kv.get(key), list(tmp_path.iterdir())) == (new, [])
 
 
-@pytest.mark.parametrize(("text", "value"), [("[1]", [1]), ("word", "word")])
+@pytest.mark.parametrize(("text", "value"), [("[1]", [1]), ("word", "word"), ("[db]\nhost=x", "[db]\nhost=x")])
 def test_a_missing_key_is_created(kv: Client, key: str, text: str, value: object) -> None:
     """JSON is stored as JSON, and anything else as text."""
     edit(key, f"echo '{text}' > \"$0\"")
@@ -128,3 +129,17 @@ def test_a_binary_value_is_refused(kv: Client, key: str) -> None:
     for data in (b"\xff", b"a\0"):
         kv.put(key, data)
         assert "is binary" in edit(key, "true").stderr
+
+
+@pytest.mark.parametrize("data", [b'{"a": 1}', b'{"a": 1}\n'])
+def test_json_on_one_line_is_indented(kv: Client, key: str, tmp_path: Path, data: bytes) -> None:
+    """A value from a file usually ends with a newline."""
+    kv.put(key, data, media_type=JSON)
+    edit(key, f'cp "$0" {shlex.quote(str(tmp_path))}/seen')
+    assert (tmp_path / "seen").read_text() == '{\n  "a": 1\n}'
+
+
+def test_new_text_that_looks_like_json_has_a_way_out(kv: Client, key: str) -> None:
+    """The error names the command that stores it."""
+    assert "kvctl put KEY -" in edit(key, 'echo "{{ name }}" > "$0"').stderr
+    assert kv.get(key) is None

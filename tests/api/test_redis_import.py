@@ -157,7 +157,7 @@ def test_a_pattern_and_a_database_select_keys(source: Any, target: Target) -> No
     source.set("other 77", 1)
     result = target.run(f"valkey://{source.address}/2", "--match", "*77", "--json", REDISCLI_AUTH=PASSWORD)
     assert json.loads(result.stdout)["summary"]["written"] == len(target.read()) == 30
-    assert "Others have keys: 0" in result.stderr
+    assert "but not the keys in database 0" in result.stderr
 
 
 @pytest.mark.parametrize("rules", ["+@read", "+@read -memory -pexpiretime"])

@@ -75,8 +75,8 @@ class RedisReader:
 
         warnings = []
         database = f"db{self._redis.database}"
-        if others := [name[2:] for name in facts if re.fullmatch(r"db\d+", name) and name != database]:
-            warnings.append(f"this reads only database {self._redis.database}. Others have keys: {', '.join(others)}")
+        if others := [f"database {name[2:]}" for name in facts if re.fullmatch(r"db\d+", name) and name != database]:
+            warnings.append(f"this reads database {self._redis.database}, but not the keys in {', '.join(others)}")
         if facts.get("master_link_status") == "down":
             warnings.append("this replica has no link to its master, so keys may be old or missing")
         if re.search(r"(subexpiry|keys_with_volatile_items)=[1-9]", facts.get(database, "")):  # Redis 7.4, Valkey 9

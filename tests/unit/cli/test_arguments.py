@@ -151,6 +151,8 @@ def test_two_forms_send_the_same_requests(node: FakeNode, line: str, meaning: st
         "dead-letters discard --all",
         "dead-letters discard 1 --all -y",
         "export --resume",
+        "import 127.0.0.1:6379",
+        "import :hunter2@redis:6379/0 --match a*",
         "watch --exec=",
     ],
 )

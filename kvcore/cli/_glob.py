@@ -1,0 +1,31 @@
+"""Glob patterns as in Redis (https://redis.io/docs/latest/commands/keys/), and `[!a]` as in a shell.
+
+`fnmatch` has no escapes, and takes `[^a]` for "^ or a", so it would select the keys that the user wants to leave out.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+__all__ = ("compile_glob",)
+
+_TOKEN: Final = re.compile(r"\[(?P<negation>[!^]?)(?P<members>(?:\\.|[^\\\]])+)\]|\\?.", re.DOTALL)
+_CHARACTER_OR_RANGE: Final = re.compile(r"\\?(.)(?:-\\?(.))?", re.DOTALL)
+_WILDCARDS: Final = {"*": ".*", "?": "."}
+
+
+def compile_glob(glob: str) -> re.Pattern[str]:
+    """Return a regular expression for `fullmatch`. Any text is a valid glob."""
+    return re.compile(_TOKEN.sub(_translate_token, glob), re.DOTALL)
+
+
+def _translate_token(token: re.Match[str]) -> str:
+    if token["members"] is None:
+        return _WILDCARDS.get(token[0]) or re.escape(token[0][-1])
+
+    ranges = ""
+    for first, last in _CHARACTER_OR_RANGE.findall(token["members"]):
+        low, high = sorted((first, last or first))
+        ranges += f"{re.escape(low)}-{re.escape(high)}"
+    return f"[^{ranges}]" if token["negation"] else f"[{ranges}]"

@@ -1,0 +1,30 @@
+"""The patterns of `kvctl list --match`."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvcore.cli._glob import compile_glob
+from kvcore.cli._list import _narrow_prefix
+
+
+@pytest.mark.parametrize(
+    ("glob", "match", "mismatch"),
+    [
+        ("s:[^1]", "s:2", "s:1"),
+        ("[!a-c]", "d", "b"),
+        ("[c-a]", "b", "-"),
+        ("*.?", "a/\n.b", "a/bc"),
+        (r"a\*", "a*", "ab"),
+        (r"\[a\]", "[a]", "a"),
+        (r"a\\*", r"a\b", "a*"),
+        (r"[a\-c\]]", "]", "b"),
+        (r"[\^a]", "^", "b"),
+        ("[a\\", "[a\\", "a"),
+    ],
+)
+def test_a_glob_has_negation_and_escapes(glob: str, match: str, mismatch: str) -> None:
+    """The prefix that is sent to the node excludes no match."""
+    assert compile_glob(glob).fullmatch(match)
+    assert not compile_glob(glob).fullmatch(mismatch)
+    assert match.startswith(_narrow_prefix("", glob))
