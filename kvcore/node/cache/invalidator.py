@@ -1,13 +1,38 @@
 """Keeps the cache in step with the store's change log, and knows whether the cache can be trusted.
 
 Writers refresh the cache themselves. The invalidator repairs the slots that a writer has missed, because the writer
-crashed or could not reach the cache. The cache keeps a *checkpoint*: the position in the log up to which all keys were
-refreshed. In each round, the invalidator reads the ends of the log (its high watermarks), refreshes the keys up to
-there, and moves the checkpoint. This *confirms* that the cache has nothing older than the store had when the round
-began. The process then trusts the cache for `cache.max_staleness_s` from that moment.
+crashed or could not reach the cache. Every node and worker runs an invalidator.
 
-Every node and worker does this, and skips the part of the log that another process has done. So there is no leader, and
-clocks need not agree.
+**The checkpoint.** The cache keeps the position in the log up to which all keys were refreshed. A *step* reads the
+records after this checkpoint, refreshes their keys, and then moves the checkpoint with a compare-and-set. If the log
+does not continue from the checkpoint, the process clears the cache instead. A refresh only drops leases and older
+entries, so any number of processes may take the same step, at any time.
+
+**When a process trusts the cache.** In each round, a process takes a *sample*: it notes the time, and then reads the
+ends of the log (its high watermarks). A checkpoint *confirms* a sample if both of these rules hold:
+
+1. The checkpoint covers the sample's watermarks. That the checkpoint moves proves nothing: it may move from record 10
+   to record 20, while the write that the cache has missed is record 90.
+2. The process has found the checkpoint in the log, after it took the sample. Suppose that the checkpoint is at record
+   90, and the store is rolled back to record 50. The checkpoint covers every new sample, but the cache has 40 writes
+   that the store has lost, and nobody would repair the next 40. Only the log shows this, because record 90 is missing
+   or has another time.
+
+The cache then has nothing older than the store had at the time of the sample. So the process trusts the cache for
+`cache.max_staleness_s` from that time, however late the confirmation comes. The staleness bound rests on these two
+rules alone. It depends neither on who moves the checkpoint, nor on the clock of another process.
+
+**Who repairs.** If all processes took steps, each new node would add to the work for every write. So the process that
+has moved the checkpoint last goes on: it is the *repairer*. The others only wait for the checkpoint to confirm their
+samples. A waiting process begins to take steps itself in these cases:
+
+* The checkpoint stands still before one of its samples. The repairer may be dead, paused or cut off.
+* The checkpoint moves, but has not reached a sample for twice that long. The repairer may be slower than this process.
+* The checkpoint is not in the log.
+
+Nobody is elected, and a process that starts assumes that it is the repairer. If there are several repairers, one wins
+the next compare-and-set, and the others go back to waiting. A paused repairer that wakes up loses in the same way. So
+two repairers cost one repeated step. With no repairer at all, the trust runs out, and reads go to the store.
 """
 
 from __future__ import annotations
@@ -15,15 +40,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import deque
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
-from kvcore.backends import Cache, Capability, HighWatermarks, RefreshRequest, Store
+from kvcore.backends import MAX_READ_BYTES, Cache, Capability, HighWatermarks, RefreshRequest, Store
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
 from kvcore.model import ZERO, Version, just_above, version_stamp
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, background_refresh
-from kvcore.node.changes.log import ChangeLogReader, Position
+from kvcore.node.changes.log import ChangeLogReader, Position, ReadLimits
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.poison import PROBE
 from kvcore.node.tiers.tier import Tier
@@ -33,9 +59,20 @@ __all__ = ("Invalidator", "refresh_version")
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S: Final = 0.25
+_PATIENCE_S: Final = 1.25
+"""How long a process waits for a checkpoint that stands still. A healthy repairer needs two intervals and a step."""
+_MAX_SAMPLES: Final = 64
+"""Samples pile up while repairs fail. The oldest are then forgotten, which can only delay a confirmation."""
 _CLEAR_TIMEOUT_S: Final = 60.0
 _MAX_CATCH_UP_S: Final = 10.0
 """If catching up with the log takes longer than this, the invalidator clears the cache instead."""
+
+_STEP_LIMITS: Final = ReadLimits(records=4096, key_bytes=MAX_READ_BYTES, keys=8192)
+"""One repairer must keep up with all writers, and a step takes at least four round trips. So steps are large."""
+_KEYS_PER_CALL: Final = 256
+_KEY_BYTES_PER_CALL: Final = 256 << 10
+_CONCURRENT_CALLS: Final = 8
+"""A step refreshes its keys in small, concurrent calls. One large call to a distant cache would miss its deadline."""
 
 
 def refresh_version(stored: Version, purge_horizon: Version) -> Version:
@@ -48,8 +85,57 @@ def refresh_version(stored: Version, purge_horizon: Version) -> Version:
     return just_above(purge_horizon) if version_stamp(stored) < purge_horizon else stored
 
 
+class _Sample(NamedTuple):
+    """The high watermarks of the log, and the time and the count of `distrust_cache` from before they were read."""
+
+    at: float
+    distrust_count: int
+    watermarks: HighWatermarks
+
+
+class _Turn:
+    """Decides whether this process repairs the cache or waits. A wrong decision costs only time or repeated work.
+
+    Attributes:
+        is_mine: This process takes itself for the repairer.
+        checkpoint: The checkpoint that this process has last read or saved. None before the first read.
+    """
+
+    def __init__(self, patience_s: float) -> None:
+        self.is_mine = True
+        self.checkpoint: str | None = None
+        self._patience_s = patience_s
+        self._now_s = asyncio.get_running_loop().time
+        self._read_at = self._moved_at = self._lost_at = -math.inf
+
+    def record_read(self, checkpoint: str) -> None:
+        """Note the checkpoint that the cache has now. If another process has moved it, that process repairs."""
+        self._read_at = self._now_s()
+        if self.checkpoint not in (None, checkpoint):
+            self.is_mine = False
+            self._moved_at = self._read_at
+        self.checkpoint = checkpoint
+
+    def record_win(self, checkpoint: str) -> None:
+        """Note that this process has saved a checkpoint."""
+        self.is_mine = True
+        self.checkpoint = checkpoint
+
+    def record_loss(self) -> None:
+        """Note that another process has saved its checkpoint first."""
+        self.is_mine = False
+        self._lost_at = self._now_s()
+
+    def should_take_over(self, oldest_sample_at: float) -> bool:
+        """Return True if this process has waited long enough for the confirmation of its oldest sample."""
+        # After a loss, the wait begins again. Otherwise all processes would race for every step of a long backlog.
+        waited_s = self._read_at - max(oldest_sample_at, self._lost_at)
+        stood_still_s = min(waited_s, self._read_at - self._moved_at)
+        return stood_still_s >= self._patience_s or waited_s >= 2 * self._patience_s
+
+
 class Invalidator:
-    """Repairs the cache while `run` runs.
+    """Repairs and confirms the cache while `run` runs. The module's docstring has the protocol.
 
     Any process can leave a shared cache stale, so the invalidator of a shared cache always runs. The settings ensure
     that the store has a change log then.
@@ -60,7 +146,7 @@ class Invalidator:
 
     Attributes:
         is_shared: Other processes use the cache too, and repair it from the same log.
-        started: Set when the first round has ended, or at once if the invalidator begins asleep.
+        started: Set at the first confirmation or failure, or at once if the invalidator begins asleep.
         store_is_down: The store did not respond in the last round.
     """
 
@@ -69,12 +155,14 @@ class Invalidator:
         self._interval_s = min(_INTERVAL_S, settings.max_staleness_s / 5)
         self._metrics = metrics.invalidation
         self._now_s = asyncio.get_running_loop().time
+
         cache, store = cache.without_breaker(), store.without_breaker()
         self._log = (
             ChangeLogReader(store, BACKGROUND_DEADLINE_S) if Capability.CHANGES in store.backend.capabilities else None
         )
         self.is_shared = Capability.SHARED in cache.backend.capabilities and self._log is not None
         self._probe_store = store.guarded("versions", store.backend.versions)
+
         backend = cache.backend
         self._refresh = background_refresh(cache)
         self._checkpoint = cache.guarded("checkpoint", backend.checkpoint, deadline_s=BACKGROUND_DEADLINE_S)
@@ -82,7 +170,12 @@ class Invalidator:
             "save_checkpoint", backend.save_checkpoint, deadline_s=BACKGROUND_DEADLINE_S
         )
         self._clear = cache.guarded("clear", backend.clear, deadline_s=_CLEAR_TIMEOUT_S)
-        self._verified: tuple[str, HighWatermarks] | None = None  # a checkpoint, and the ends that it has reached
+
+        self._turn = _Turn(patience_s=min(_PATIENCE_S, settings.max_staleness_s / 4))
+        self._step_limits = _STEP_LIMITS
+        self._samples: deque[_Sample] = deque(maxlen=_MAX_SAMPLES)  # those that are not confirmed yet, oldest first
+        self._caught_up: tuple[str, HighWatermarks] | None = None  # a valid checkpoint, and the ends that it covers
+
         self._error = ""
         self._distrust_count = 0
         self._confirmed_at = self._now_s()
@@ -90,6 +183,7 @@ class Invalidator:
         self._active = asyncio.Event()
         self.started = asyncio.Event()
         self.store_is_down = False
+
         if self.is_shared:
             self.distrust_cache()
         else:
@@ -136,39 +230,62 @@ class Invalidator:
         while True:
             await self._active.wait()
             try:
-                await self._run_round()
+                if self._log is None:
+                    await self._run_round_without_log()
+                else:
+                    await self._run_round(self._log)
             except UnavailableError as error:
-                if not self._error:
-                    logger.warning("cannot confirm that the cache is up to date: %s", error)
-                self._error = str(error)
-                self.started.set()
-                with suppress(UnavailableError):
-                    await self._check_store()
-                await asyncio.sleep(self._interval_s)  # a failing server needs time to recover
-            else:
-                if self._error:
-                    logger.info("the cache is up to date again")
-                self._error = ""
-                self.started.set()
+                await self._back_off(error)
 
-    async def _run_round(self) -> None:
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    async def _run_round(self, log: ChangeLogReader) -> None:
+        """Take a sample, and then either repair the cache up to that sample, or see how far the repairer has come."""
+        sample = await self._take_sample(log)
+        watermarks = sample.watermarks
+
+        is_starting = self._turn.checkpoint is None and not self.started.is_set()
+        if not is_starting:
+            # Let the writers go first. Their refreshes replace old entries, whereas a repair can only drop them.
+            await asyncio.sleep(self._interval_s)
+
+        checkpoint = await self._read_checkpoint()
+        self._samples.append(sample)
+
+        is_idle = (checkpoint, watermarks) == self._caught_up
+        if is_idle:  # neither the checkpoint nor the log has changed since they were compared, so save the query
+            self._confirm_samples(Position.parse(checkpoint))
+            return
+
+        if not self._turn.is_mine and await self._is_in_log(log, checkpoint, watermarks):
+            self._confirm_samples(Position.parse(checkpoint))
+            if not self._samples or not self._turn.should_take_over(self._samples[0].at):
+                return
+
+        await self._catch_up(log, checkpoint, watermarks)
+
+    async def _run_round_without_log(self) -> None:
+        """Clear the cache, and go back to sleep unless another write has failed meanwhile."""
         started_at, distrust_count = self._now_s(), self._distrust_count
-        if self._log is None:
-            await self._check_store()  # do not clear the cache while the store is down: readers have nothing else
-            await self._clear_cache("it may have missed a write")
-        else:
-            watermarks = await self._log.watermarks()
-            self.store_is_down = False
-            if self.started.is_set():
-                # Let the writers go first. Their refreshes replace old entries, whereas a repair can only drop them.
-                await asyncio.sleep(self._interval_s)
-            await self._catch_up(self._log, watermarks)
-        self._confirmed_at = started_at
-        if distrust_count == self._distrust_count:  # this round may have missed a write that failed while it ran
-            self._trusted_until = started_at + self._max_staleness_s
-            if self._log is None:
-                self._trusted_until = math.inf
-                self._active.clear()
+        await self._check_store()  # do not clear the cache while the store is down: readers have nothing else
+        await self._clear_cache("it may have missed a write")
+
+        self._record_confirmation(started_at)
+        if distrust_count == self._distrust_count:
+            self._trusted_until = math.inf
+            self._active.clear()
+
+    async def _back_off(self, error: UnavailableError) -> None:
+        """Record that a round has failed, and give the failing server time to recover."""
+        if not self._error:
+            logger.warning("cannot confirm that the cache is up to date: %s", error)
+        self._error = str(error)
+        self._caught_up = None  # the store may come back from a snapshot, and soon have the same watermarks again
+        self.started.set()
+
+        with suppress(UnavailableError):
+            await self._check_store()
+        await asyncio.sleep(self._interval_s)
 
     async def _check_store(self) -> None:
         try:
@@ -178,34 +295,76 @@ class Invalidator:
             raise
         self.store_is_down = False
 
-    async def _catch_up(self, log: ChangeLogReader, watermarks: HighWatermarks) -> None:
-        """Repair or clear the cache until its checkpoint has reached the high watermarks."""
-        deadline_at = self._now_s() + _MAX_CATCH_UP_S
-        checkpoint = await self._read_checkpoint()
-        while (checkpoint, watermarks) != self._verified:
-            position = await self._repair(log, checkpoint, watermarks)
-            if position is None or (self._now_s() > deadline_at and not position.covers(watermarks)):
-                self._trusted_until = -math.inf
-                # Read the new checkpoint before clearing. Otherwise a reader could fill version 4 after the clearing, a
-                # writer could store version 5 and crash, and the checkpoint would skip the record of version 5.
-                watermarks = await log.watermarks()
-                position = await log.position(watermarks)
-                await self._clear_cache("its checkpoint is too old" if checkpoint else "it has no checkpoint")
-                deadline_at = self._now_s() + _MAX_CATCH_UP_S
-            if str(position) == checkpoint or await self._save_checkpoint(checkpoint, str(position)):
-                checkpoint = str(position)
-                if position.covers(watermarks):
-                    self._verified = checkpoint, watermarks
-            else:
-                await asyncio.sleep(self._interval_s / 4)  # another process is doing the same work
-                checkpoint = await self._read_checkpoint()
+    # --- confirming ---------------------------------------------------------------------------------------------------
+
+    async def _take_sample(self, log: ChangeLogReader) -> _Sample:
+        started_at, distrust_count = self._now_s(), self._distrust_count
+        watermarks = await log.watermarks()
+        self.store_is_down = False
+        return _Sample(started_at, distrust_count, watermarks)
 
     async def _read_checkpoint(self) -> str:
         try:
-            return await self._checkpoint()
+            checkpoint = await self._checkpoint()
         except UnavailableError:
             self.distrust_cache()  # writers may have failed to reach the cache too
             raise
+
+        self._turn.record_read(checkpoint)
+        return checkpoint
+
+    async def _is_in_log(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> bool:
+        try:
+            position = Position.parse(checkpoint)
+        except RequestError:  # the cache has no checkpoint, or a damaged one
+            return False
+        return await log.contains(position, watermarks)
+
+    def _confirm_samples(self, checkpoint: Position) -> None:
+        """Confirm the newest sample that a checkpoint covers. The caller must have found the checkpoint in the log."""
+        covered = [sample for sample in self._samples if checkpoint.covers(sample.watermarks)]
+        if not covered:
+            return
+
+        # Forget all older samples too, even those from before a restore, which the checkpoint may never cover.
+        newest = covered[-1]
+        while self._samples and self._samples[0].at <= newest.at:
+            self._samples.popleft()
+        self._caught_up = None if self._samples else (str(checkpoint), newest.watermarks)
+
+        self._record_confirmation(newest.at)
+        if newest.distrust_count == self._distrust_count:  # otherwise the sample may lack a write that has failed
+            self._trusted_until = newest.at + self._max_staleness_s
+
+    def _record_confirmation(self, confirmed_at: float) -> None:
+        if self._error:
+            logger.info("the cache is up to date again")
+        self._error = ""
+        self._confirmed_at = confirmed_at
+        self.started.set()
+
+    # --- repairing ----------------------------------------------------------------------------------------------------
+
+    async def _catch_up(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> None:
+        """Take steps until the checkpoint covers the high watermarks, or until another process moves it."""
+        deadline_at = self._now_s() + _MAX_CATCH_UP_S
+        is_overdue = False
+
+        while not is_overdue:
+            position = await self._repair(log, checkpoint, watermarks)
+            if position is None:
+                break
+
+            # Read the clock before the compare-and-set. A process that is overdue only because it was paused then
+            # learns that another process has taken over, and does not clear the cache.
+            is_overdue = self._now_s() > deadline_at
+            is_saved = await self._advance_checkpoint(checkpoint, position)
+            if not is_saved or position.covers(watermarks):
+                self._step_limits = _STEP_LIMITS
+                return
+            checkpoint = str(position)
+
+        await self._start_over(log, checkpoint)
 
     async def _repair(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> Position | None:
         """Refresh the next keys in the log.
@@ -213,18 +372,67 @@ class Invalidator:
         Return the position after them, or None if the log does not continue from the checkpoint.
         """
         try:
-            versions, position = await log.versions(Position.parse(checkpoint), watermarks)
+            versions, position = await log.versions(Position.parse(checkpoint), watermarks, self._step_limits)
+            await self._refresh_keys(versions, watermarks.purge_horizon)
         except (RequestError, CursorExpiredError):
             return None
-        if versions:
-            horizon = watermarks.purge_horizon
-            stale_flags = await self._refresh(
-                [RefreshRequest(key, refresh_version(version, horizon), None, 1) for key, version in versions.items()]
-            )
-            self._metrics.repairs.inc(sum(stale_flags))
+        except UnavailableError:
+            # On a slow link, a step of the same size would miss its deadline again and again.
+            if self._step_limits.keys > _KEYS_PER_CALL:
+                self._step_limits = self._step_limits.halved()
+            raise
         return position
+
+    async def _refresh_keys(self, versions: dict[str, Version], purge_horizon: Version) -> None:
+        requests = [
+            RefreshRequest(key, refresh_version(version, purge_horizon), None, 1) for key, version in versions.items()
+        ]
+        calls = _split_into_calls(requests)
+
+        for start in range(0, len(calls), _CONCURRENT_CALLS):
+            replies = await asyncio.gather(*map(self._refresh, calls[start : start + _CONCURRENT_CALLS]))
+            self._metrics.repairs.inc(sum(sum(stale_flags) for stale_flags in replies))
+
+    async def _advance_checkpoint(self, checkpoint: str, position: Position) -> bool:
+        """Move the checkpoint, and confirm the samples that it covers. Return False if another process was first."""
+        if str(position) != checkpoint:
+            is_saved = await self._save_checkpoint(checkpoint, str(position))
+            if not is_saved:
+                self._turn.record_loss()
+                return False
+            self._turn.record_win(str(position))
+
+        self._confirm_samples(position)
+        return True
+
+    async def _start_over(self, log: ChangeLogReader, checkpoint: str) -> None:
+        """Clear the cache, and move the checkpoint to the end of the log."""
+        self.distrust_cache()
+
+        # Read the new checkpoint before clearing. Otherwise a reader could fill version 4 after the clearing, a writer
+        # could store version 5 and crash, and the checkpoint would skip the record of version 5.
+        sample = await self._take_sample(log)
+        position = await log.position(sample.watermarks)
+        await self._clear_cache("its checkpoint is too old" if checkpoint else "it has no checkpoint")
+
+        self._samples.append(sample)
+        await self._advance_checkpoint(checkpoint, position)
 
     async def _clear_cache(self, reason: str) -> None:
         await self._clear()
         self._metrics.clears.inc()
         logger.info("cleared the cache, because %s", reason)
+
+
+def _split_into_calls(requests: list[RefreshRequest]) -> list[list[RefreshRequest]]:
+    calls: list[list[RefreshRequest]] = []
+    key_bytes = 0
+    for request in requests:
+        has_room = calls and len(calls[-1]) < _KEYS_PER_CALL and key_bytes < _KEY_BYTES_PER_CALL
+        if not has_room:
+            calls.append([])
+            key_bytes = 0
+
+        calls[-1].append(request)
+        key_bytes += len(request.key)
+    return calls

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import re
+import sys
 import zlib
 from collections.abc import Iterator, Sequence
 from itertools import chain, zip_longest
@@ -17,14 +18,11 @@ from kvcore.errors import CursorExpiredError, RequestError
 from kvcore.model import RESERVED_PREFIX, Version
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("DEADLINE_S", "ChangeLogReader", "LogEntry", "Position", "TrimResult")
+__all__ = ("DEADLINE_S", "ChangeLogReader", "LogEntry", "Position", "ReadLimits", "TrimResult")
 
 DEADLINE_S: Final = 5.0
 """The deadline of the feed's calls to the store. It is generous, because a failed call disconnects watchers."""
 
-_MAX_RECORDS: Final = 512
-_MAX_KEY_BYTES: Final = 32 << 10
-"""One read takes about this many records, or bytes of keys."""
 _MAX_TRIM_ROUNDS: Final = 100
 """A trim returns after so many rounds, so that the purge can follow a long trim step by step."""
 _FUTURE_US: Final = 600_000_000
@@ -34,6 +32,22 @@ _EXPIRED_MESSAGE: Final = (
     "the cursor is too old (store.retention_s, store.retention_changes), or the store was restored or replaced: "
     "start again with after=beginning"
 )
+
+
+class ReadLimits(NamedTuple):
+    """How much one read takes from the log. Records are never split, so the last record may exceed a limit."""
+
+    records: int
+    key_bytes: int
+    keys: int = sys.maxsize
+
+    def halved(self) -> ReadLimits:
+        """Return the limits for a read of half the size."""
+        return ReadLimits(self.records // 2, self.key_bytes // 2, self.keys // 2)
+
+
+_FEED_LIMITS: Final = ReadLimits(records=512, key_bytes=32 << 10)
+_TRIM_LIMITS: Final = ReadLimits(records=512, key_bytes=MAX_READ_BYTES)
 
 
 class Position(NamedTuple):
@@ -111,6 +125,18 @@ class ChangeLogReader:
             _checksum(watermarks, [header.at_us for header in headers if header is not None]),
         )
 
+    async def contains(self, position: Position, watermarks: HighWatermarks) -> bool:
+        """Return True if a position belongs to this log, in the epoch of the high watermarks. This reads no keys.
+
+        The position may be beyond the high watermarks.
+        """
+        if len(position.numbers) > len(watermarks.numbers):
+            return False
+
+        ids = _record_ids(position.numbers)
+        times_us = [header.at_us for header in await self._headers(ids) if header is not None]
+        return len(times_us) == len(ids) and _checksum(watermarks, times_us) == position.checksum
+
     async def read(self, after: Position, watermarks: HighWatermarks) -> Iterator[LogEntry]:
         """Return the next keys after a position, oldest first.
 
@@ -119,7 +145,7 @@ class ChangeLogReader:
         Raises:
             CursorExpiredError: the log does not continue from this position.
         """
-        numbers, times, records = await self._next_records(after, watermarks)
+        numbers, times, records = await self._next_records(after, watermarks, _FEED_LIMITS)
 
         def iter_entries(record_id: RecordId, at_us: int, record: ChangeRecord) -> Iterator[LogEntry]:
             skip_count = after.partial[1] if after.partial and record_id.number == numbers[record_id.partition] else 0
@@ -131,7 +157,9 @@ class ChangeLogReader:
 
         return (entry for record in records for entry in iter_entries(*record))
 
-    async def versions(self, after: Position, watermarks: HighWatermarks) -> tuple[dict[str, Version], Position]:
+    async def versions(
+        self, after: Position, watermarks: HighWatermarks, limits: ReadLimits
+    ) -> tuple[dict[str, Version], Position]:
         """Return the highest version of each key in the next records, and the position after them.
 
         The position may be beyond the high watermarks in some partitions.
@@ -143,7 +171,7 @@ class ChangeLogReader:
             map(max, zip_longest(after.numbers[: len(watermarks.numbers)], watermarks.numbers, fillvalue=0))
         )
         numbers, times, records = await self._next_records(
-            after, HighWatermarks(epoch=watermarks.epoch, numbers=furthest)
+            after, HighWatermarks(epoch=watermarks.epoch, numbers=furthest), limits
         )
         versions: dict[str, Version] = {}
         for record_id, at_us, record in records:
@@ -156,7 +184,7 @@ class ChangeLogReader:
         return versions, Position(_strip_zeros(numbers), _checksum(watermarks, list(times.values())))
 
     async def _next_records(
-        self, after: Position, watermarks: HighWatermarks
+        self, after: Position, watermarks: HighWatermarks, limits: ReadLimits
     ) -> tuple[list[int], dict[int, int], list[tuple[RecordId, int, ChangeRecord]]]:
         """Check a position, and read the records that follow it.
 
@@ -168,7 +196,7 @@ class ChangeLogReader:
             number > end for number, end in zip(numbers, watermarks.numbers, strict=True)
         ):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
-        unread = _unread_ids(numbers, watermarks)
+        unread = _unread_ids(numbers, watermarks, limits)
         header_ids = [*_record_ids(numbers), *(record_id for partition in unread for record_id in partition)]
         headers = {
             record_id: header
@@ -183,7 +211,7 @@ class ChangeLogReader:
         partial_ids = [
             record_id for record_id in _record_ids(numbers) if after.partial and after.partial[0] == record_id.partition
         ]
-        ids = [*partial_ids, *_merge_by_time(unread, headers, watermarks, _MAX_KEY_BYTES)]
+        ids = [*partial_ids, *_merge_by_time(unread, headers, watermarks, limits)]
         records = [record for record in await self._records(ids) if record is not None]
         if len(records) < len(ids):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
@@ -204,7 +232,7 @@ class ChangeLogReader:
         firsts, last_ids = await self._find_firsts(watermarks), _record_ids(watermarks.numbers)
         start_us, rounds = 0, 0
         while last_ids and (rounds := rounds + 1) <= _MAX_TRIM_ROUNDS:
-            first_ids, unread = _record_ids(firsts), _unread_ids(firsts, watermarks)
+            first_ids, unread = _record_ids(firsts), _unread_ids(firsts, watermarks, _TRIM_LIMITS)
             ids = list({*first_ids, *last_ids, *chain(*unread)})
             headers = {id_: header for id_, header in zip(ids, await self._headers(ids), strict=True) if header}
             if len(headers) < len(ids):  # another node is trimming
@@ -217,7 +245,7 @@ class ChangeLogReader:
             changes = sum(headers[id_].total_changes for id_ in last_ids)
             changes -= sum(headers[id_].total_changes for id_ in first_ids)
             old_ids = []
-            for id_ in _merge_by_time(unread, headers, watermarks, MAX_READ_BYTES):
+            for id_ in _merge_by_time(unread, headers, watermarks, _TRIM_LIMITS):
                 if headers[id_].at_us >= (keep_from_us if changes > max_changes else min(before_us, keep_from_us)):
                     break
                 old_ids.append(RecordId(id_.partition, id_.number - 1))
@@ -249,13 +277,13 @@ class ChangeLogReader:
         return highs
 
 
-def _unread_ids(numbers: Sequence[int], watermarks: HighWatermarks) -> list[list[RecordId]]:
+def _unread_ids(numbers: Sequence[int], watermarks: HighWatermarks, limits: ReadLimits) -> list[list[RecordId]]:
     """Return the next records of each partition that has any."""
     lagging = [(partition, end) for partition, end in enumerate(watermarks.numbers) if numbers[partition] < end]
     return [
         [
             RecordId(partition, number)
-            for number in range(numbers[partition] + 1, end + 1)[: _MAX_RECORDS // len(lagging)]
+            for number in range(numbers[partition] + 1, end + 1)[: max(1, limits.records // len(lagging))]
         ]
         for partition, end in lagging
     ]
@@ -265,19 +293,25 @@ def _merge_by_time(
     partitions: list[list[RecordId]],
     headers: dict[RecordId, ChangeRecordHeader],
     watermarks: HighWatermarks,
-    max_bytes: int,
+    limits: ReadLimits,
 ) -> Iterator[RecordId]:
-    """Yield the records of all partitions in the order of their times, up to about `max_bytes`.
+    """Yield the records of all partitions in the order of their times, up to the limits on keys and their bytes.
 
     If a partition has more records than are given, stop after its last given record. Its next record may be older than
     the remaining records of the other partitions.
+
+    `headers` must also have the record before the given records of each partition, if there is such a record.
     """
     cutoff_ids = {ids[-1] for ids in partitions} - set(_record_ids(watermarks.numbers))
-    size_bytes = 0
+    size_bytes = key_count = 0
     for record_id in heapq.merge(*partitions, key=lambda record_id: headers[record_id].at_us):
         yield record_id
-        size_bytes += headers[record_id].size_bytes
-        if record_id in cutoff_ids or size_bytes >= max_bytes:
+
+        header = headers[record_id]
+        previous = headers.get(RecordId(record_id.partition, record_id.number - 1))
+        size_bytes += header.size_bytes
+        key_count += header.total_changes - (previous.total_changes if previous else 0)
+        if record_id in cutoff_ids or size_bytes >= limits.key_bytes or key_count >= limits.keys:
             return
 
 

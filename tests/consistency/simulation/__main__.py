@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from tests.consistency.checker import Read
+from tests.consistency.simulation import repairs
 from tests.consistency.simulation.history import simulate_history
 from tests.consistency.simulation.near_cache import simulate_near_cache
 from tests.consistency.simulation.retention import simulate_retention
@@ -50,7 +51,8 @@ def _search(scenario: Callable[[int], Run], seeds: range) -> bool:
             _print(f"seed {seed} {run.faults}:", run.violations[0])
     _print("\n".join(f"{count:10,}  {name}" for name, count in sorted(counts.items())))
     if staleness_s:
-        _print(f"longest staleness: {staleness_s:.2f} s of {MAX_STALENESS_S:g} s allowed")
+        allowed_s = repairs.MAX_STALENESS_S if scenario is repairs.simulate_repairs else MAX_STALENESS_S
+        _print(f"longest staleness: {staleness_s:.2f} s of {allowed_s:g} s allowed")
     _print(f"{failed} of {len(seeds)} seeds failed, in {time.process_time() - started_at:.0f} s of CPU time")
     return not failed
 
@@ -64,6 +66,7 @@ def main() -> int:
     parser.add_argument("--retention", action="store_true", help="simulate expiry and the purge instead")
     parser.add_argument("--near-cache", action="store_true", help="simulate clients with a near cache instead")
     parser.add_argument("--history", action="store_true", help="simulate the versions of keys and undo instead")
+    parser.add_argument("--repairs", action="store_true", help="simulate faults of the cache's repairer instead")
     arguments = parser.parse_args()
     scenario: Callable[[int], Run] = simulate
     if arguments.retention:
@@ -72,6 +75,8 @@ def main() -> int:
         scenario = simulate_near_cache
     elif arguments.history:
         scenario = simulate_history
+    elif arguments.repairs:
+        scenario = repairs.simulate_repairs
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     return 0 if (_search(scenario, seeds) if arguments.seed is None else _replay(scenario, arguments.seed)) else 1
 

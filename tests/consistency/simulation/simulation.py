@@ -12,8 +12,8 @@ with 503.
 
 In some runs, the store fails over to a synchronous standby, and the former primary may return: see `failover`.
 
-`retention` simulates expiry and the purge, `near_cache` the clients' near cache, and `history` versions and undo. Not
-simulated: HTTP, and a store or queue that loses confirmed data.
+`retention` simulates expiry and the purge, `near_cache` the clients' near cache, `history` versions and undo, and
+`repairs` a restored store and faults of the repairer. Not simulated: HTTP, and a queue that loses confirmed data.
 """
 
 from __future__ import annotations

@@ -102,7 +102,7 @@ def test_with_conditions_in_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 def test_without_the_invalidator(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker fails if the cache does not follow the change log."""
-    monkeypatch.setattr(Invalidator, "_catch_up", do_nothing)
+    monkeypatch.setattr(Invalidator, "_refresh_keys", do_nothing)
     assert_checker_fails(monkeypatch, ["partition"], ["stored"])
 
 
