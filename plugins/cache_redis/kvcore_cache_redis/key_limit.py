@@ -22,12 +22,16 @@ __all__ = ("KeyLimit", "count_keys")
 logger = logging.getLogger(__name__)
 
 _COUNT: Final = Script("count")
+_TTLS: Final = Script("head", "ttls")
 _EVICT: Final = Script("head", "evict")
 _MAX_COUNTED_PAGES: Final = 20
 _RECOUNT_FRACTION: Final = 0.05
 """A process counts the keys again when it has added this fraction of `max_keys`."""
 _DELAY_FACTOR: Final = 10
+"""After an eviction, a process waits this many times as long as it took. So it uses under a tenth of Redis's time."""
 _MIN_DELAY_S: Final = 0.2
+_PATIENCE_S: Final = 1.0
+"""How long the counter of evictions must stand still before a process takes the work over from another process."""
 
 
 async def count_keys(master: Master) -> int:
@@ -47,12 +51,16 @@ class KeyLimit:
     """Enforces `max_keys` by evicting the entries that expire first, as the Redis policy `volatile-ttl` does.
 
     Accepted writes that are not stored yet have the longest TTLs, so they are evicted last.
+
+    An eviction scans all slots, whoever has filled them. So one process is enough: the others wait while the shared
+    counter of evictions moves.
     """
 
     def __init__(self, monitor: MasterMonitor, max_keys: int | None) -> None:
         self._monitor = monitor
         self._max_keys = max_keys or 0
         self._added_count = 0
+        self._seen_evictions = 0
         self._eviction_due = asyncio.Event()
         self._eviction_due.set()  # check at the start, in case the limit was lowered
 
@@ -66,45 +74,68 @@ class KeyLimit:
         """Enforce the limit until cancelled. Return at once if there is none."""
         while self._max_keys:
             await self._eviction_due.wait()
-            self._eviction_due.clear()
-            self._added_count, started_at, delay_s = 0, time.monotonic(), 0.0
+
+            delay_s = 0.0
             try:
-                await self._evict(self._monitor.master())
-                delay_s = _DELAY_FACTOR * (time.monotonic() - started_at)
+                delay_s = await self._evict_or_defer(self._monitor.master())
             except UnavailableError:
                 self._eviction_due.set()
             except Exception:  # the task must go on, or nothing would enforce the limit any more
                 logger.exception("unexpected error while evicting keys")
-            await asyncio.sleep(max(_MIN_DELAY_S, delay_s))  # so that eviction takes at most a tenth of the time
+            await asyncio.sleep(max(_MIN_DELAY_S, delay_s))
 
-    async def _evict(self, master: Master) -> None:
-        """Count the entries by expiry in a first scan, and remove the excess that expires first in a second scan."""
-        expiring = await self._sweep(master, 0, 0)
+    async def _evict_or_defer(self, master: Master) -> float:
+        """Evict the excess, unless another process does. Return the seconds to wait before the next attempt."""
+        _, _, evictions = await master.add_counts()
+        another_process_evicts = evictions != self._seen_evictions
+        if another_process_evicts:
+            # The eviction stays due, because the other process may have missed the newest entries, or may stop.
+            self._seen_evictions = evictions
+            return _PATIENCE_S
+
+        self._eviction_due.clear()
+        self._added_count, started_at = 0, time.monotonic()
+        removed_count = await self._evict(master)
+        duration_s = time.monotonic() - started_at
+
+        if removed_count:
+            _, _, self._seen_evictions = await master.add_counts(evictions=removed_count)
+        return _DELAY_FACTOR * duration_s
+
+    async def _evict(self, master: Master) -> int:
+        """Count the entries in a first scan, and remove the excess in a second scan. Return how many were removed."""
+        expiring = await _count_by_expiry(master)
         remaining = excess = expiring.total() - self._max_keys
         if excess <= 0:
-            return
+            return 0
+
         for second in sorted(expiring):
             remaining -= expiring[second]
             if remaining <= 0:
-                # If several processes evict at once, they find about the same second. So they remove the same entries,
-                # instead of each removing the whole excess.
-                await self._sweep(master, second, excess)
-                return
+                break
 
-    async def _sweep(self, master: Master, expires_by: int, max_removed: int) -> Counter[int]:
-        """Scan all slots, and remove up to `max_removed` entries that expire by the second `expires_by`.
+        # If several processes evict at once, they find about the same second. So they remove the same entries, instead
+        # of each removing the whole excess.
+        return await _remove_expiring(master, second, excess)
 
-        Return how many of the remaining entries expire in each second. Seconds are those of the monotonic clock.
-        """
-        expiring, cursor, total = Counter[int](), None, 0
-        while cursor != b"0":
-            max_ttl_ms = math.ceil(1000 * (expires_by - time.monotonic()))
-            cursor, removed, ttls = await master.run(
-                _EVICT, [], [cursor or b"0", f"{master.prefix}*", max_ttl_ms, max_removed - total]
-            )
-            total += removed
-            now_s = time.monotonic()
-            expiring.update([math.ceil(now_s + ttl_ms / 1000) for ttl_ms in ttls])
-        if total:
-            await master.add_counts(evictions=total)
-        return expiring
+
+async def _count_by_expiry(master: Master) -> Counter[int]:
+    """Return how many entries expire in each second of the monotonic clock."""
+    expiring, cursor = Counter[int](), None
+    while cursor != b"0":
+        cursor, ttls_ms = await master.run(_TTLS, [], [cursor or b"0", f"{master.prefix}*"])
+        now_s = time.monotonic()
+        expiring.update([math.ceil(now_s + ttl_ms / 1000) for ttl_ms in ttls_ms])
+    return expiring
+
+
+async def _remove_expiring(master: Master, second: int, max_count: int) -> int:
+    """Remove up to `max_count` entries that expire by a second of the monotonic clock, and return their number."""
+    total, cursor = 0, None
+    while cursor != b"0" and total < max_count:
+        max_ttl_ms = math.ceil(1000 * (second - time.monotonic()))
+        cursor, count = await master.run(
+            _EVICT, [], [cursor or b"0", f"{master.prefix}*", max_ttl_ms, max_count - total]
+        )
+        total += count
+    return total

@@ -14,6 +14,7 @@ from kvcore.backends import RefreshRequest, ReserveRequest
 from kvcore.node.runtime import Node
 from kvcore.system.secret import Secret
 from kvcore.testing.waiting import eventually
+from kvcore_cache_redis import key_limit
 from kvcore_cache_redis.cache import open_redis
 from tests.plugins.cache_redis.test_cache import LONG_TTL_MS, VALUE, MakeSettings, StartRedis, count, fill
 from tests.unit.http.nodes import serve_node
@@ -71,6 +72,21 @@ async def test_the_key_limit_spares_pending_writes_and_foreign_keys(
         assert (stats.keys_count, stats.max_keys, await count(cache, list(pending))) == (101, 100, 50)
         await cache.clear()
         assert redis_command(private_server.port, "DBSIZE") == 3001  # with the record of the generation
+
+
+async def test_one_process_evicts_for_all(private_server: ServerProcess, make_settings: MakeSettings) -> None:
+    """A process does not scan while the counter of evictions moves, and takes over when the counter stands still."""
+    async with open_redis(make_settings(private_server)) as cache:
+        master, limit = cache._monitor.master(), key_limit.KeyLimit(cache._monitor, 100)
+        await fill(cache, {f"{n}": VALUE for n in range(150)})
+
+        counts = []
+        for evictions_of_others in (7, 7, 0):
+            assert limit._eviction_due.is_set()
+            await master.add_counts(evictions=evictions_of_others)
+            await limit._evict_or_defer(master)
+            counts.append((await cache.stats()).keys_count)
+        assert counts == [150, 150, 100]
 
 
 @pytest.mark.slow
