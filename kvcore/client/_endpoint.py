@@ -76,6 +76,11 @@ class Url(msgspec.Struct, frozen=True):
             None if parts.password is None else Secret(unquote(parts.password)),
         )
 
+    def host_header(self) -> str:
+        """Return the value of `Host`. It omits a default port, the zone of an IPv6 address, and a final dot."""
+        host = f"[{self.host.partition('%')[0]}]" if ":" in self.host else self.host.rstrip(".")
+        return host if self.port == _DEFAULT_PORTS[self.scheme] else f"{host}:{self.port}"
+
     def proxy_headers(self) -> dict[str, str]:
         """Return the header that logs in to this HTTP proxy, if the URL has a user."""
         if self.username is None:

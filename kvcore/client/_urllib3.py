@@ -1,35 +1,40 @@
-"""The transport of `Client`, on the connections of urllib3.
+"""The transport of `Client`.
 
-It does not use urllib3's pools, for three reasons. A pool raises the same errors whether or not the request was sent.
+urllib3 opens the connections, with their proxies and TLS, and decompresses responses. `http.client` formats requests
+and parses responses, because urllib3's layer on top of that library takes much of the CPU time of a small call.
+
+urllib3's pools are not used, for three reasons. A pool raises the same errors whether or not the request was sent.
 It hides the socket, which `reset_connection` needs. And its lock stays held if a signal handler raises an exception at
 the wrong moment, as Ctrl-C and the time limits of Celery do.
 """
 
 from __future__ import annotations
 
+import http.client
 import io
 import os
 import socket
 import ssl
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from http.client import HTTPException
 from time import monotonic
 from typing import Any, Final
 
+import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection, ProxyConfig
-from urllib3.exceptions import HTTPError, ReadTimeoutError
-from urllib3.util import parse_url
+from urllib3.exceptions import HTTPError
+from urllib3.util import parse_url, wait_for_read
 from urllib3.util.ssltransport import SSLTransport
 
-from kvcore.client._endpoint import CHUNK_BYTES, Endpoint, get_connect_timeout_s, reset_connection, split_upload
+from kvcore.client._endpoint import CHUNK_BYTES, Endpoint, Url, get_connect_timeout_s, reset_connection, split_upload
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 
 __all__ = ("Urllib3Transport",)
 
-_NETWORK_ERRORS: Final = (OSError, HTTPError, HTTPException)
+_NETWORK_ERRORS: Final = (OSError, HTTPError, http.client.HTTPException)
+_METHODS_WITH_BODY: Final = ("PUT", "POST", "PATCH")
 
 
 class Urllib3Transport:
@@ -38,7 +43,8 @@ class Urllib3Transport:
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._prefix = endpoint.url if endpoint.is_forwarded else endpoint.base.path
-        self._idle: list[tuple[HTTPConnection, type[socket.socket]]] = []
+        self._headers = {"Host": endpoint.base.host_header(), **endpoint.headers}
+        self._idle: list[_Connection] = []
         self._is_closed = False
         weakref.finalize(self, _close_all, self._idle)
 
@@ -50,17 +56,19 @@ class Urllib3Transport:
         """
         deadline_at = monotonic() + deadline_s
         connection = self._take_idle_connection() or self._connect(timeout_s)
-        sock: Any = connection.sock
+        sock = connection.sock
         pid = os.getpid()
 
         def limit_next_wait() -> None:
-            if (remaining_s := deadline_at - monotonic()) <= 0:
+            wait_s = min(timeout_s, deadline_at - monotonic())
+            if wait_s <= 0:
                 raise TimeoutError
-            connection.timeout = min(timeout_s, remaining_s)
-            sock.settimeout(connection.timeout)
+            if wait_s != sock.gettimeout():  # setting a timeout takes a system call
+                sock.settimeout(wait_s)
 
         try:
-            response = self._exchange(connection, call, limit_next_wait)
+            self._send_request(connection, call, limit_next_wait)
+            response = self._read_response(connection, limit_next_wait)
         except BaseException as error:  # also an interrupt; raised again
             if pid == os.getpid():  # a greenlet that a forked process has inherited must not reset its parent's socket
                 reset_connection(sock.fileno())
@@ -68,7 +76,8 @@ class Urllib3Transport:
             if isinstance(error, _NETWORK_ERRORS):
                 raise self._endpoint.response_error(_describe_error(error)) from None
             raise
-        self._idle.append((connection, socket.socket))
+
+        self._idle.append(connection)
         if self._is_closed:
             self.close()
         return response
@@ -78,37 +87,52 @@ class Urllib3Transport:
         self._is_closed = True
         _close_all(self._idle)
 
-    def _exchange(
-        self, connection: HTTPConnection, call: Call[object], limit_next_wait: Callable[[], None]
-    ) -> ReceivedResponse:
-        headers = {**self._endpoint.headers, **call.headers}
-        body: Any = call.body
-        if body is not None and len(body) > CHUNK_BYTES:
-            headers["Content-Length"], body = str(len(body)), _upload(body, limit_next_wait)
-        limit_next_wait()
-        # A node refuses a body that is too large without reading it. Its response can still be read.
-        with suppress(BrokenPipeError, ConnectionResetError):
-            connection.request(call.method, self._prefix + call.target, body, headers, preload_content=False)
-        limit_next_wait()
+    def _send_request(self, connection: _Connection, call: Call[object], limit_next_wait: Callable[[], None]) -> None:
+        body = call.body or b""
+        connection.putrequest(call.method, self._prefix + call.target, skip_host=True, skip_accept_encoding=True)
+        for name, text in {**self._headers, **call.headers}.items():
+            connection.putheader(name, text)
+        if body or call.method in _METHODS_WITH_BODY:
+            connection.putheader("Content-Length", str(len(body)))
+        connection.endheaders()
+
+        head = connection.take_output()
+        chunks: list[bytes | memoryview] = [head + body] if len(body) <= CHUNK_BYTES else [head, *split_upload(body)]
+        try:
+            for chunk in chunks:
+                limit_next_wait()
+                connection.sock.sendall(chunk)
+        except (BrokenPipeError, ConnectionResetError):
+            pass  # A node refuses a body that is too large without reading it. Its response can still be read.
+
+    def _read_response(self, connection: _Connection, limit_next_wait: Callable[[], None]) -> ReceivedResponse:
         content = io.BytesIO()
+        limit_next_wait()
         with connection.getresponse() as response:
-            while chunk := response.read1(CHUNK_BYTES):
-                content.write(chunk)
-                if not response.closed:
-                    limit_next_wait()
-        return ReceivedResponse(response.status, response.headers, content.getvalue(), self._endpoint)
+            # `length` counts the bytes that are still missing. It is None if the response does not state its length.
+            while response.length != 0 and not response.isclosed():
+                limit_next_wait()
+                content.write(response.read1(CHUNK_BYTES))
+        if response.length:
+            raise ConnectionError(f"the connection was closed {response.length:,} bytes before the end of the response")
 
-    def _take_idle_connection(self) -> HTTPConnection | None:
-        with suppress(IndexError):
-            while True:
-                connection, socket_class = self._idle.pop()
-                # gevent's patches replace `socket.socket`. A socket of the old class would block all greenlets.
-                if socket_class is socket.socket and connection.is_connected:
-                    return connection
-                connection.close()
-        return None
+        headers = {name.lower(): text for name, text in response.getheaders()}
+        body = content.getvalue()
+        if body and "content-encoding" in headers:
+            body = urllib3.HTTPResponse(io.BytesIO(body), {"content-encoding": headers["content-encoding"]}).data
+        return ReceivedResponse(response.status, headers, body, self._endpoint)
 
-    def _connect(self, timeout_s: float) -> HTTPConnection:
+    def _take_idle_connection(self) -> _Connection | None:
+        while True:
+            try:
+                connection = self._idle.pop()
+            except IndexError:
+                return None
+            if connection.is_reusable():
+                return connection
+            connection.close()
+
+    def _connect(self, timeout_s: float) -> _Connection:
         connection = _build_connection(self._endpoint)
         connection.timeout = get_connect_timeout_s(timeout_s)
         try:
@@ -116,7 +140,33 @@ class Urllib3Transport:
         except (*_NETWORK_ERRORS, ValueError) as error:
             connection.close()
             raise self._endpoint.connect_error(_describe_error(error)) from None
-        return connection
+        return _Connection(self._endpoint.base, connection.sock)
+
+
+class _Connection(http.client.HTTPConnection):
+    """HTTP on an open socket. It collects its output, so that the head and a small body can leave in one packet.
+
+    `http.client` would send them separately, which takes another system call, and wakes the node twice.
+    """
+
+    def __init__(self, node: Url, sock: Any) -> None:
+        super().__init__(node.host, node.port)
+        self.sock = sock
+        self._socket_class = socket.socket
+        self._unsent = b""
+
+    def send(self, data: Any) -> None:
+        self._unsent += data
+
+    def take_output(self) -> bytes:
+        output, self._unsent = self._unsent, b""
+        return output
+
+    def is_reusable(self) -> bool:
+        # gevent's patches replace `socket.socket`. A socket of the old class would block all greenlets.
+        if self.sock is None or self._socket_class is not socket.socket:
+            return False
+        return not wait_for_read(self.sock, timeout=0)  # an idle socket is readable if the node has closed it
 
 
 class _ContextFromBeforeGevent:
@@ -154,20 +204,14 @@ def _build_connection(endpoint: Endpoint) -> HTTPConnection:
     return connection
 
 
-def _upload(body: bytes, limit_next_wait: Callable[[], None]) -> Iterator[memoryview]:
-    for chunk in split_upload(body):
-        limit_next_wait()
-        yield chunk
-
-
-def _close_all(idle: list[tuple[HTTPConnection, type[socket.socket]]]) -> None:
+def _close_all(idle: list[_Connection]) -> None:
     with suppress(IndexError):  # a test for an empty list would race with other threads
         while True:
-            idle.pop()[0].close()
+            idle.pop().close()
 
 
 def _describe_error(error: BaseException) -> str:
     """Return the message of an error, or of the error that urllib3 has wrapped in it. Return "" for a timeout."""
     cause = error.args[-1] if error.args and isinstance(error.args[-1], Exception) else error.__cause__ or error
-    is_timeout = any(isinstance(each, TimeoutError | ReadTimeoutError) for each in (error, cause))
+    is_timeout = any(isinstance(each, TimeoutError) for each in (error, cause))
     return "" if is_timeout else str(cause) or type(cause).__name__

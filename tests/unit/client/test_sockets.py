@@ -224,6 +224,57 @@ def test_a_request_has_its_headers_and_a_response_can_be_compressed(connect: Con
     assert {b"authorization: bearer secret", b"x-tenant: 7", b"content-length: 200000"} <= set(heads[0])
 
 
+@pytest.mark.parametrize(
+    ("rest", "is_complete"),
+    [
+        (b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n2\r\nbc\r\n0\r\n\r\n", True),
+        (b"Connection: close\r\nContent-Length: 3\r\n\r\nabc", True),
+        (b"Connection: close\r\n\r\nabc", True),
+        (b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n", False),
+        (b"Content-Length: 3\r\n\r\nab", False),
+        (b"Content-Encoding: gzip\r\nContent-Length: 3\r\n\r\nabc", False),
+    ],
+)
+def test_a_value_is_complete_or_an_error(connect: Connect, serve: Serve, rest: bytes, is_complete: bool) -> None:
+    """A proxy can mark the end of a response in any way that HTTP allows, and can fail before that end."""
+
+    def script(connection: socket.socket) -> None:
+        read_request(connection)
+        connection.sendall(b'HTTP/1.1 200 OK\r\nETag: "%s"\r\n%s' % (VERSION.encode(), rest))
+
+    client = connect(f"http://{HOST}:{serve(script)}")
+    if is_complete:
+        assert client.get("k").data == b"abc"
+    else:
+        get_error(lambda: client.get("k"))
+
+
+def test_a_small_write_leaves_in_one_packet(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A body in a packet of its own would wake the node a second time."""
+    packets: list[bytes] = []
+    sendall = socket.socket.sendall
+
+    def record(sock: socket.socket, data: bytes) -> None:
+        packets.append(data)
+        sendall(sock, data)
+
+    monkeypatch.setattr(socket.socket, "sendall", record)
+    with Client(f"http://{HOST}:{serve(respond)}") as client:
+        client.put("k", b"value")
+    assert packets[0].endswith(b"\r\n\r\nvalue")
+
+
+@pytest.mark.parametrize(("address", "host"), [("node:80", b"node"), ("[fd00::1]:8000", b"[fd00::1]:8000")])
+def test_an_empty_write_has_a_host_and_a_length(
+    connect: Connect, serve: Serve, monkeypatch: pytest.MonkeyPatch, address: str, host: bytes
+) -> None:
+    """Load balancers route by the host, and some refuse a write without a length."""
+    heads: list[list[bytes]] = []
+    monkeypatch.setenv("HTTP_PROXY", f"http://{HOST}:{serve(lambda peer: respond(peer, heads=heads))}")
+    connect(f"http://{address}").put("k", b"")
+    assert {b"host: " + host, b"content-length: 0"} <= set(heads[0])
+
+
 def test_a_redirect_is_not_followed(connect: Connect, serve: Serve) -> None:
     """It could lead the token to another server."""
     port = serve(lambda connection: respond(connection, b"", b"307 Elsewhere\r\nlocation: /other"))
