@@ -98,7 +98,9 @@ def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> 
         completed = False
     if left_out := [name for name in SYSTEMS if name not in context.only]:
         context.skipped.add(f"by --only: {', '.join(left_out)}")
-    result = Result(part, _describe_environment(context, runs), context.quick, sorted(context.skipped), samples)
+    extent = f"{runs} × {context.seconds} s" if PARTS[part].seconds else f"{runs} × each case"
+    environment = _describe_environment(context, extent)
+    result = Result(part, environment, context.quick, sorted(context.skipped), samples)
     report.save(result, options.output)
     progress(f"{part} took {time.monotonic() - started_at:.0f} s")
     print(f"\n{report.describe(result)}", flush=True)
@@ -113,15 +115,13 @@ def _log_samples(part: str, samples: Iterable[Sample]) -> Iterator[Sample]:
         yield sample
 
 
-def _describe_environment(context: BenchContext, runs: int) -> str:
+def _describe_environment(context: BenchContext, extent: str) -> str:
     git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty"]
     commit = shutil.which("git") and subprocess.run(git, check=False, capture_output=True, text=True).stdout.strip()
     versions = [f"kvcore {commit or __version__}", f"Python {platform.python_version()}", *sorted(context.versions)]
     memory_gb = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 1e9
     machine = f"{len(os.sched_getaffinity(0))} {platform.machine()} cores and {memory_gb:.0f} GB"
-    return (
-        f"Measured on {time.strftime('%Y-%m-%d')} with {machine}, {runs} × {context.seconds} s: {', '.join(versions)}"
-    )
+    return f"Measured on {time.strftime('%Y-%m-%d')} with {machine}, {extent}: {', '.join(versions)}"
 
 
 def _publish(folder: Path, parts: list[str]) -> None:

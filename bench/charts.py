@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from itertools import product
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 import matplotlib as mpl
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from bench.results import FIGURES, Result, format_number
@@ -22,16 +25,27 @@ def draw(result: Result, path: Path) -> None:
     with mpl.rc_context(
         {"svg.fonttype": "none", "svg.hashsalt": "kvcore", "font.sans-serif": ["DejaVu Sans", "Arial"]}
     ):
-        chart = Figure(figsize=(10, 5), layout="constrained")
+        chart = Figure(figsize=(10, 5.4), layout="constrained")
         for index, (case, figure) in enumerate(product(("GET", "PUT"), ("per_s", "cpu_us", "p99_ms"))):
-            values = {sample.system: sample.figures[figure] for sample in result.medians() if sample.case == case}
             axes = chart.add_subplot(2, 3, index + 1)
             better = "higher" if figure == "per_s" else "lower"
             axes.set_title(f"{case}: {FIGURES[figure]} ({better} is better)", loc="left", fontsize=10)
-            bars = axes.barh(list(values), list(values.values()), color=[_COLORS[name] for name in values])
-            axes.bar_label(bars, [format_number(value) for value in values.values()], padding=3)
+            _draw_bars(axes, result, case, figure)
             axes.invert_yaxis()
             axes.set(xticks=[], xmargin=0.3)
             axes.spines[["top", "right", "bottom"]].set_visible(False)
             axes.tick_params(left=False, labelleft=index % 3 == 0)
+
+        versions = " and ".join(re.findall(r"(?:etcd|Consul) v?[\d.]+", result.environment))
+        note = f"Bars are the medians of the runs, and lines are their ranges. {versions} are old versions."
+        chart.supxlabel(f"{note}\nThe JSON gateway costs etcd more CPU than its native gRPC interface.", fontsize=9)
         chart.savefig(path, metadata={"Date": None, "Creator": None})
+
+
+def _draw_bars(axes: Axes, result: Result, case: str, figure: str) -> None:
+    for system, color in _COLORS.items():
+        series = result.series(system, case, figure)
+        middle = median(series)
+        spread = [[middle - min(series)], [max(series) - middle]]
+        bar = axes.barh([system], [middle], xerr=spread, color=color, ecolor="#555555")
+        axes.bar_label(bar, [format_number(middle)], padding=3)

@@ -58,6 +58,10 @@ def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs:
     reference = partial(_run_async, partial(redis.asyncio.Redis.from_url, redis_url), _get, context.seconds)
     yield from compare(node, "AsyncClient.get, 64 tasks ÷ redis-py", runs, turn, reference)
 
+    with Client(node.url) as client, redis.Redis.from_url(redis_url) as direct:
+        turn, reference = (partial(_run_sync, get, context.seconds) for get in (client.get, direct.get))
+        yield from compare(node, "Client.get ÷ redis-py", runs, turn, reference)
+
     with Client(node.url, cache_prefixes=["user"]) as client, redis.Redis.from_url(redis_url) as direct:
         turn, reference = partial(warm, client.get), partial(warm, direct.get)
         yield from compare(node, "Client.get, near cache ÷ redis-py", runs, turn, reference)
@@ -67,6 +71,11 @@ def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs:
     with closing(near._client):  # Django never closes the client, which would keep following the change feed
         turn, reference = partial(warm, _get_from(near)), partial(warm, _get_from(rival))
         yield from compare(node, "Django's cache.get, near cache ÷ Django's Redis backend", runs, turn, reference)
+
+    plain = _open_django_cache("kvcore.contrib.django.KvcoreCache", node.url, {})
+    with closing(plain._client):
+        turn, reference = (partial(_run_sync, _get_from(cache), context.seconds) for cache in (plain, rival))
+        yield from compare(node, "Django's cache.get ÷ Django's Redis backend", runs, turn, reference)
 
 
 def _proxy_cases(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -55,6 +56,14 @@ def cpu_s(processes: Iterable[ServerProcess]) -> float:
             with suppress(FileNotFoundError, ProcessLookupError):  # it has exited, so its parent's figures include it
                 ticks += sum(map(int, Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def precise_cpu_s(process: ServerProcess) -> float:
+    """Return the CPU time of a process without its descendants. Unlike `cpu_s`, it has no steps of 10 ms."""
+    clock = ctypes.c_int()
+    if error := ctypes.CDLL(None).clock_getcpuclockid(process.pid, ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)
 
 
 def memory_mb(system: System) -> float:
@@ -141,16 +150,22 @@ def _read_steal_time_s() -> float:
     return int(Path("/proc/stat").read_text("ascii").split()[8]) / os.sysconf("SC_CLK_TCK")
 
 
+def compare_cpu(cpu_us: float, reference_cpu_us: float) -> dict[str, float]:
+    """Return the figures for two CPU times of the same run."""
+    return {"cpu_us": cpu_us, "reference_cpu_us": reference_cpu_us, "cpu_ratio": cpu_us / reference_cpu_us}
+
+
 def compare(system: System, case: str, runs: range, turn: Turn, reference: Turn) -> Iterator[Sample]:
     """Run `turn` and `reference` alternately, and yield a sample for each run.
 
-    The sample's ratio is the rate of `turn`, divided by the mean rate of `reference` just before and just after it.
+    A ratio is a figure of `turn`, divided by the mean of that figure for `reference` just before and just after it.
     """
     after = reference()
     for run in runs:
         before, sample, after = after, turn(), reference()
-        mean = (before.figures["per_s"] + after.figures["per_s"]) / 2
-        sample.figures = {name: sample.figures[name] for name in ("per_s", "cpu_us")}
-        sample.figures |= {"reference_per_s": mean, "ratio": sample.figures["per_s"] / mean}
+        ours = sample.figures
+        theirs = {name: (before.figures[name] + after.figures[name]) / 2 for name in ("per_s", "cpu_us")}
+        rates = {"per_s": ours["per_s"], "reference_per_s": theirs["per_s"], "ratio": ours["per_s"] / theirs["per_s"]}
+        sample.figures = rates | compare_cpu(ours["cpu_us"], theirs["cpu_us"])
         sample.errors += before.errors + after.errors
         yield sample.with_labels(system, case, run)

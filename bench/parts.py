@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Final, NamedTuple
 
-from bench import clients, comparison, queueing, rates, rivals, stores
+from bench import bulk, clients, comparison, queueing, rates, rivals, stores
 from bench.context import BenchContext
 from bench.measure import Sample
 
@@ -17,7 +17,7 @@ class Part(NamedTuple):
     Attributes:
         measure: Yields the samples of the given runs. Its docstring is the help text.
         runs: The default number of runs.
-        seconds: The default length of each measurement.
+        seconds: The default length of each measurement, or 0 if the part does a fixed amount of work.
         axis: The name of the quantity that the part varies, which is `Sample.x`.
     """
 
@@ -28,6 +28,7 @@ class Part(NamedTuple):
 
 
 PARTS: Final = {
+    "bulk": Part(bulk.bulk, seconds=0),
     "rivals": Part(rivals.rivals),
     "clients": Part(clients.clients, seconds=1),
     "rates": Part(rates.rates, runs=1, seconds=30),

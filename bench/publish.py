@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from statistics import median
 from typing import Final
 
 from bench import report
@@ -16,7 +17,7 @@ from bench.charts import draw
 from bench.data import VALUE_BYTES
 from bench.load import CONNECTIONS
 from bench.report import format_table
-from bench.results import Result, format_number
+from bench.results import Result, format_number, format_range
 from bench.systems import ROOT, Consul, Embedded, Etcd, FastApiService, Production, Webdis
 
 _FOLDER: Final = ROOT / "docs/reference/benchmark"
@@ -49,7 +50,10 @@ def _throughput(results: Results) -> str:
     result = results["systems"]
     rows = [["system", "cached reads/s", "p99, ms", "writes/s", "p99, ms"]]
     for system in dict.fromkeys(sample.system for sample in result.samples):
-        cells = [_figure(result, case, name, system) for case in ("GET", "PUT") for name in ("per_s", "p99_ms")]
+        cells = []
+        for case in ("GET", "PUT"):
+            cells.append(format_range(result.series(system, case, "per_s"), format_number))
+            cells.append(_figure(result, case, "p99_ms", system))
         rows.append([system, *cells])
     conditions = f"{CONNECTIONS} connections and values of {VALUE_BYTES} bytes. {result.environment.partition(':')[0]}."
     return f"{format_table(rows)}\n{conditions}\n"
@@ -57,26 +61,30 @@ def _throughput(results: Results) -> str:
 
 def _comparisons(results: Results, *, faster: bool) -> str:
     """Return the cases in which kvcore is faster than another system, or those in which it is slower."""
-    rates = {(sample.case, sample.system): sample.figures["per_s"] for sample in results["systems"].medians()}
-    cases = [
-        (
-            rates[case, ours.name] / rates[case, theirs.name],
-            f"{work} on {CONNECTIONS} connections",
-            ours.name,
-            theirs.name,
-        )
-        for ours, theirs in _PAIRS
-        for case, work in (("GET", "reads"), ("PUT", "writes"))
-    ]
-    for sample in [*results["rivals"].medians(), *results["clients"].medians()]:
-        work, _, rival = sample.case.partition(" ÷ ")
-        cases.append((sample.figures["ratio"], work, sample.system, rival))
-    rows = [["case", "system", "compared with", "throughput"]]
-    rows += [
-        [*labels, f"{ratio:.2g} ×" if ratio < 10 else f"{ratio:.0f} ×"]
-        for ratio, *labels in sorted(cases, reverse=True)
-        if (ratio >= 1) == faster
-    ]
+    cases = []
+    for ours, theirs in _PAIRS:
+        for case, work in (("GET", "reads"), ("PUT", "writes")):
+            ratios = results["systems"].ratios(ours.name, theirs.name, case)
+            cases.append((ratios, [f"{work} on {CONNECTIONS} connections", ours.name, theirs.name]))
+    for result in results.values():
+        for sample in result.medians():
+            if ratios := result.series(sample.system, sample.case, "ratio"):
+                work, _, rival = sample.case.partition(" ÷ ")
+                cases.append((ratios, [work, sample.system, rival]))
+
+    cases.sort(key=lambda case: median(case[0]), reverse=True)
+    rows = [["case", "system", "compared with", "throughput ratio"]]
+    rows += [[*labels, format_range(ratios)] for ratios, labels in cases if (median(ratios) >= 1) == faster]
+    return format_table(rows)
+
+
+def _bulk_cost(results: Results) -> str:
+    result = results["bulk"]
+    rows = [["CPU per key", f"{Embedded.name}, µs", "etcd (gRPC), µs", "CPU ratio"]]
+    for sample in result.medians():
+        costs = [format_number(sample.figures[name]) for name in ("cpu_us", "reference_cpu_us")]
+        ratios = result.series(sample.system, sample.case, "cpu_ratio")
+        rows.append([sample.case.partition(" ÷ ")[0], *costs, format_range(ratios)])
     return format_table(rows)
 
 
@@ -111,6 +119,7 @@ _SUMMARIES: Final[dict[str, Callable[[Results], str]]] = {
     "requirements": lambda results: report.check_requirements(results["rates"]),
     "faster": partial(_comparisons, faster=True),
     "slower": partial(_comparisons, faster=False),
+    "bulk-cost": _bulk_cost,
     "capacity": _capacity,
     "queue-benefit": _queue_benefit,
 }

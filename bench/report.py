@@ -8,9 +8,10 @@ from pathlib import Path
 
 import msgspec
 
+from bench.measure import Sample
 from bench.parts import PARTS
 from bench.rates import REQUIREMENTS
-from bench.results import FIGURES, Result, format_number
+from bench.results import FIGURES, Result, format_number, format_range
 
 
 def save(result: Result, folder: Path) -> None:
@@ -32,7 +33,7 @@ def describe(result: Result) -> str:
     rows = [["case", *([axis] if axis else []), "system", *(FIGURES[name] for name in names), "errors"]]
     for sample in samples:
         row = [sample.case, *([format_number(sample.x)] if axis else []), sample.system]
-        rows.append([*row, *(format_number(sample.figures.get(name)) for name in names), format_number(sample.errors)])
+        rows.append([*row, *(_format_cell(result, sample, name) for name in names), format_number(sample.errors)])
     tables = [format_table(rows), *([check_requirements(result)] if result.part == "rates" else [])]
 
     notes = [result.environment, *(f"Skipped {reason}" for reason in result.skipped)]
@@ -44,6 +45,12 @@ def describe(result: Result) -> str:
             affected[note].add(f"{sample.system}, {sample.case}")
     notes += [f"In at least one run, {note}: {'; '.join(sorted(cases))}" for note, cases in affected.items()]
     return "\n".join([*tables, *(f"* {note}." for note in notes), ""])
+
+
+def _format_cell(result: Result, medians: Sample, figure: str) -> str:
+    if figure in ("ratio", "cpu_ratio"):
+        return format_range(result.series(medians.system, medians.case, figure, medians.x))
+    return format_number(medians.figures.get(figure))
 
 
 def check_requirements(result: Result) -> str:

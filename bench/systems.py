@@ -18,7 +18,7 @@ import httpx
 import psycopg
 
 from bench.context import BenchContext, progress, temporary_folder
-from bench.data import VALUE_BYTES, fill_postgresql, fill_sqlite, make_key, make_value
+from bench.data import BATCH, VALUE_BYTES, fill_postgresql, fill_sqlite, make_key, make_value
 from bench.load import Operation, Request, request, run_load, send
 from deploy.servers import MissingServerError, ServerError, ServerProcess, Service
 from deploy.servers.group import find_executable
@@ -119,7 +119,7 @@ class System(ABC):
 
     def _record_version(self, executable: str) -> None:
         number = subprocess.check_output([executable, "--version"], text=True).splitlines()[0].split()[-1]
-        self.context.versions.add(f"{self.name} {number}")
+        self.context.versions.add(f"{self.name.split()[0]} {number}")
 
 
 class EmptyAsgi(System):
@@ -266,7 +266,7 @@ class FastApiService(System):
 class Etcd(System):
     """One etcd member, through its JSON gateway."""
 
-    name = "etcd"
+    name = "etcd (JSON gateway)"
 
     def start(self) -> None:
         etcd = find_executable("etcd", package="etcd-server")
@@ -274,7 +274,8 @@ class Etcd(System):
         clients, peers = f"http://{HOST}:{self.port}", f"http://{HOST}:{free_port()}"
         command = [etcd, f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
         command += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
-        self.server = self._run([*command, f"--initial-cluster=default={peers}", f"--quota-backend-bytes={8 << 30}"])
+        limits = [f"--quota-backend-bytes={8 << 30}", f"--max-txn-ops={BATCH}"]
+        self.server = self._run([*command, f"--initial-cluster=default={peers}", *limits])
 
     def get(self, key: str) -> Request:
         return request("POST", "/v3/kv/range", f'{{"key":"{key}"}}')

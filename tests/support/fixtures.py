@@ -66,6 +66,7 @@ _SLOW_TOOLS: Final = {
     "caddy",
     "deno",
     "etcd",
+    "etcdctl",
     "hadolint",
     "kube-apiserver",
     "kube-controller-manager",
