@@ -42,22 +42,6 @@ markdown_extensions:
 plugins:
   - search:
       separator: '[\s\-,:/.()=?"`]+'
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            extensions: [scripts/docs/griffe_extension.py]
-            docstring_section_style: list
-            docstring_options: {warn_missing_types: false}
-            filters: ["!^_"]
-            inherited_members: true
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            signature_crossrefs: true
 
 nav:
   - Start:
@@ -126,6 +110,7 @@ nav:
           - docs/reference/python/frameworks.md
           - docs/reference/python/plugins.md
       - Plugins:
+          - plugins/README.md
           - plugins/cache_redis/README.md
           - plugins/queue_rabbitmq/README.md
           - plugins/store_cockroach/README.md

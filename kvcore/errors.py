@@ -103,6 +103,7 @@ __all__ = (
 T = TypeVar("T")
 E = TypeVar("E", bound=Exception)
 FailureOutcome = Literal["not-applied", "unknown"]
+"""What a failed call has done: certainly nothing ("not-applied"), or possibly its work ("unknown")."""
 
 
 class KvcoreError(Exception):

@@ -12,17 +12,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pluggy
 
 if TYPE_CHECKING:
     import msgspec
     import typer
+    from litestar.types import ControllerRouterHandler
 
     from kvcore.backends import BackendFactory, Cache, Queue, Store, StoreWrapper
     from kvcore.backends.authenticator import AuthenticatorFactory
     from kvcore.backends.tracer import TracerFactory
+    from kvcore.config.settings import Settings
+    from kvcore.node.lifespans.runner import PluginContext
+    from kvcore.node.writes.checks import ProposedWrite
 
 __all__ = ("PROJECT", "hookimpl")
 
@@ -30,6 +34,7 @@ PROJECT = "kvcore"
 
 hookspec = pluggy.HookspecMarker(PROJECT)
 hookimpl = pluggy.HookimplMarker(PROJECT)
+"""The decorator for the hooks of a plugin. It takes the options of pluggy, as in `@hookimpl(trylast=True)`."""
 
 
 @hookspec
@@ -60,7 +65,9 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:  # type: ignore[empty-bo
 
 
 @hookspec
-def kvcore_wrap_store(settings: Any, plugin_settings: Any) -> Callable[[Store], StoreWrapper] | None:
+def kvcore_wrap_store(
+    settings: Settings, plugin_settings: msgspec.Struct | None
+) -> Callable[[Store], StoreWrapper] | None:
     """Return a function that takes the open store and returns a `StoreWrapper` around it.
 
     A subclass of `StoreWrapper` is such a function. Every node and worker then uses the wrapper in place of the store.
@@ -80,10 +87,13 @@ def kvcore_tracers() -> Iterable[TracerFactory]:  # type: ignore[empty-body]  # 
 
 
 @hookspec
-def kvcore_routes(settings: Any, plugin_settings: Any) -> Iterable[Any] | None:
+def kvcore_routes(
+    settings: Settings, plugin_settings: msgspec.Struct | None
+) -> Iterable[ControllerRouterHandler] | None:
     """Return Litestar route handlers, controllers and routers.
 
-    They can inject `service` and `grant`, and declare the token that they need in `opt["access"]`.
+    They can inject `service` (a `Service`) and `grant` (a `Grant`), and declare the token that they need in
+    `opt["access"]`. A plugin that wraps the store finds its wrapper in `store_wrappers`, a dict by `StoreWrapper.name`.
 
     The errors of a handler become problem documents. If a route is invalid or its path is taken, all routes of its
     plugin are left out. Paths of more than 1,024 characters get 404. The headers of a response are sent with the first
@@ -97,7 +107,9 @@ def kvcore_commands() -> Iterable[typer.Typer]:  # type: ignore[empty-body]  # a
 
 
 @hookspec
-def kvcore_check_write(settings: Any, plugin_settings: Any) -> Callable[[Any], None] | None:
+def kvcore_check_write(
+    settings: Settings, plugin_settings: msgspec.Struct | None
+) -> Callable[[ProposedWrite], None] | None:
     """Return a function that gets each `ProposedWrite` before it is queued or stored, or None to check nothing.
 
     The function returns None to allow the write, and raises `RefusedByPluginError` with the reason to refuse it. Any
@@ -107,8 +119,10 @@ def kvcore_check_write(settings: Any, plugin_settings: Any) -> Callable[[Any], N
 
 
 @hookspec
-def kvcore_lifespan(context: Any, settings: Any, plugin_settings: Any) -> AbstractAsyncContextManager[object] | None:
-    """Return an async context manager that runs with each node and worker. `context` is a `PluginContext`.
+def kvcore_lifespan(
+    context: PluginContext, settings: Settings, plugin_settings: msgspec.Struct | None
+) -> AbstractAsyncContextManager[object] | None:
+    """Return an async context manager that runs with each node and worker.
 
     It is entered before the process serves requests, and left after the last one. If entering it raises an exception,
     the process does not start. If it needs more than 5 seconds to start or 3 to stop, kvcore names the plugin in the

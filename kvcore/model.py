@@ -78,6 +78,7 @@ ZERO: Final = Version("0" * 24)
 """The version of a key that was never written."""
 
 JSON: Final = "application/json"
+"""The media type of every JSON value."""
 
 LARGE_VALUE_BYTES: Final = 4 << 20
 """A value with more bytes is *large*. Only the store gets it: it would hold up the queue and empty the cache."""

@@ -1,7 +1,7 @@
 """Everything that a plugin needs from kvcore. A plugin imports only this module and `kvcore.client`.
 
 Every process loads every installed plugin, so this module imports neither the server nor Typer until a plugin asks for
-a name that needs them: `KeyValueService`, `PluginContext`, `ReadResult`, `Settings`, and the helpers for commands.
+a name that needs them: `PluginContext`, `ReadResult`, `Service`, `Settings`, and the helpers for commands.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.tracer import Span, SpanKind, Tracer, TracerFactory
-from kvcore.backends.wrapper import UnreadableEntry, iter_wrappers, strip_labels, unreadable_result
+from kvcore.backends.wrapper import UnreadableEntry, strip_labels, unreadable_result
 from kvcore.errors import (
     ClockSkewError,
     ConditionFailedError,
@@ -80,7 +80,6 @@ from kvcore.errors import (
     KvcoreError,
     NotReadyError,
     OverloadedError,
-    PluginError,
     ReadOnlyError,
     RefusedByPluginError,
     RejectedByStoreError,
@@ -95,10 +94,8 @@ from kvcore.errors import (
 from kvcore.hookspecs import hookimpl
 from kvcore.model import (
     JSON,
-    LARGE_VALUE_BYTES,
     RESERVED_PREFIX,
     ZERO,
-    Ack,
     ApplyResult,
     ApplyStatus,
     Entry,
@@ -112,13 +109,13 @@ from kvcore.model import (
 )
 from kvcore.node.transactions.operations import Check, Get, Patch
 from kvcore.node.writes.checks import ProposedWrite
-from kvcore.node.writes.requests import ABSENT, PRESENT, Condition, Write, WriteResult
+from kvcore.node.writes.requests import ABSENT, Condition, Write, WriteResult
 from kvcore.system.backoff import exponential_delays
 from kvcore.system.certificates import load_tls_context
 from kvcore.system.reloading import ReloadedFile, ReloadedFiles
 from kvcore.system.secret import Secret
 from kvcore.system.urls import parse_url_query
-from kvcore.wire.decoding import convert, json_decoder, msgpack_decoder
+from kvcore.wire.decoding import json_decoder, msgpack_decoder
 from kvcore.wire.idempotency import RESULT_TTL_S
 from kvcore.wire.validation.strict_json import check_json
 
@@ -128,23 +125,21 @@ if TYPE_CHECKING:
     from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
     from kvcore.config.settings import Settings
     from kvcore.node.lifespans.runner import PluginContext
-    from kvcore.node.service import KeyValueService, ReadResult
+    from kvcore.node.plugin_service import Service
+    from kvcore.node.reads import ReadResult
 
 __all__ = (
     "ABSENT",
     "JSON",
-    "LARGE_VALUE_BYTES",
     "MAX_KEY_BYTES",
     "MAX_READ_BYTES",
     "MUST_AGREE",
-    "PRESENT",
     "RESERVED_PREFIX",
     "RESULT_TTL_S",
     "SHOULD_AGREE",
     "STORE_UNKNOWN",
     "ZERO",
     "AcceptedWrites",
-    "Ack",
     "ApplyResult",
     "ApplyStatus",
     "AsJson",
@@ -183,7 +178,6 @@ __all__ = (
     "KeyMetadata",
     "KeyNotFoundError",
     "KeyRange",
-    "KeyValueService",
     "KvcoreError",
     "LazyImport",
     "Limits",
@@ -194,7 +188,6 @@ __all__ = (
     "OverloadedError",
     "Patch",
     "PluginContext",
-    "PluginError",
     "PoolStats",
     "PrefixFences",
     "ProposedWrite",
@@ -220,6 +213,7 @@ __all__ = (
     "Scope",
     "Secret",
     "ServerState",
+    "Service",
     "Settings",
     "SettingsError",
     "Slot",
@@ -244,13 +238,11 @@ __all__ = (
     "build_change_record",
     "check_json",
     "connected",
-    "convert",
     "derive_store_id",
     "evaluate_mutation",
     "exponential_delays",
     "format_table",
     "hookimpl",
-    "iter_wrappers",
     "json_decoder",
     "load_plugin_settings",
     "load_settings",
@@ -284,9 +276,9 @@ _LAZY: Final = {
     "ConfigFile": "kvcore.cli.settings",
     "load_plugin_settings": "kvcore.cli.settings",
     "load_settings": "kvcore.cli.settings",
-    "KeyValueService": "kvcore.node.service",
     "PluginContext": "kvcore.node.lifespans.runner",
-    "ReadResult": "kvcore.node.service",
+    "ReadResult": "kvcore.node.reads",
+    "Service": "kvcore.node.plugin_service",
     "Settings": "kvcore.config.settings",
 }
 

@@ -214,6 +214,10 @@ class PluginRegistry:
             factory.open.load()
         return factory
 
+    def get_provider(self, kind: Kind, name: str) -> str:
+        """Return the name of the plugin that provides a backend which `choose` has found."""
+        return self._factory_plugins[kind, name]
+
     def by_scheme(self, kind: Kind, scheme: str) -> BackendFactory[Any]:
         """Return the factory of the backend for a URL scheme.
 

@@ -13,6 +13,7 @@ from kvcore.errors import ForbiddenError
 __all__ = ("ANONYMOUS", "SYSTEM_PREFIX", "UNRESTRICTED", "Authenticator", "AuthenticatorFactory", "Grant", "Scope")
 
 Scope = Literal["read", "write", "admin"]
+"""A kind of request that a token can allow."""
 
 SYSTEM_PREFIX: Final = "kvcore/"
 """kvcore keeps its own state under this prefix, such as the cursors of plugins. Writing there also needs `admin`."""

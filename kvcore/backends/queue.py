@@ -13,6 +13,7 @@ from kvcore.backends.capabilities import Capability
 from kvcore.model import ApplyResult, Mutation, version_ms
 
 Channel = Literal["writes", "refreshes"]
+"""What a message is for: "writes" go to the store, and "refreshes" update the cache after a write was stored."""
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):

@@ -55,6 +55,7 @@ class Reservation(msgspec.Struct, frozen=True, gc=False):
 
 
 Slot = Entry | Lease | None
+"""What a cache has for a key: an entry, a lease, or nothing."""
 
 GRANTED = Reservation(granted=True)
 

@@ -15,6 +15,7 @@ from kvcore.backends.transactions import Commit, Snapshot, Transaction, read_ver
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version, evaluate_mutation
 
 MAX_KEY_BYTES: Final = 65_536
+"""The size of the longest key in UTF-8. A store can set a lower limit in its `Limits`."""
 
 MAX_READ_BYTES: Final = 4 << 20
 """The approximate size limit, in bytes, of one result of `Cache.read` or `Store.get`.

@@ -33,6 +33,7 @@ __all__ = (
 )
 
 SpanKind = Literal["server", "client", "consumer"]
+"""A span is "server" for a request, "client" for a call to a tier, and "consumer" for the work on a queued write."""
 
 _TRACEPARENT: Final = re.compile(
     rb"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?P<rest>-.*)?"

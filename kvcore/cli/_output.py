@@ -69,6 +69,7 @@ class ExitCode(IntEnum):
 
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+"""The type of a parameter that gives a command the option `--json`. Pass its value to `show`."""
 
 
 ValueFile = Annotated[

@@ -40,6 +40,7 @@ ConfigFile = Annotated[
         help=f"The configuration file. Default: {CONFIG_VARIABLE}, or kvcore.toml in the current folder.",
     ),
 ]
+"""The type of a parameter that gives a command the option `--config`. Pass its value to `load_settings`."""
 Overrides = Annotated[
     list[str] | None,
     typer.Option(

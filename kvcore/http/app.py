@@ -13,6 +13,7 @@ from litestar.di import Provide
 from litestar.openapi.config import OpenAPIConfig
 from litestar.types import ControllerRouterHandler, Scope
 
+from kvcore.backends.wrapper import iter_wrappers
 from kvcore.config import ResolvedSettings
 from kvcore.errors import PluginError
 from kvcore.http.auth import AccessRule, build_authorizer, get_grant
@@ -146,6 +147,7 @@ def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAP
         handlers,
         dependencies={  # for the routes of plugins, which can use all other names for their own parameters
             "service": Provide(_provide_service, sync_to_thread=False),
+            "store_wrappers": Provide(_provide_store_wrappers, sync_to_thread=False),
             "grant": Provide(_provide_grant, sync_to_thread=False),
         },
         exception_handlers={Exception: handle_exception},
@@ -161,6 +163,11 @@ def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAP
 
 def _provide_service(scope: Scope) -> Any:
     return cast("Any", scope)[DEPENDENCIES]["service"]
+
+
+def _provide_store_wrappers(scope: Scope) -> Any:
+    node: Node = cast("Any", scope)[DEPENDENCIES]["node"]
+    return {wrapper.name: wrapper for wrapper in iter_wrappers(node.tiers["store"].backend)}
 
 
 def _provide_grant(scope: Scope) -> Any:

@@ -237,14 +237,14 @@ class Node(Instance):
 
 
 class WorkerInstance(Instance):
-    """A worker that runs in its own process. It has a `service` and a `feed` only if a plugin has a lifespan."""
+    """A worker that runs in its own process. Its `service` and its `feed` are for the lifespans of plugins."""
 
     role = "worker"
-    service: KeyValueService | None = None
-    feed: Feed | None = None
 
-    def __init__(self, components: Components) -> None:
+    def __init__(self, components: Components, service: KeyValueService, feed: Feed | None) -> None:
         super().__init__(components)
+        self.service = service
+        self.feed = feed
         self.worker = _build_worker(components)
 
     def is_operational(self, up: Collection[Kind]) -> bool:
@@ -299,10 +299,9 @@ async def open_worker(
         raise SettingsError(f"queue.backend = {NO_QUEUE!r}: a worker needs a queue")
     async with AsyncExitStack() as stack:
         components = await _open_components(stack, resolved, plugins, clock, tuning)
-        instance = WorkerInstance(components)
+        service, feed = _open_service(stack, components, _build_checks(resolved, plugins))
+        instance = WorkerInstance(components, service, feed)
         _start_reporting(stack, instance)
-        if plugins.implements("kvcore_lifespan"):  # nothing else in a worker needs the service
-            instance.service, instance.feed = _open_service(stack, components, _build_checks(resolved, plugins))
         yield instance
 
 
@@ -317,20 +316,22 @@ async def run_plugins(instance: Node | WorkerInstance, plugins: PluginRegistry) 
         PluginError: a plugin failed to start.
         SettingsError: a plugin cannot work with its settings.
     """
-    if instance.service is None:
-        yield
-        return
     store = instance.tiers["store"].backend
     while isinstance(store, StoreWrapper):
         store = store.inner
-    build = partial(
-        Lifespan,
-        role=instance.role,
-        service=instance.service,
-        feed=instance.feed,
-        store=store,
-        metrics=instance.metrics,
-    )
+    store_plugin = plugins.get_provider("store", instance.settings.store.backend)
+
+    def build(plugin: str) -> Lifespan:
+        own_store = store if plugin == store_plugin else None
+        return Lifespan(
+            plugin,
+            instance.role,
+            service=instance.service,
+            feed=instance.feed,
+            store=own_store,
+            metrics=instance.metrics,
+        )
+
     async with run_lifespans(instance.resolved, plugins, build) as instance.lifespans:
         yield
 

@@ -77,7 +77,7 @@ T = TypeVar("T")
 
 
 class KeyValueService:
-    """Reads and writes keys.
+    """Reads and writes keys. Plugins know this class only as `kvcore.node.plugin_service.Service`.
 
     Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
     the whole call is raised. Writes to the same key in one call count as concurrent writes.
@@ -88,8 +88,6 @@ class KeyValueService:
     A write whose client has closed the connection gets `UnavailableError`: see `kvcore.node.requester`.
 
     Attributes:
-        store: The open store, for a plugin that must reach its own store wrapper, for example to encrypt old values
-            again. Calls to the store have no deadline, and bypass the cache, the queue and all checks.
         reads: Has faster ways to `read`, for the fast path.
         versions: Reads the versions of keys.
         deletions: Lists the deletions that `undo` can restore.
@@ -118,7 +116,6 @@ class KeyValueService:
             queue = None  # in a crash, it would lose writes that the store would have kept
         self.can_queue_writes = queue is not None
         self.default_ack: Ack = settings.queue.default_ack if has_durable_queue else "stored"
-        self.store = store.backend
         observer = WriteObserver(metrics.writes, feed, log_mutations=settings.log.requests)
         self.reads = ReadPath(settings, clock=clock, cache=cache, store=store, validator=validator, metrics=metrics)
         direct_writer = DirectWriter(settings.limits, cache, store, metrics=metrics, observer=observer)

@@ -1,4 +1,4 @@
-"""Writes the pages that are made from the code: commands, settings, problems, metrics and the Python client.
+"""Writes the pages that are made from the code: commands, settings, problems, metrics and the Python API.
 
 python scripts/docs/generate.py            write them
 python scripts/docs/generate.py --check    only compare; exit 1 and name the pages that differ
@@ -27,7 +27,7 @@ from kvcore.node.metrics.types import LabelValues
 from kvcore.registry import load_plugins
 from kvcore.system.secret import Secret
 from kvcore.wire.problems import PROBLEMS
-from scripts.docs.client_reference import client_page, errors_page
+from scripts.docs.python_reference import client_page, errors_page, frameworks_page, plugins_page
 
 FOLDER: Final = Path(__file__).parents[2] / "docs/reference"
 
@@ -316,6 +316,8 @@ PAGES: Final = {
     "metrics.md": metrics_page,
     "python/client.md": client_page,
     "python/errors.md": errors_page,
+    "python/frameworks.md": frameworks_page,
+    "python/plugins.md": plugins_page,
 }
 
 

@@ -16,6 +16,7 @@ import pytest
 import typer
 from typer.main import get_command
 
+import kvcore.plugin
 from deploy.nginx.__main__ import app as nginx_app
 from kvcore import client, hookspecs
 from kvcore.backends import Capability
@@ -75,6 +76,25 @@ def test_the_reference_has_each_method_with_its_parameters(name: str) -> None:
             assert f"{method}(" in text
             assert [parameter for parameter in parameters if f"{parameter}:" not in text] == []
     assert "Steps" not in page
+
+
+def test_each_name_for_plugins_is_documented() -> None:
+    """The reference has a section with an explanation for each name, or a link to the page about errors."""
+    page = (ROOT / "docs/reference/python/plugins.md").read_text(encoding="utf-8")
+    prose = re.sub(r"```.*?```\n\n", "", page, flags=re.DOTALL)
+
+    explained = re.findall(r"^### (?!kvcore_)(\w+)\n\n(?!#)", prose, flags=re.MULTILINE)
+    linked = re.findall(r"\[`(\w+)`\]\(errors.md", prose)
+    assert {*explained, *linked} == set(kvcore.plugin.__all__), (
+        "add a docstring, and see scripts/docs/python_reference.py"
+    )
+
+
+def test_each_plugin_is_listed() -> None:
+    """plugins/README.md has a row for each folder."""
+    page = (ROOT / "plugins/README.md").read_text(encoding="utf-8")
+    names = {package.parents[1].name.replace("_", "-") for package in ROOT.glob("plugins/*/*/__init__.py")}
+    assert set(re.findall(r"^\| \[([\w-]+)\]", page, flags=re.MULTILINE)) == names
 
 
 def test_links_lead_somewhere() -> None:

@@ -182,7 +182,7 @@ async def test_a_node_with_the_wrapper_of_the_guide_fails_only_a_damaged_value()
     exec(guide.partition("# kvcore_compression.py")[2].partition("```")[0], vars(module))  # noqa: S102 - our own text
     plugins = load_plugins(extra=[("compression", module)])
     async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins) as node:
-        (store,) = iter_wrappers(node.service.store)
+        (store,) = iter_wrappers(node.tiers["store"].backend)
         damaged = Entry(version(1), b"damaged", f"@zlib:1 {JSON}")
         await commit_entries(store, {"good": ENTRY})
         await commit_entries(store.inner, {"bad": damaged})

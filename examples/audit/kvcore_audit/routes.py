@@ -9,7 +9,7 @@ from litestar import get
 from litestar.di import NamedDependency
 from litestar.handlers import HTTPRouteHandler
 
-from kvcore.plugin import KeyRange, KeyValueService, unwrap
+from kvcore.plugin import KeyRange, Service, unwrap
 
 __all__ = ("build_route",)
 
@@ -18,7 +18,7 @@ def build_route(records: str) -> HTTPRouteHandler:
     """Return the route. `records` is the prefix of the records."""
 
     @get("/audit", opt={"access": "all-keys"})
-    async def list_records(service: NamedDependency[KeyValueService]) -> list[Any]:
+    async def list_records(service: NamedDependency[Service]) -> list[Any]:
         """List the latest 100 changes, newest first."""
         page = await service.scan(records, key_range=KeyRange(reverse=True), limit=100)
         results = map(unwrap, await service.read([item.key for item in page.items]))

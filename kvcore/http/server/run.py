@@ -55,7 +55,7 @@ def run_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         SettingsError: the port is in use, a file for TLS cannot be used, or a backend cannot work with its settings.
         UnavailableError: a backend cannot be opened now.
     """
-    _run(_serve_node(resolved, plugins), plugins)
+    _run(_serve_node(resolved, plugins))
 
 
 def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
@@ -66,21 +66,19 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         SettingsError: the port is in use, a file for TLS cannot be used, or a backend cannot work with its settings.
         UnavailableError: a backend cannot be opened now.
     """
-    _run(_serve_worker(resolved, plugins), plugins)
+    _run(_serve_worker(resolved, plugins))
 
 
-def _run(coroutine: Coroutine[Any, Any, None], plugins: PluginRegistry) -> None:
+def _run(coroutine: Coroutine[Any, Any, None]) -> None:
     """Run a node or worker. SIGHUP reloads its files. SIGTERM cancels the start, until the server handles it."""
     use_one_heap()
-    has_lifespans = plugins.implements("kvcore_lifespan")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         loop = runner.get_loop()
         task = loop.create_task(coroutine)
 
         def cancel_start(_: int) -> None:
             _ignore_sigterm()
-            if has_lifespans:
-                _exit_within(_CLOSE_TIMEOUT_S)
+            _exit_within(_CLOSE_TIMEOUT_S)
             loop.call_soon_threadsafe(task.cancel)
 
         async def wait() -> None:
@@ -95,8 +93,7 @@ def _run(coroutine: Coroutine[Any, Any, None], plugins: PluginRegistry) -> None:
             except asyncio.CancelledError:
                 announce(f"stopped during the start, process {os.getpid()}")
             finally:
-                if has_lifespans:
-                    _exit_within(_EXIT_TIMEOUT_S)
+                _exit_within(_EXIT_TIMEOUT_S)
 
 
 def _exit_within(timeout_s: float) -> None:

@@ -28,7 +28,8 @@ from kvcore.model import Entry, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
 from kvcore.node.logs import log_fields
-from kvcore.node.service import ABSENT, Condition, Get, KeyValueService, Write
+from kvcore.node.plugin_service import Service
+from kvcore.node.service import ABSENT, Condition, Get, Write
 from kvcore.wire.decoding import json_decoder
 
 __all__ = ("ChangeHandler", "Follower")
@@ -55,7 +56,7 @@ class Follower:
     """Follows one prefix for one plugin. Call `prepare`, then `run`."""
 
     def __init__(
-        self, service: KeyValueService, feed: Feed, handle: ChangeHandler, *, plugin: str, prefix: str, caller: str
+        self, service: Service, feed: Feed, handle: ChangeHandler, *, plugin: str, prefix: str, caller: str
     ) -> None:
         self._service, self._feed, self._handle = service, feed, handle
         self.prefix, self._caller = prefix, caller

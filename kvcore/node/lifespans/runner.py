@@ -21,7 +21,7 @@ from kvcore.errors import KvcoreError, PluginError, RequestError, SettingsError,
 from kvcore.node.changes.feed import Feed
 from kvcore.node.lifespans.follower import ChangeHandler, Follower
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.service import KeyValueService
+from kvcore.node.plugin_service import Service
 from kvcore.registry import PluginRegistry
 from kvcore.system.backoff import exponential_delays
 from kvcore.system.secret import redact
@@ -50,16 +50,16 @@ class PluginContext:
         metrics: A registry of prometheus-client. `/metrics` shows what you register in it.
         problem: Set it to say what is wrong, and `/health` is degraded. Set it to "" when all is well again.
         info: Functions that return a number or None, by name. `/health` calls them, and shows their results.
-        store: The store's backend without its wrappers. Only the plugin that provides this backend should use it.
+        store: The open store without its wrappers, if this plugin provides the store. Other plugins get None.
     """
 
     def __init__(
         self,
         lifespan: Lifespan,
         role: Literal["node", "worker"],
-        service: KeyValueService,
+        service: Service,
         feed: Feed | None,
-        store: Store,
+        store: Store | None,
     ) -> None:
         self.role = role
         self.service = service
@@ -120,9 +120,9 @@ class Lifespan(Collector):
         plugin: str,
         role: Literal["node", "worker"],
         *,
-        service: KeyValueService,
+        service: Service,
         feed: Feed | None,
-        store: Store,
+        store: Store | None,
         metrics: Metrics,
     ) -> None:
         self.plugin = plugin

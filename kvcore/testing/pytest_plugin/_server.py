@@ -7,7 +7,7 @@ import socket
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from importlib.metadata import entry_points
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import uvicorn
 from anyio.from_thread import BlockingPortal, start_blocking_portal
@@ -19,6 +19,7 @@ from kvcore.errors import PluginError
 from kvcore.hookspecs import hookimpl
 from kvcore.http.problems import problem
 from kvcore.node.lifespans.runner import PluginContext
+from kvcore.node.service import KeyValueService
 from kvcore.registry import GROUP, load_plugins
 
 __all__ = ("BackgroundServer", "run_server")
@@ -32,8 +33,9 @@ class _QueueByDefault:
 
     @hookimpl
     def kvcore_lifespan(self, context: PluginContext, settings: Settings) -> None:
-        if context.service.can_queue_writes:
-            context.service.default_ack = settings.queue.default_ack
+        service = cast("KeyValueService", context.service)  # as a part of kvcore, this plugin may use all of it
+        if service.can_queue_writes:
+            service.default_ack = settings.queue.default_ack
 
 
 _OWN_PLUGINS: Final = {"pytest": _QueueByDefault()}

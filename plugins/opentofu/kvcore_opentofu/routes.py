@@ -24,7 +24,7 @@ from litestar import Request, Response, Router, route
 from litestar.di import NamedDependency, Provide
 from litestar.exceptions.http_exceptions import RequestEntityTooLarge
 
-from kvcore.plugin import JSON, Grant, KeyNotFoundError, KeyValueService, RequestError, ValueTooLargeError, check_json
+from kvcore.plugin import JSON, Grant, KeyNotFoundError, RequestError, Service, ValueTooLargeError, check_json
 from kvcore_opentofu.state import LockDetails, LockError, State, read_lock_details
 
 __all__ = ("build_router",)
@@ -45,7 +45,7 @@ def build_router(prefix: str, max_state_bytes: int) -> Router:
     parsing = asyncio.Lock()  # checking JSON needs many times its size in memory, so check one state at a time
 
     async def open_state(
-        request: AnyRequest, service: NamedDependency[KeyValueService], grant: NamedDependency[Grant]
+        request: AnyRequest, service: NamedDependency[Service], grant: NamedDependency[Grant]
     ) -> State:
         state = State(service, grant, prefix + _get_name(request).removesuffix(_LOCK_SUFFIX))
         state.check_access(may_change=request.method != "GET")

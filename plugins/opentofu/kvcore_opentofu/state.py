@@ -19,7 +19,7 @@ from kvcore.plugin import (
     Entry,
     Get,
     Grant,
-    KeyValueService,
+    Service,
     Write,
     json_decoder,
 )
@@ -59,10 +59,10 @@ class State:
     """The keys `<folder>/state` and `<folder>/lock`, as one caller uses them.
 
     Both keys have a suffix, so the state of one name can never be the lock of another name. All methods can raise the
-    errors of `KeyValueService.transact`.
+    errors of `Service.transact`.
     """
 
-    def __init__(self, service: KeyValueService, grant: Grant, folder: str) -> None:
+    def __init__(self, service: Service, grant: Grant, folder: str) -> None:
         self._service, self._grant = service, grant
         self._state_key, self._lock_key = f"{folder}/state", f"{folder}/lock"
 

@@ -1,12 +1,12 @@
 """The route behind `kvctl encryption rewrite`."""
 
 import asyncio
-from typing import Final
+from typing import Final, cast
 
 from litestar import post
 from litestar.di import NamedDependency
 
-from kvcore.plugin import KeyValueService, UnavailableError, iter_wrappers
+from kvcore.plugin import StoreWrapper, UnavailableError
 from kvcore_store_encryption.rewrite import RewritePage, RewriteRequest, rewrite_page
 from kvcore_store_encryption.store import EncryptedStore
 
@@ -17,9 +17,9 @@ _TIMEOUT_S: Final = 20.0
 
 
 @post("/admin/encryption/rewrite", status_code=200, include_in_schema=False, request_max_body_size=1 << 20)
-async def rewrite(data: RewriteRequest, service: NamedDependency[KeyValueService]) -> RewritePage:
+async def rewrite(data: RewriteRequest, store_wrappers: NamedDependency[dict[str, StoreWrapper]]) -> RewritePage:
     """Rewrite the next page of old values."""
-    (store,) = (wrapper for wrapper in iter_wrappers(service.store) if isinstance(wrapper, EncryptedStore))
+    store = cast("EncryptedStore", store_wrappers[EncryptedStore.name])
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             return await rewrite_page(store, data)

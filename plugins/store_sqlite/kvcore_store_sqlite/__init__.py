@@ -47,7 +47,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
 @hookimpl
 def kvcore_lifespan(context: PluginContext, settings: Settings) -> None:
     """If the node uses this store, tell the store its deadline, and start the scheduled backups."""
-    if settings.store.backend != "sqlite":
+    if context.store is None:
         return
     from kvcore_store_sqlite.backups import BackupSchedule  # noqa: PLC0415 - needs the driver
 

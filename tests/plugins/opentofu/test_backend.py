@@ -13,7 +13,7 @@ import pytest
 
 from kvcore.client import Client
 from kvcore.config import resolve_mapping
-from kvcore.plugin import KeyValueService, Write
+from kvcore.node.service import KeyValueService, Write
 from kvcore.registry import load_plugins
 from tests.support.tokens import hash_token, new_token
 

@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from kvcore.config import describe, resolve, resolve_mapping
-from kvcore.plugin import PluginError, Secret, SettingsError, hookimpl, load_plugin_settings
+from kvcore.errors import PluginError
+from kvcore.plugin import Secret, SettingsError, hookimpl, load_plugin_settings
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.system.secret import redact
 

@@ -20,8 +20,8 @@ from kvcore.http.routing import KEY_PATH
 from kvcore.http.server.fast_path import FastPath
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.runtime import Node, open_node
-from kvcore.node.service import TransactionRequest
-from kvcore.plugin import DeadLetter, KeyValueService, Patch, ProposedWrite, RefusedByPluginError, Write, hookimpl
+from kvcore.node.service import KeyValueService, TransactionRequest
+from kvcore.plugin import DeadLetter, Patch, ProposedWrite, RefusedByPluginError, Write, hookimpl
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS

@@ -56,6 +56,15 @@ async def open_process(
         yield process
 
 
+async def test_only_the_plugin_of_the_store_gets_the_store() -> None:
+    """A write through the store would bypass the cache and the checks."""
+    sample = SimpleNamespace(kvcore_lifespan=hookimpl(lambda context: None))
+    plugins = load_plugins(extra=[("sample", sample)])
+    async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins) as node, run_plugins(node, plugins):
+        stores = {lifespan.plugin: lifespan.context.store for lifespan in node.lifespans}
+    assert stores["sample"] is None
+
+
 @pytest.mark.parametrize("role", ["node", "worker"])
 async def test_a_plugin_gets_the_service_metrics_and_health(role: str) -> None:
     """Its tasks end before its own cleanup, which can still write."""

@@ -1,0 +1,68 @@
+"""The part of `KeyValueService` that plugins may use. Later releases keep this part, and may change the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, Protocol, runtime_checkable
+
+from kvcore.backends import KeyRange, ScanPage
+from kvcore.errors import KvcoreError
+from kvcore.model import Entry
+from kvcore.node.reads import ReadResult
+from kvcore.node.transactions.operations import Check, Get, Patch
+from kvcore.node.writes.requests import Write, WriteResult
+
+__all__ = ("Service",)
+
+
+@runtime_checkable  # Litestar checks the type of what it injects into a route
+class Service(Protocol):
+    """Reads and writes keys, with the same guarantees as the HTTP API. It checks no permissions.
+
+    `caller` is the name of the writer, such as `Grant.name` or `PluginContext.caller`. The history and the write checks
+    of plugins see this name, and each caller has its own idempotency keys.
+    """
+
+    async def read(self, keys: Sequence[str], *, from_store: bool = False) -> list[ReadResult | KvcoreError]:
+        """Return a result or an error for each key, in the same order. `from_store` bypasses the cache.
+
+        A key gets `RequestError` if it is not valid, and `UnavailableError` if no tier can provide it now.
+        """
+
+    async def write(
+        self, writes: Sequence[Write], *, ack: Literal["accepted", "stored"] | None = None, caller: str = ""
+    ) -> list[WriteResult | KvcoreError]:
+        """Write and delete keys independently. Return a result or an error for each write, in the same order.
+
+        `ack` says whether a write is done when the queue or when the store has it. By default, the node decides.
+
+        A write gets `RequestError` if it can never succeed, `ConditionFailedError` if its condition does not hold, and
+        `UnavailableError` if a tier fails. The `outcome` of that error says whether the write may have been applied.
+        """
+
+    async def transact(
+        self, operations: Sequence[Get | Check | Write | Patch], *, idempotency_key: bytes = b"", caller: str = ""
+    ) -> list[Entry | None]:
+        """Run operations in order, and store all their writes or none.
+
+        Returns the entry after each operation, or None for a `Get` or `Check` of a missing key. The entry of a `Write`
+        or `Check` has only a version. If you repeat a call with the same `idempotency_key`, you get the first result.
+
+        Raises:
+            ConditionFailedError: `operations` has the conditions that failed.
+            RequestError: an operation is not valid or not possible, or another request has used the idempotency key.
+            UnavailableError: `outcome` says whether the transaction may have been committed.
+        """
+
+    async def scan(
+        self, prefix: str, *, key_range: KeyRange | None = None, after: str | None = None, limit: int
+    ) -> ScanPage:
+        """List up to `limit` keys that begin with a prefix, without the writes that are still in the queue.
+
+        `key_range` narrows the listing and sets its direction. To get the next page, pass the previous page's `after`.
+
+        Raises:
+            RequestError: the prefix is not a valid beginning of a key.
+            UnsupportedError: the store cannot list keys.
+            UnavailableError: the store does not respond.
+        """
