@@ -15,6 +15,11 @@ The first level is lower than the second, so that a queue of uploads leaves memo
 request's own size is not part of the test. So an idle node serves a request of any size, and the counter can pass each
 level by one request.
 
+A few slow clients can reach these levels for minutes: seven uploads of 8 MB count as more than half of the default
+budget. So *medium* requests, which hold at most 1/64 of the budget, have a *reserve*. By default, that size covers any
+read or write of one value. While the medium requests together hold less than 1/8 of the budget, another one may pass
+the queue and the first two levels, up to 7/8 of the budget.
+
 Memory is never taken away from a request. If a slow client holds some, the timeouts of its connection free it.
 """
 
@@ -96,6 +101,10 @@ class _Waiter(NamedTuple):
     size_bytes: int
     admitted: asyncio.Future[None]
 
+    def admit(self) -> None:
+        self.claim.add(self.size_bytes)
+        self.admitted.set_result(None)
+
 
 class MemoryBudget:
     """The counter, and the queue of the requests that wait for memory.
@@ -106,6 +115,7 @@ class MemoryBudget:
             request that is larger than the budget leaves memory for small ones.
         full_bytes: The second level.
         max_bytes: The third level, which is the whole budget.
+        max_medium_bytes: The size of the largest medium request.
     """
 
     def __init__(self, limits: LimitSettings, metrics: Metrics) -> None:
@@ -113,6 +123,9 @@ class MemoryBudget:
         self.max_bytes = limits.buffered_bytes
         self.half_bytes = self.max_bytes // 2
         self.full_bytes = self.max_bytes * 3 // 4
+        self.max_medium_bytes = self.max_bytes // 64
+        self._reserve_bytes = self.max_bytes // 8
+        self._medium_bytes = 0  # the part of `used_bytes` that medium requests hold
         self.count_limit_hit = partial(metrics.http.count_limit_hit, "buffered-bytes")
         self._queue: deque[_Waiter] = deque()
         # A waiting request may count as in progress, so the queue must leave a part of that limit to small requests.
@@ -127,6 +140,25 @@ class MemoryBudget:
         if self._queue and size_bytes < 0:
             self._admit_waiters()
 
+    def add_medium(self, size_bytes: int) -> None:
+        """Change how much the medium requests hold. Freed memory goes to the medium requests in the queue."""
+        self._medium_bytes += size_bytes
+        if size_bytes >= 0 or not self.fits_reserve(0):
+            return
+
+        for waiter in tuple(self._queue):
+            if self.fits_reserve(waiter.claim.size_bytes + waiter.size_bytes):
+                self._queue.remove(waiter)
+                waiter.admit()
+
+    def fits_reserve(self, request_bytes: int, uncounted_bytes: int = 0) -> bool:
+        """Return True if a request of this size may use the reserve, after others have taken `uncounted_bytes`."""
+        return (
+            request_bytes <= self.max_medium_bytes
+            and self._medium_bytes + uncounted_bytes < self._reserve_bytes
+            and self.used_bytes + uncounted_bytes < self.full_bytes + self._reserve_bytes
+        )
+
     def refuse(self) -> NoMemoryError:
         """Count a refusal in the metrics, and return its error."""
         self.count_limit_hit()
@@ -137,7 +169,8 @@ class MemoryBudget:
         # A request that is large already goes first, and may use the second level. Suppose that six batches hold half
         # of the budget with their bodies, and now need memory to parse them. At the end of the queue, they would wait
         # for memory that only they can free.
-        if (claim.is_large or not self._queue) and self._can_admit(claim):
+        is_next = claim.is_large or not self._queue
+        if (is_next and self._can_admit(claim)) or self.fits_reserve(claim.size_bytes + size_bytes):
             claim.add(size_bytes)
             return
         if len(self._queue) >= self._max_waiters and not claim.is_large:
@@ -158,9 +191,7 @@ class MemoryBudget:
 
     def _admit_waiters(self) -> None:
         while self._queue and self._can_admit(self._queue[0].claim):
-            waiter = self._queue.popleft()
-            waiter.claim.add(waiter.size_bytes)
-            waiter.admitted.set_result(None)
+            self._queue.popleft().admit()
 
     def is_shared(self, data: bytes) -> bool:
         """Return True if this very object is counted already."""
@@ -192,7 +223,7 @@ class MemoryClaim:
     """
 
     # These are defaults of the class, because most claims never change them, and each request creates a claim.
-    size_bytes = _counted_bytes = 0
+    size_bytes = _counted_bytes = _medium_bytes = 0
     _shared: Sequence[bytes] = ()
     _is_closed = False
     _token: Token[MemoryClaim | None]
@@ -224,8 +255,12 @@ class MemoryClaim:
 
         This changes nothing, so any thread may call it.
         """
-        is_small = size_bytes + (0 if self.is_group else self.size_bytes) <= SMALL_BYTES
-        return is_small or self.others_bytes + uncounted_bytes < self.budget.full_bytes
+        request_bytes = size_bytes + (0 if self.is_group else self.size_bytes)
+        return (
+            request_bytes <= SMALL_BYTES
+            or self.others_bytes + uncounted_bytes < self.budget.full_bytes
+            or self.budget.fits_reserve(request_bytes, uncounted_bytes)
+        )
 
     def add(self, size_bytes: int) -> None:
         """Count bytes, whether or not they fit."""
@@ -234,6 +269,14 @@ class MemoryClaim:
             counted_bytes = self.size_bytes if self.is_group else min(self.size_bytes, self.budget.half_bytes)
             self.budget.add(counted_bytes - self._counted_bytes)
             self._counted_bytes = counted_bytes
+            if counted_bytes > SMALL_BYTES or self._medium_bytes:
+                self._count_medium()
+
+    def _count_medium(self) -> None:
+        is_medium = SMALL_BYTES < self.size_bytes <= self.budget.max_medium_bytes
+        previous_bytes = self._medium_bytes
+        self._medium_bytes = self.size_bytes if is_medium else 0
+        self.budget.add_medium(self._medium_bytes - previous_bytes)
 
     def take(self, size_bytes: int) -> None:
         """Count bytes that have just arrived. Raise `NoMemoryError` if they do not fit."""
@@ -275,6 +318,8 @@ class MemoryClaim:
         if self.size_bytes:
             counted_bytes, self.size_bytes, self._counted_bytes = self._counted_bytes, 0, 0
             self.budget.add(-counted_bytes)
+            if self._medium_bytes:
+                self._count_medium()
         if self._shared:
             for data in self._shared:
                 self.budget.unshare(data)

@@ -118,7 +118,8 @@ class LimitedConnection(UvicornProtocol):
         """
         memory = self.manager.memory
         level_bytes = memory.max_bytes if size_bytes <= SMALL_BYTES else memory.full_bytes
-        return size_bytes <= TINY_BYTES or memory.used_bytes - self.input_bytes < level_bytes
+        is_below_level = memory.used_bytes - self.input_bytes < level_bytes
+        return size_bytes <= TINY_BYTES or is_below_level or memory.fits_reserve(size_bytes)
 
     def write_counted(self, *parts: bytes) -> None:
         """Write to the transport, and count a response that the kernel does not take at once.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -57,15 +58,18 @@ async def fill(server: Server) -> MemoryClaim:
     """Write a large value, and take all the memory for large requests."""
     await server.node.service.write([Write("large", LARGE)])
     holder = MemoryClaim(server.node.memory, is_group=True)
-    holder.add(server.node.memory.full_bytes)
+    holder.add(server.node.memory.max_bytes * 7 // 8)
     return holder
 
 
-def fill_half(server: Server) -> MemoryClaim:
-    """Take all the memory for bodies."""
-    holder = MemoryClaim(server.node.memory)
-    holder.add(server.node.memory.half_bytes)
-    return holder
+def fill_half(server: Server) -> ExitStack:
+    """Take all the memory for bodies, including the reserve. `close` frees it."""
+    memory, holders = server.node.memory, ExitStack()
+    while memory.used_bytes < memory.half_bytes:
+        holder = MemoryClaim(memory)
+        holder.add(memory.max_medium_bytes)
+        holders.callback(holder.close)
+    return holders
 
 
 async def check_small_requests(server: Server) -> None:
@@ -92,7 +96,7 @@ async def test_requests_of_a_known_size_wait_for_memory(name: str, fast_path: bo
         transports = server.send(*[REQUESTS[name]] * 3)
         await check_small_requests(server)
         assert not any(transport.written for transport in transports)
-        assert server.node.memory.used_bytes - holder.size_bytes < 3 * 110_000
+        assert server.node.memory.used_bytes - server.node.memory.half_bytes < 3 * 110_000
         holder.close()
         await server.wait_until_idle()
         assert [transport.count_responses(200) for transport in transports] == [1] * 3
@@ -141,7 +145,7 @@ async def test_the_retry_of_a_committed_transaction_is_never_called_not_applied(
         (first,) = server.send(request)
         await server.wait_until_idle()
         holder = MemoryClaim(server.node.memory, is_group=True)
-        holder.add(server.node.memory.full_bytes)
+        holder.add(server.node.memory.max_bytes * 7 // 8)
         (retry,) = server.send(request)
         await server.wait_until_idle()
         holder.close()
@@ -174,10 +178,10 @@ async def test_a_transaction_whose_response_does_not_fit_is_refused(name: str, f
 async def test_any_large_response_needs_memory(path: str) -> None:
     """This holds for any route, and under another server."""
     async with serve_node() as (node, client):
-        node.memory.add(node.memory.full_bytes)
+        node.memory.add(node.memory.max_bytes * 7 // 8)
         response = await client.get(path)
         assert (response.status_code, response.headers["retry-after"]) == (503, "1")
-        node.memory.add(-node.memory.full_bytes)
+        node.memory.add(-node.memory.max_bytes * 7 // 8)
         assert (await client.get(path)).status_code == 200
         assert node.memory.used_bytes == 0
 
@@ -194,3 +198,23 @@ def test_a_batch_is_not_refused_as_a_whole_if_a_write_may_have_been_applied() ->
     error = NoMemoryError()
     assert batch._refuse_without_memory([error, error]) is not None
     assert batch._refuse_without_memory([error, error.after(may_have_applied=True)]) is None
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+@pytest.mark.parametrize("name", REQUESTS)
+async def test_a_few_large_transfers_leave_memory_for_ordinary_requests(name: str, fast_path: bool) -> None:
+    """Slow uploads and downloads hold all the memory for large requests, and another upload waits in the queue."""
+    async with open_server(fast_path=fast_path) as server:
+        await server.node.service.write([Write("large", LARGE)])
+        holder, upload = MemoryClaim(server.node.memory, is_group=True), MemoryClaim(server.node.memory)
+        holder.add(server.node.memory.full_bytes)
+        waiting = asyncio.create_task(upload.wait_for(16 << 20))
+
+        (transport,) = server.send(REQUESTS[name])
+        await server.wait_until_idle()
+        assert (transport.count_responses(200), b'"status":503' in transport.written) == (1, False)
+        assert not waiting.done()
+
+        holder.close()
+        await waiting
+        upload.close()

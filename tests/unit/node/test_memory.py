@@ -60,7 +60,7 @@ async def test_the_queue_is_served_in_order_of_arrival() -> None:
     """A smaller request does not overtake a larger one, and a request that leaves gives up its place."""
     budget = make_budget()
     holder, claims = hold(budget, 4 * MIB), [MemoryClaim(budget) for _ in range(3)]
-    sizes = (MIB, 4 * MIB, 100_000)
+    sizes = (MIB, 4 * MIB, 200_000)
     left, large, last = [await start_waiting(claim, size) for claim, size in zip(claims, sizes, strict=True)]
     left.cancel()
     await asyncio.wait([left])
@@ -69,6 +69,24 @@ async def test_the_queue_is_served_in_order_of_arrival() -> None:
     assert [claim.size_bytes for claim in claims] == [0, 4 * MIB, 0]
     claims[1].close()
     await last
+
+
+async def test_medium_requests_pass_the_queue_while_their_reserve_has_space() -> None:
+    """Eight of them fill the reserve. The ninth waits for one of these, and not for the large requests."""
+    budget = make_budget()
+    holder = hold(budget, 4 * MIB)
+    large = await start_waiting(MemoryClaim(budget), MIB)
+    claims = [MemoryClaim(budget) for _ in range(8)]
+    for claim in claims:
+        await claim.wait_for(budget.max_medium_bytes)
+    ninth = await start_waiting(MemoryClaim(budget), budget.max_medium_bytes)
+
+    claims[0].close()
+    await ninth
+    assert not large.done()
+
+    holder.close()
+    await large
 
 
 async def test_a_queue_of_uploads_leaves_memory_for_reads() -> None:

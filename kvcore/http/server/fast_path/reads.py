@@ -75,9 +75,10 @@ def _send_ready(
         else:
             entry, headers = result.entry, request.read_headers
             not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
-            is_large = entry is not None and not not_modified and len(entry.value or b"") > SMALL_BYTES
-            if is_large and (memory := group.node.memory).used_bytes >= memory.full_bytes:
-                group.fail(request, memory.refuse())
+            size_bytes = 0 if entry is None or not_modified else len(entry.value or b"")
+            is_large = size_bytes > SMALL_BYTES
+            if is_large and not group.claim_for([request]).fits(size_bytes):
+                group.fail(request, group.node.memory.refuse())
                 continue
             try:
                 responses.append((request, build_read_response(result, is_raw, now_s, not_modified)))
