@@ -177,7 +177,7 @@ groups:
           runbook_url: docs/operate/alerts.md#kvcorechangeslate
 
       - alert: KvcoreAtLimit
-        expr: sum by (job, instance, limit) (rate(kvcore_http_limited_total{limit=~"connections|concurrent-requests|waiting-readers|watchers|buffered-bytes"}[5m])) > 0
+        expr: sum by (job, instance, limit) (rate(kvcore_http_limited_total{limit=~"connections|concurrent-requests|bulk-requests|waiting-readers|watchers|buffered-bytes"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

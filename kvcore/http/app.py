@@ -32,7 +32,7 @@ from kvcore.http.routes.admin import (
 )
 from kvcore.http.routes.batch import BatchController
 from kvcore.http.routes.caller import CallerController
-from kvcore.http.routes.changes import ChangesController
+from kvcore.http.routes.changes import ChangesController, FanOut
 from kvcore.http.routes.health import CacheStatsController, ClusterMetricsController, HealthController, MetricsPage
 from kvcore.http.routes.history import HistoryController
 from kvcore.http.routes.keys import KeysController
@@ -81,6 +81,7 @@ def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) 
         "limits": node.settings.limits,
         "metrics": node.metrics,
         "parser": BodyParser(),
+        "fan_out": FanOut(),
     }
     return _add_middleware(app, RouteTable(app, plugin_paths), node, dependencies, is_mounted=is_mounted)
 
@@ -123,6 +124,7 @@ def _add_middleware(
         "instance": instance,
         "authorizer": authorizer,
         "limiter": limiter,
+        "turns": limiter.turns,
         "metrics_page": MetricsPage(instance),
     }
     return Middleware(app, instance, authorizer, limiter, routes=routes, dependencies=dependencies)

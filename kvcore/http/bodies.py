@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any, Final, Generic, TypeVar, TypeVarTuple
 
 from kvcore.config.settings import LimitSettings
 from kvcore.http.problems import BodyTooLargeError
 from kvcore.http.requests import AnyRequest, body_limit, estimate_parsed_bytes
 from kvcore.http.scope import DEPENDENCIES
+from kvcore.http.turns import Turns
 from kvcore.model import LARGE_VALUE_BYTES
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.service import KeyValueService
@@ -64,6 +66,7 @@ class Body(Generic[T]):
         service: KeyValueService = scope[DEPENDENCIES]["service"]
         self._validator = service.validator
         self._limits: LimitSettings = scope[DEPENDENCIES]["limits"]
+        self._turns: Turns = scope[DEPENDENCIES]["turns"]
         self.parser: BodyParser = scope[DEPENDENCIES]["parser"]
 
     async def read_value(self) -> bytes:
@@ -76,11 +79,20 @@ class Body(Generic[T]):
         body = await self._read(body_limit(self._validator.limits), self._validator.value_limit_source)
         return await self.parser(parse, body)
 
-    async def parse_many(self, parse: Callable[[bytes, LimitSettings, *Args], Result], *args: *Args) -> Result:
-        """Return `parse(body, limits, *args)` for many operations or entries, once there is memory to parse them."""
+    @asynccontextmanager
+    async def parse_many(
+        self, parse: Callable[[bytes, LimitSettings, *Args], Result], *args: *Args
+    ) -> AsyncIterator[Result]:
+        """Yield `parse(body, limits, *args)` for many operations or entries, once there is memory to parse them.
+
+        The request first waits for its turn, and holds the turn until the block ends: see `kvcore.http.turns`.
+        """
         body = await self._read(self._limits.batch_bytes, "limits.batch_bytes")
-        await wait_for_memory(estimate_parsed_bytes(body, self._limits))
-        return await self.parser(parse, body, self._limits, *args)
+        async with self._turns.batch(body):
+            await wait_for_memory(estimate_parsed_bytes(body, self._limits))
+            parsed = await self.parser(parse, body, self._limits, *args)
+            del body  # free it while the operations run
+            yield parsed
 
     async def parse(self) -> T:
         """Return a JSON body that has no values."""

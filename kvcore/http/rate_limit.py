@@ -15,6 +15,7 @@ from litestar.types import HTTPScope
 from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Grant
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError, RateLimitedError
+from kvcore.http.turns import Turns
 from kvcore.node.metrics.families import Metrics
 
 __all__ = ("ClientAddressResolver", "Limiter", "RateLimit")
@@ -76,6 +77,7 @@ class Limiter:
         self._by_address = _rate_limit(limits.address_rate_per_s, limits.address_burst)
         self._by_token = _rate_limit(limits.token_rate_per_s, limits.token_burst)
         self.limits_tokens = self._by_token is not None
+        self.turns = Turns(limits, metrics)
         self._limits = limits
         self._watchers: Counter[str] = Counter()
         metrics.changes.watchers.set_function(self._watchers.total)

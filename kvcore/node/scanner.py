@@ -21,13 +21,15 @@ _ITEM_BYTES: Final = 512
 class Scanner:
     """Calls `kvcore.backends.Listing.scan` through a tier. For `deadline_s`, see `Tier.guarded`.
 
+    A scan opens no circuit breaker, because one range of keys can be slow to list while the store serves all reads.
+
     The methods raise `UnsupportedError` if the store cannot list keys, `NoMemoryError` if a page does not fit into the
     memory budget, and `UnavailableError` if the store does not respond.
     """
 
     def __init__(self, store: Tier[Store], *, deadline_s: float = 0) -> None:
         self._backend = store.backend
-        self._scan = store.guarded("scan", _scan, deadline_s=deadline_s)
+        self._scan = store.without_breaker().guarded("scan", _scan, deadline_s=deadline_s)
 
     async def page(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return the first keys of a range, and count them in the memory of the current request."""

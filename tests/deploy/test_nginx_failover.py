@@ -131,23 +131,26 @@ def test_a_truncated_response_is_not_retried(method: str) -> None:
 
 
 def test_requests_that_may_wait_get_more_time() -> None:
-    """A read that waits for a version, however it is spelled, and the administration outlast the usual timeout."""
+    """A read that waits for a version, however it is spelled, bulk work and the administration get more time."""
     targets = (
         b"/kv?key=a&wait=10000",
         b"/kv/a?%77ait=10000&min_version=1",
         b"/kv/a#?wait=10000",
         b"/admin/queue/lag",
+        b"/keys?prefix=a&limit=1000",
     )
     with (
         FakeNode(hangs=True) as node,
         running_proxy(node.address, limits=SHORT_DEADLINES) as proxy,
-        ThreadPoolExecutor(len(targets)) as pool,
+        ThreadPoolExecutor(len(targets) + 1) as pool,
     ):
         futures = [pool.submit(send_raw, proxy.port, request_head(b"GET %s HTTP/1.1" % target)) for target in targets]
-        wait_until(lambda: len(node.requests) == len(targets), timeout_s=60, what="all requests have arrived")
+        batch = request_head(b"POST /batch HTTP/1.1", b"Content-Length: 2000") + bytes(2000)
+        futures.append(pool.submit(send_raw, proxy.port, batch))
+        wait_until(lambda: len(node.requests) == len(futures), timeout_s=60, what="all requests have arrived")
         assert_unavailable(send_request(proxy.url, "GET", "/kv?key=wait&min_version=1"), "not-applied")
         node.released.set()
-        assert [future.result(60).status for future in futures] == [200] * len(targets)
+        assert [future.result(60).status for future in futures] == [200] * len(futures)
 
 
 def test_a_node_that_refuses_a_body_is_not_marked_down() -> None:

@@ -26,6 +26,7 @@ from kvcore.http.headers import check_json_headers, parse_read_headers, parse_wr
 from kvcore.http.problems import problem_response
 from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
+from kvcore.http.turns import Turns
 from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
 from kvcore.node.runtime import Node
@@ -123,7 +124,9 @@ class MaintenanceController(_AdminController):
         return Data(wire.Purged(purged.removed, purged.more))
 
     @endpoint("DELETE", "/admin/history", operation_id="eraseHistory", access="admin")
-    async def erase_history(self, query: EraseQuery, service: KeyValueService, grant: Grant) -> ErasedPage:
+    async def erase_history(
+        self, query: EraseQuery, service: KeyValueService, turns: Turns, grant: Grant
+    ) -> ErasedPage:
         """Erase the versions of a key or prefix, and the values that deletions keep of it.
 
         The current values stay. Continue until `cursor` is null. Repeating a request is safe.
@@ -131,13 +134,14 @@ class MaintenanceController(_AdminController):
         if (query.key is None) == (query.prefix is None):
             raise InvalidRequestError("there must be either key or prefix")
         options = msgspec.json.encode((query.key, query.prefix))
-        with _audit_log(grant, "erase history") as audit:
-            erased, after = await service.eraser.erase(
-                query.key or query.prefix or "",
-                is_prefix=query.key is None,
-                after=None if query.cursor is None else decode_cursor("", query.cursor, options),
-            )
-            audit.result = f"{erased} erased"
+        async with turns.deletion():
+            with _audit_log(grant, "erase history") as audit:
+                erased, after = await service.eraser.erase(
+                    query.key or query.prefix or "",
+                    is_prefix=query.key is None,
+                    after=None if query.cursor is None else decode_cursor("", query.cursor, options),
+                )
+                audit.result = f"{erased} erased"
         return ErasedPage(ErasedCount(erased), after and encode_cursor("", after, options))
 
     @endpoint("POST", "/admin/restore", operation_id="restoreEntries", access="admin")
@@ -148,10 +152,10 @@ class MaintenanceController(_AdminController):
 
         The store keeps what is newer. Repeating the request is safe.
         """
-        entries = await body.parse_many(_parse_entries)
-        with _audit_log(grant, "restore entries") as audit:
-            results = list(map(_restore_result, entries, await service.restore(entries, caller=grant.name)))
-            audit.result = _summarize(results)
+        async with body.parse_many(_parse_entries) as entries:
+            with _audit_log(grant, "restore entries") as audit:
+                results = list(map(_restore_result, entries, await service.restore(entries, caller=grant.name)))
+                audit.result = _summarize(results)
         return wire.RestoreResults(results)
 
 

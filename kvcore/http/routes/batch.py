@@ -96,8 +96,8 @@ class BatchController(Controller):
         """
         runner, headers = BatchRunner(service, limits, metrics, grant, query.ack), request.scope["headers"]
         idempotency_key = runner.check_head(headers)
-        operations, is_atomic = await body.parse_many(parse_batch, idempotency_key)
-        return await runner.run(operations, is_atomic, idempotency_key, headers)
+        async with body.parse_many(parse_batch, idempotency_key) as (operations, is_atomic):
+            return await runner.run(operations, is_atomic, idempotency_key, headers)
 
 
 class BatchRunner(msgspec.Struct, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 from litestar import Controller
@@ -13,7 +14,7 @@ from litestar.types import ASGIApp, Receive, Send
 from kvcore.backends import ScanPage
 from kvcore.backends.authenticator import Grant
 from kvcore.backends.wrapper import find_unreadable, strip_labels
-from kvcore.errors import KvcoreError, UnsupportedError
+from kvcore.errors import KvcoreError, UnsupportedError, copy_error
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
 from kvcore.http.problems import internal_error, problem, problem_response
@@ -30,6 +31,7 @@ from kvcore.http.sse import (
     last_event_id,
     retry_line,
 )
+from kvcore.http.turns import WeightedSemaphore
 from kvcore.model import JSON, Entry, to_datetime
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
@@ -38,7 +40,7 @@ from kvcore.node.runtime import Node
 from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
 from kvcore.wire.kv import embed_value
 
-__all__ = ("ChangesController",)
+__all__ = ("ChangesController", "FanOut")
 
 _HEARTBEAT_S: Final = 3.0
 """Well below 5 seconds, the default read timeout of httpx."""
@@ -52,6 +54,29 @@ _DRAINING: Final = problem(
     "draining", "this node is stopping: resume on another one", b"retry-after: 1\r\n", outcome="not-applied"
 )
 _encode: Final = msgspec.json.Encoder().encode
+
+
+class FanOut:
+    """What the watchers of a node share, so that thousands of them do not hold the event loop.
+
+    Attributes:
+        pieces: Limits how many pieces of long pages are sent in one iteration of the event loop.
+        scans: Limits how many pages are listed at once for watchers that start at the beginning.
+        listings: The listings that wait for `scans`, by everything that their page depends on.
+    """
+
+    def __init__(self) -> None:
+        self.pieces = WeightedSemaphore(128)
+        self.scans = WeightedSemaphore(3)
+        self.listings: WeakValueDictionary[tuple[object, ...], _SharedListing] = WeakValueDictionary()
+
+
+class _SharedListing:
+    """A page that several watchers wait for. The first one lists it. If its client leaves, the next one does."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.page: _Page | KvcoreError | None = None
 
 
 class ChangesController(Controller):
@@ -77,6 +102,7 @@ class ChangesController(Controller):
         grant: Grant,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
+        fan_out: FanOut,
     ) -> ASGIApp:
         """Watch the keys that begin with a prefix.
 
@@ -88,13 +114,15 @@ class ChangesController(Controller):
             node.service.validator.check_key(query.prefix)
         if node.feed is None:
             raise UnsupportedError(f"{node.tiers['store'].name} has no change feed: choose another backend")
-        return _WatchResponse(node, node.feed, request.scope, query, authorizer=authorizer, limiter=limiter)
+        return _WatchResponse(
+            node, node.feed, request.scope, query, authorizer=authorizer, limiter=limiter, fan_out=fan_out
+        )
 
 
 class _Page(NamedTuple):
-    """A page of the feed. Each change is its cursor and its encoded form: JSON, or an event of a stream."""
+    """A page of the feed. A block has one or more encoded changes, as JSON or as events, and the cursor after them."""
 
-    changes: Sequence[tuple[str, bytes]]
+    blocks: Sequence[tuple[str, bytes]]
     cursor: str
     more: bool
 
@@ -115,9 +143,11 @@ class _WatchResponse:
         *,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
+        fan_out: FanOut,
     ) -> None:
         self._node, self._feed, self._authorizer, self._limiter = node, feed, authorizer, limiter
         self._scope, self._query = scope, query
+        self._fan_out = fan_out
         self._is_stream = accepts_events(scope) and IS_HEAD not in scope
         scope[LONG_LIVED] = self._is_stream or query.wait > 0
         self._limit = MAX_CHANGES if self._is_stream else query.limit
@@ -170,8 +200,8 @@ class _WatchResponse:
         is_behind = True
         while not self._feed.is_draining:
             page = await self._hold_next_page(0 if is_behind else _HEARTBEAT_S)
-            parts = [event for _, event in page.changes]
-            if not (self._has_started and page.changes) or (is_behind and not page.more):
+            parts = [events for _, events in page.blocks]
+            if not (self._has_started and page.blocks) or (is_behind and not page.more):
                 parts.append(format_event(_encode(Heartbeat(page.cursor, page.more)), page.cursor, b"heartbeat"))
             if not self._has_started:
                 self._has_started = True
@@ -189,7 +219,13 @@ class _WatchResponse:
         if remaining <= _PIECE_BYTES:
             await _send_body(send, b"".join(parts), more=more)
             return
-        for piece in _split_into_pieces(parts):
+
+        pieces = _split_into_pieces(parts)
+        while remaining:
+            await self._fan_out.pieces.acquire()
+            self._fan_out.pieces.release()  # before the piece is sent, because a slow client must not keep a turn
+
+            piece = next(pieces)
             remaining -= len(piece)
             await _send_body(send, piece, more=more or remaining > 0)
 
@@ -197,16 +233,16 @@ class _WatchResponse:
         """Return as much of the next page as fits into the memory budget, if the token is still valid.
 
         Raises:
-            NoMemoryError: not even the first change fits.
+            NoMemoryError: not even the first block fits.
         """
         page = await (self._next_listing_page() if self._is_listing else self._next_change_page(wait_s))
-        count = self._claim.share(data for _, data in page.changes)
-        if count < len(page.changes):
+        count = self._claim.share(data for _, data in page.blocks)
+        if count < len(page.blocks):
             if not count:
                 raise self._claim.budget.refuse()
-            cursor, _ = page.changes[count - 1]
+            cursor, _ = page.blocks[count - 1]
             self._seek(cursor)
-            page = _Page(page.changes[:count], cursor, more=True)
+            page = _Page(page.blocks[:count], cursor, more=True)
         now_s = asyncio.get_running_loop().time()
         if now_s - self._authorized_at >= _REAUTHORIZE_INTERVAL_S:
             (await self._authorizer.authorize(self._scope)).check("read", self._query.prefix)
@@ -216,10 +252,12 @@ class _WatchResponse:
     async def _next_change_page(self, wait_s: float) -> _Page:
         page = await self._feed.read(self._position, self._query.prefix, limit=self._limit, wait_s=wait_s)
         self._position, form = page.position, (self._query.values, self._is_stream)
-        for change in page.changes:
-            if form not in change.encoded:
-                change.encoded[form] = self._encode_change(change.key, change.entry, str(change.position))
-        return _Page([change.encoded[form] for change in page.changes], str(page.position), page.more)
+        if form not in page.encoded:
+            for change in page.changes:
+                if form not in change.encoded:
+                    change.encoded[form] = self._encode_change(change.key, change.entry, str(change.position))
+            page.encoded[form] = self._join_into_blocks([change.encoded[form] for change in page.changes])
+        return _Page(page.encoded[form], str(page.position), page.more)
 
     async def _next_listing_page(self) -> _Page:
         """Return a page of the keys that exist, for a watcher that starts at the beginning.
@@ -231,31 +269,69 @@ class _WatchResponse:
         # Get a position, or check that ours has not expired.
         position = (await self._feed.read(self._position, prefix, limit=1)).position
         self._position = self._position or position
-        start = f"{self._position}{_LISTING_SEPARATOR}"
+
+        # Each watcher was authorized for its prefix, and the prefix is a part of the identity. So a watcher never gets
+        # keys that only the token of another watcher may read.
+        identity = (prefix, self._position, self._last_listed_key, self._limit, self._query.values, self._is_stream)
+        listings, scans = self._fan_out.listings, self._fan_out.scans
+        shared = listings.setdefault(identity, _SharedListing())
+        async with shared.lock:
+            if shared.page is None:
+                await asyncio.sleep(0)  # let the other watchers that the feed has just woken join
+                await scans.acquire()
+                try:
+                    # No watcher may join from now on, because it would get entries that were read before it asked.
+                    listings.pop(identity, None)
+                    shared.page = await self._list_page()
+                except KvcoreError as error:
+                    shared.page = copy_error(error)
+                finally:
+                    scans.release()
+
+        if isinstance(shared.page, KvcoreError):
+            raise copy_error(shared.page)
+        self._seek(shared.page.cursor)
+        return shared.page
+
+    async def _list_page(self) -> _Page:
+        prefix, start = self._query.prefix, f"{self._position}{_LISTING_SEPARATOR}"
         scan_page, entries = await self._read_listing()
         keys = [metadata.key for metadata in scan_page.items]
-        self._last_listed_key = scan_page.after if len(entries) == len(keys) else keys[len(entries) - 1]
-        self._is_listing = self._last_listed_key is not None
         changes = [
             self._encode_change(key, entry, start + encode_cursor(prefix, key))
             for key, entry in zip(keys, entries, strict=False)
             if entry is not None
         ]
-        cursor = (
-            str(self._position)
-            if self._last_listed_key is None
-            else start + encode_cursor(prefix, self._last_listed_key)
-        )
-        return _Page(changes, cursor, more=True)
+
+        last_key = scan_page.after if len(entries) == len(keys) else keys[len(entries) - 1]
+        cursor = str(self._position) if last_key is None else start + encode_cursor(prefix, last_key)
+        return _Page(self._join_into_blocks(changes), cursor, more=True)
 
     async def _read_listing(self) -> tuple[ScanPage, list[Entry | None]]:
         """Return the next keys, and the entries of as many of them as a page has space for."""
-        async with self._feed.listing_semaphore:
-            page = await self._node.service.scan(self._query.prefix, after=self._last_listed_key, limit=self._limit)
-            if self._query.values and page.items and not self._claim.fits(page.items[0].size_bytes):
-                raise self._claim.budget.refuse()  # do not read and encode values only to drop them
-            page = truncate_page(page, self._feed.page_bytes, with_values=True)
-            return page, await self._feed.entries([metadata.key for metadata in page.items])
+        page = await self._node.service.scan(self._query.prefix, after=self._last_listed_key, limit=self._limit)
+        if self._query.values and page.items and not self._claim.fits(page.items[0].size_bytes):
+            raise self._claim.budget.refuse()  # do not read and encode values only to drop them
+        page = truncate_page(page, self._feed.page_bytes, with_values=True)
+        return page, await self._feed.entries([metadata.key for metadata in page.items])
+
+    def _join_into_blocks(self, changes: Sequence[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
+        """Join encoded changes into blocks of up to `_PIECE_BYTES`. A longer change is a block, and is not copied."""
+        separator = b"" if self._is_stream else b","
+        blocks: list[tuple[str, bytes]] = []
+        parts: list[bytes] = []
+        size_bytes, last_cursor = 0, ""
+        for cursor, data in changes:
+            if parts and size_bytes + len(data) > _PIECE_BYTES:
+                blocks.append((last_cursor, separator.join(parts)))
+                parts, size_bytes = [], 0
+            parts.append(data)
+            size_bytes += len(data) + len(separator)
+            last_cursor = cursor
+
+        if parts:
+            blocks.append((last_cursor, separator.join(parts)))
+        return blocks
 
     def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
         if entry.value is None:
@@ -278,7 +354,7 @@ async def _send_body(send: Send, body: bytes, *, more: bool) -> None:
 def _format_json(page: _Page) -> list[bytes]:
     """Return the parts of a `ChangePage`, without copying its changes."""
     head, _, tail = _encode(ChangePage([], page.cursor, page.more)).partition(b"[]")
-    changes = [part for _, change in page.changes for part in (b",", change)]
+    changes = [part for _, block in page.blocks for part in (b",", block)]
     return [head, b"[", *changes[1:], b"]", tail]
 
 

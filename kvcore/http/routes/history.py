@@ -18,6 +18,7 @@ from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import Response
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.http.routes.kv import build_read_response
+from kvcore.http.turns import Turns
 from kvcore.http.writes import build_write_response
 from kvcore.model import Version, to_datetime, version_ms
 from kvcore.node.history.rows import DeletionRecord, VersionRecord
@@ -37,19 +38,20 @@ class HistoryController(Controller):
 
     @endpoint("GET", "/history", operation_id="listVersions", access="token")
     async def list_versions(
-        self, request: AnyRequest, query: wire.HistoryQuery, service: KeyValueService, grant: Grant
+        self, request: AnyRequest, query: wire.HistoryQuery, service: KeyValueService, turns: Turns, grant: Grant
     ) -> wire.KeyHistory:
         """List the versions of a key, newest first.
 
         Keys under `history.prefixes` keep their versions, including deletes. Other keys have only their stored value.
         """
         _check_read(request, grant, query.key)
-        records = await service.versions.list(query.key)
+        async with turns.listing(keys=1):
+            records = await service.versions.list(query.key)
         return wire.KeyHistory(list(map(_build_version, records)), service.versions.are_kept(query.key))
 
     @endpoint("GET", "/history/value", operation_id="getVersion", access="token", responses={200: bytes})
     async def get_version(
-        self, request: AnyRequest, query: wire.VersionQuery, service: KeyValueService, grant: Grant
+        self, request: AnyRequest, query: wire.VersionQuery, service: KeyValueService, turns: Turns, grant: Grant
     ) -> Response:
         """Read a version of a key.
 
@@ -57,7 +59,8 @@ class HistoryController(Controller):
         The example reads the version that the example of `POST /admin/restore` writes.
         """
         _check_read(request, grant, query.key)
-        entry = await service.versions.read(query.key, query.version)
+        async with turns.listing(keys=1):
+            entry = await service.versions.read(query.key, query.version)
         return build_read_response(ReadResult(entry, "bypass"), is_raw=True, now_s=int(time.time()))
 
     @endpoint(
@@ -69,7 +72,7 @@ class HistoryController(Controller):
         responses={200: WriteResponse, 201: WriteResponse},
     )
     async def revert_key(
-        self, request: AnyRequest, body: Body[wire.VersionQuery], service: KeyValueService, grant: Grant
+        self, request: AnyRequest, body: Body[wire.VersionQuery], service: KeyValueService, turns: Turns, grant: Grant
     ) -> Response:
         """Write a version of a key again.
 
@@ -84,19 +87,20 @@ class HistoryController(Controller):
         set_request_key(request.scope, data.key)
         grant.check("read", data.key)
         grant.check("write", data.key)
-        result = await service.revert(
-            data.key,
-            data.version,
-            condition=headers.condition,
-            idempotency_key=headers.idempotency_key,
-            caller=grant.name,
-        )
+        async with turns.listing(keys=1):
+            result = await service.revert(
+                data.key,
+                data.version,
+                condition=headers.condition,
+                idempotency_key=headers.idempotency_key,
+                caller=grant.name,
+            )
         # The value is a placeholder, because a retry may not know it. Only the condition decides between 200 and 201.
         return build_write_response(Write(data.key, b"", condition=headers.condition), result)
 
     @endpoint("GET", "/deletions", operation_id="listDeletions", access="token")
     async def list_deletions(
-        self, request: AnyRequest, query: wire.DeletionsQuery, service: KeyValueService, grant: Grant
+        self, request: AnyRequest, query: wire.DeletionsQuery, service: KeyValueService, turns: Turns, grant: Grant
     ) -> wire.DeletionPage:
         """List the deletions by prefix that can be undone, newest first.
 
@@ -105,13 +109,14 @@ class HistoryController(Controller):
         parse_read_headers(request.scope["headers"])
         grant.check_scope("read")
         before = None if query.cursor is None else decode_cursor("", query.cursor)
-        found, before = await service.deletions.list(before, query.limit)
+        async with turns.listing(query.limit):
+            found, before = await service.deletions.list(before, query.limit)
         items = [_build_deletion(*pair, grant) for pair in found if pair[1].prefix.startswith(grant.prefixes)]
         return wire.DeletionPage(items, before and encode_cursor("", before), service.deletions.are_kept)
 
     @endpoint("GET", "/deletions/{id:path}", operation_id="getDeletion", access="token")
     async def get_deletion(
-        self, request: AnyRequest, path: wire.DeletionPath, service: KeyValueService, grant: Grant
+        self, request: AnyRequest, path: wire.DeletionPath, service: KeyValueService, turns: Turns, grant: Grant
     ) -> Data[wire.Deletion]:
         """Return a deletion by prefix.
 
@@ -119,13 +124,14 @@ class HistoryController(Controller):
         """
         parse_read_headers(request.scope["headers"])
         _check_deletion_id(path.id)
-        record = await service.deletions.get(path.id)
+        async with turns.listing(keys=1):
+            record = await service.deletions.get(path.id)
         grant.check("read" if "read" in grant.scopes else "write", record.prefix)
         return Data(_build_deletion(Version(path.id), record, grant))
 
     @endpoint("POST", "/undo", operation_id="undoDeletion", access="token")
     async def undo_deletion(
-        self, request: AnyRequest, body: Body[wire.UndoRequest], service: KeyValueService, grant: Grant
+        self, request: AnyRequest, body: Body[wire.UndoRequest], service: KeyValueService, turns: Turns, grant: Grant
     ) -> wire.UndoPage:
         """Bring back the keys of a deletion by prefix.
 
@@ -138,9 +144,10 @@ class HistoryController(Controller):
         data = await body.parse()
         _check_deletion_id(data.id)  # the pattern of the schema allows a final line break
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
-        with outcome_unknown_if(after is not None and not data.dry_run):
-            grant.check_prefix_write((await service.deletions.get(data.id)).prefix)
-        result = await service.undo(data.id, after=after, dry_run=data.dry_run, caller=grant.name)
+        async with turns.deletion():
+            with outcome_unknown_if(after is not None and not data.dry_run):
+                grant.check_prefix_write((await service.deletions.get(data.id)).prefix)
+            result = await service.undo(data.id, after=after, dry_run=data.dry_run, caller=grant.name)
         counts = wire.UndoCounts(
             restored=result.undone,
             already_restored=result.already_undone,

@@ -19,6 +19,7 @@ from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
+from kvcore.http.turns import Turns
 from kvcore.model import JSON, Version, to_datetime
 from kvcore.node.prefixes.folders import FolderRequest
 from kvcore.node.prefixes.operations import DeletionPosition
@@ -60,6 +61,7 @@ class KeysController(Controller):
         request: AnyRequest,
         query: ListQuery,
         service: KeyValueService,
+        turns: Turns,
         grant: Grant,
         limits: LimitSettings,
     ) -> KeyPage:
@@ -70,15 +72,16 @@ class KeysController(Controller):
         """
         parse_read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
         grant.check("read", query.prefix)
-        if delimiters := [text for text in (query.delimiter, query.other_delimiter) if text]:
-            return await _list_folder(service, query, delimiters, limits)
-        return await _list_range(service, query, limits)
+        async with turns.listing(query.limit):
+            if delimiters := [text for text in (query.delimiter, query.other_delimiter) if text]:
+                return await _list_folder(service, query, delimiters, limits)
+            return await _list_range(service, query, limits)
 
     @endpoint(
         "DELETE", "/keys", operation_id="deleteKeys", access="token", headers=DeletePageHeaders, cache_control=NO_CACHE
     )
     async def delete_keys(
-        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant
+        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, turns: Turns, grant: Grant
     ) -> DeletedPage:
         """Delete the keys that begin with a prefix.
 
@@ -90,15 +93,16 @@ class KeysController(Controller):
         if headers.condition is not None:
             raise InvalidRequestError("a request for many keys cannot have a condition")
         grant.check_prefix_write(query.prefix)
-        page = await service.delete_prefix(
-            query.prefix,
-            after=None if query.cursor is None else _parse_deletion_cursor(query.prefix, query.cursor),
-            limit=query.limit,
-            ack=query.ack,
-            caller=grant.name,
-            undo=query.undo,
-            idempotency_key=headers.idempotency_key,
-        )
+        async with turns.deletion():
+            page = await service.delete_prefix(
+                query.prefix,
+                after=None if query.cursor is None else _parse_deletion_cursor(query.prefix, query.cursor),
+                limit=query.limit,
+                ack=query.ack,
+                caller=grant.name,
+                undo=query.undo,
+                idempotency_key=headers.idempotency_key,
+            )
         cursor = page.after and _build_deletion_cursor(query.prefix, page.after)
         return DeletedPage(DeletedCount(len(page.keys), page.deletion_id), cursor)
 

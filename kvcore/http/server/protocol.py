@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any
+from typing import Any, Final
 
 from kvcore.errors import OverloadedError
 from kvcore.http.headers import http_date
@@ -26,7 +26,16 @@ from kvcore.http.server.reader import RequestReader
 from kvcore.http.server.uvicorn_adapter import AsgiRequest
 from kvcore.node.metrics.families import Limit
 
-__all__ = ("HttpProtocol",)
+__all__ = ("SLICE_BYTES", "HttpProtocol")
+
+SLICE_BYTES: Final = 16 << 10
+"""Longer input is parsed in slices of this size. A slice takes 3 ms at worst, if it has only chunks of one byte."""
+_MAX_SLICES: Final = 16
+_MAX_STEPS: Final = 100
+"""After so many slices, or so many steps (chunks and TLS records), a connection lets the other connections go first."""
+_STEPS_PER_REQUEST: Final = 20
+_COSTLY_SLICE_BYTES: Final = 1 << 10
+"""The size of the next slices after the input has exceeded `_MAX_STEPS`."""
 
 
 class HttpProtocol(LimitedConnection):
@@ -48,10 +57,14 @@ class HttpProtocol(LimitedConnection):
         if not is_admitted:
             self.refuse(problem_response(OverloadedError("there are too many connections: try again")), "connections")
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes, is_slice: bool = False) -> None:
         """Read requests. If they do not fit into the memory budget, give up those that have not started."""
         if self.reader.is_stopped:
             return
+        if len(data) > SLICE_BYTES and not is_slice:
+            self._receive_in_slices(data)
+            return
+
         self.reader.feed(data)
         self._count_input()
         if self.input_bytes > TINY_BYTES and not self.may_keep_input(self.input_bytes):
@@ -60,6 +73,48 @@ class HttpProtocol(LimitedConnection):
                 self._drop_requests(keep=1)
             elif self.reader.part:
                 self.refuse(NO_MEMORY, "buffered-bytes")
+
+    def _receive_in_slices(self, data: bytes, is_costly: bool = False) -> None:
+        """Parse a limited part of the input now, and the rest in later iterations of the event loop.
+
+        The cost of input depends on its form. One read from the socket has up to 256,000 bytes, which can be 42,000
+        chunks, and uvloop makes up to 32 such reads in a row. So one client could hold the event loop for a second.
+        """
+        start = slices = 0
+        max_steps = self._count_steps() + _MAX_STEPS
+        while start < len(data):
+            stop = start + (_COSTLY_SLICE_BYTES if is_costly else self._next_slice_bytes())
+            self.data_received(data[start:stop], is_slice=True)
+            if self.reader.is_stopped or self.transport.is_closing():
+                return
+
+            start, slices = stop, slices + 1
+            has_many_steps = self._count_steps() > max_steps
+            if slices == _MAX_SLICES or has_many_steps:
+                self._postpone(data[start:], has_many_steps)  # even if nothing is left: another read may follow at once
+                return
+
+    def _next_slice_bytes(self) -> int:
+        return max(SLICE_BYTES, self.reader.declared_bytes)  # a body without chunks needs no parsing
+
+    def _count_steps(self) -> int:
+        return self.reader.chunk_count + _STEPS_PER_REQUEST * len(self._pipeline)
+
+    def _postpone(self, data: bytes, is_costly: bool) -> None:
+        """Keep input for the next iteration of the event loop, and read no further input until then."""
+        if not self.may_keep_input(len(data)):
+            self.refuse(NO_MEMORY, "buffered-bytes")
+            return
+
+        self.manager.memory.add(len(data))
+        self.flow.hold_reading()
+        self.loop.call_soon(self._receive_postponed, data, is_costly)
+
+    def _receive_postponed(self, data: bytes, is_costly: bool) -> None:
+        self.manager.memory.add(-len(data))
+        self.flow.release_reading()
+        if not self.transport.is_closing():
+            self._receive_in_slices(data, is_costly)
 
     def _count_input(self) -> None:
         """Update the memory of the requests. A body that the application has taken counts in the request's claim."""

@@ -26,6 +26,8 @@ _MAX_LENGTH_DIGITS: Final = 20
 _MAX_DECODED_CHARS: Final = 3072
 """The maximum length of a path that is decoded here. Only paths with a key are longer, and handlers decode those."""
 _MAX_PIPELINED: Final = 100
+_MAX_IGNORED_CHUNKS: Final = 10_000
+"""If a body goes on for so many chunks after its response, keeping the connection is not worth parsing the rest."""
 # A parsed head takes far more memory than its bytes on the wire. These constants estimate how much.
 _REQUEST_BYTES: Final = 3072
 _HEADER_BYTES: Final = 192
@@ -45,6 +47,8 @@ class RequestReader:
         part: The part of a request that is arriving. It is empty between requests.
         request: The request whose head arrived last. None once all requests have their responses.
         is_stopped: The connection takes no more requests, so `feed` must not be called.
+        chunk_count: How many parts of bodies the connection has had, apart from those for the fast path.
+        declared_bytes: How much of the arriving body is missing, by its `Content-Length`. At most 0 if unknown.
     """
 
     def __init__(self, connection: LimitedConnection, pipeline: Pipeline) -> None:
@@ -54,6 +58,7 @@ class RequestReader:
         self.part: Literal["", "head", "body"] = ""
         self.request: Request | None = None
         self.is_stopped = False
+        self.chunk_count = self.declared_bytes = self._ignored_chunks = 0
         self.url = b""
         self.headers: list[tuple[bytes, bytes]] = []
         self._header_count = self._header_bytes = 0  # of the head, or of the trailer after a chunked body
@@ -170,11 +175,15 @@ class RequestReader:
         """Read a part of a body. If the request has its response already, ignore the part."""
         self._unparsed_bytes = 0
         self._connection.record_progress(len(body))
-        if (request := self.request) is None:
-            return
+        request = self.request
         if type(request) is FastRequest:
             request.body += body
         else:
+            self.chunk_count += 1
+            self.declared_bytes -= len(body)
+            if request is None:
+                self._ignore_chunk()
+                return
             request.feed_body(body)
         if request.head_bytes + 2 * len(request.body) > TINY_BYTES:
             self._check_memory(request_bytes(request))
@@ -212,9 +221,16 @@ class RequestReader:
             connection, scope, keep_alive=keep_alive, expects_continue=expects_continue
         )
         request.head_bytes = head_bytes
+        self.declared_bytes = int(dict(self.headers).get(b"content-length", 0))
+        self._ignored_chunks = 0
         self._pipeline.append(request)
         connection.serve_next()
         return request
+
+    def _ignore_chunk(self) -> None:
+        self._ignored_chunks += 1
+        if self._ignored_chunks > _MAX_IGNORED_CHUNKS:
+            self._fail(problem("malformed-http", "the body goes on after its response"))
 
     def _check_memory(self, size_bytes: int) -> None:
         """Refuse the arriving request if it does not fit. Once it is complete it may run, so it cannot be refused."""

@@ -24,7 +24,7 @@ from kvcore.errors import SettingsError
 from kvcore.http.problems import problem
 from kvcore.http.responses import Response
 from kvcore.http.server.connections import WaitState
-from kvcore.http.server.protocol import HttpProtocol
+from kvcore.http.server.protocol import SLICE_BYTES, HttpProtocol
 from kvcore.node.metrics.families import Limit
 from kvcore.system.certificates import load_authorities, load_certificate
 from kvcore.system.reloading import ReloadedFiles
@@ -87,10 +87,14 @@ class HttpsProtocol(HttpProtocol):
     def _is_established(self) -> bool:
         return self._tls is not None and self._tls.is_established
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes, is_slice: bool = False) -> None:
         """Continue the handshake, or read the requests in what has arrived."""
         if self.reader.is_stopped or self._has_eof:
             return
+        if len(data) > SLICE_BYTES and not is_slice:
+            self._receive_in_slices(data)
+            return
+
         if self._tls is None:
             if not data.startswith(_HANDSHAKE_RECORD):
                 super().refuse(_PLAIN_HTTP)
@@ -106,9 +110,15 @@ class HttpsProtocol(HttpProtocol):
             return
         if not plain and self.reader.part == "body":
             self.record_progress(len(data))  # a slow client may need longer for one record than the body's timeout
-        super().data_received(plain)
+        super().data_received(plain, is_slice=True)
         if self._tls.has_eof and not self.eof_received():
             self.transport.close()
+
+    def _next_slice_bytes(self) -> int:
+        return SLICE_BYTES  # any body can arrive in records of one byte
+
+    def _count_steps(self) -> int:
+        return super()._count_steps() + (self._tls.record_count if self._tls else 0)
 
     def refuse(self, response: Response, limit: Limit | None = None) -> None:
         """Respond with a problem, and close. Before the handshake has ended, the client could not read a response."""
@@ -154,6 +164,7 @@ class _TlsTransport(asyncio.Transport):
         # This becomes None when the node ends its side of the connection.
         self._ssl: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.is_established = False
+        self.record_count = 0  # how many records with data have arrived
         self.has_eof = False  # the client has ended its side
 
     def decrypt(self, data: bytes) -> bytes:
@@ -187,6 +198,7 @@ class _TlsTransport(asyncio.Transport):
                     raise ssl.SSLError("the client has sent a handshake message after the handshake")
         finally:
             self._flush()
+        self.record_count += len(parts)
         return b"".join(parts)
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:

@@ -11,6 +11,7 @@ import logging
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, cast, final
 
@@ -24,6 +25,8 @@ from uvicorn.server import ServerState
 __all__ = ("AsgiRequest", "ServerState", "UvicornProtocol", "UvicornServer")
 
 _UVICORN_LOG: Final = logging.getLogger("uvicorn.error")
+_MAX_ACCEPTS: Final = 32
+"""How many further connections are accepted in one iteration of the event loop."""
 _CHUNKED: Final = b"\r\ntransfer-encoding: chunked\r\n"
 
 
@@ -41,7 +44,7 @@ class UvicornServer(uvicorn.Server):
         _UVICORN_LOG.setLevel(logging.ERROR)
         config = uvicorn.Config(
             app,
-            http=cast("type[asyncio.Protocol]", protocol),  # uvicorn only calls it, so any factory works
+            http=cast("type[asyncio.Protocol]", self._create_protocol),  # uvicorn only calls it, so any factory works
             ws="none",
             lifespan="off",  # the node is opened before the server, and closed after it
             interface="asgi3",
@@ -53,6 +56,27 @@ class UvicornServer(uvicorn.Server):
         super().__init__(config)
         self.server_state = state
         self._protocol = protocol
+        self._listeners: list[socket.socket] = []
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Begin to listen."""
+        await super().startup(sockets)
+        self._listeners = sockets or []
+
+    def _create_protocol(self, **arguments: Any) -> UvicornProtocol:
+        """Return the protocol for a connection that the event loop has accepted, and accept those behind it.
+
+        uvloop accepts only one connection in each iteration. If 500 clients connect and each asks for 10 ms of work, a
+        health check that connects after them would wait for 5 seconds before the node even sees its request.
+        """
+        for listener in self._listeners:
+            with suppress(OSError):  # usually, no further connection waits
+                for _ in range(_MAX_ACCEPTS):
+                    task = asyncio.create_task(self.serve_accepted(listener.accept()[0]))
+                    self.server_state.tasks.add(task)
+                    task.add_done_callback(self.server_state.tasks.discard)
+
+        return self._protocol(**arguments)
 
     @property
     def address(self) -> tuple[str, int]:
@@ -67,9 +91,12 @@ class UvicornServer(uvicorn.Server):
 
     async def serve_accepted(self, connection: socket.socket) -> None:
         """Begin to serve a connection that the caller has accepted."""
-        await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: self._protocol(self.config, self.server_state, {}), connection
-        )
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: self._protocol(self.config, self.server_state, {}), connection
+            )
+        except OSError:  # the client has reset the connection
+            connection.close()
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
         """Begin to stop. A second signal stops the server at once."""
@@ -77,11 +104,34 @@ class UvicornServer(uvicorn.Server):
         self.should_exit = True
 
 
+class _Flow(FlowControl):
+    """Adds a second reason to pause reading. uvicorn ends its own pause whenever the application asks for the body."""
+
+    _is_held = False
+
+    def hold_reading(self) -> None:
+        """Read nothing from the socket until `release_reading`, not even the end of the input."""
+        self._is_held = True
+        self._transport.pause_reading()
+
+    def release_reading(self) -> None:
+        """Read again, unless the application has fallen behind."""
+        self._is_held = False
+        if not (self.read_paused or self._transport.is_closing()):
+            self._transport.resume_reading()
+
+    def resume_reading(self) -> None:
+        if self.read_paused:
+            self.read_paused = False
+            if not self._is_held:
+                self._transport.resume_reading()
+
+
 class UvicornProtocol(asyncio.Protocol, ABC):
     """What uvicorn's server and requests need of a connection."""
 
     transport: asyncio.Transport
-    flow: FlowControl
+    flow: _Flow
     """Tells whether reading or writing is paused."""
     client: tuple[str, int] | None
     scheme = "http"
@@ -121,7 +171,7 @@ class UvicornProtocol(asyncio.Protocol, ABC):
         """Register the connection with the server."""
         self.server_state.connections.add(cast("Any", self))  # its type names only uvicorn's own protocols
         self.transport = cast("asyncio.Transport", transport)
-        self.flow = FlowControl(self.transport)
+        self.flow = _Flow(self.transport)
         self.client = get_remote_addr(self.transport)
         self._local_address = get_local_addr(self.transport)
 

@@ -55,11 +55,16 @@ class ChangeEvent(msgspec.Struct, frozen=True):
 
 
 class Page(msgspec.Struct, frozen=True):
-    """Changes, the position after them, and whether the log has `more`."""
+    """Changes, the position after them, and whether the log has `more`.
+
+    Only watchers with the same position and the same prefix get the same page. `encoded` keeps its changes in each
+    format that was sent, so that the work for each further watcher does not depend on the number of changes.
+    """
 
     changes: Sequence[ChangeEvent]
     position: Position
     more: bool
+    encoded: dict[tuple[bool, bool], Sequence[tuple[str, bytes]]] = {}
 
 
 class _Watcher(msgspec.Struct, eq=False):
@@ -69,11 +74,12 @@ class _Watcher(msgspec.Struct, eq=False):
     prefix: str
     limit: int
     deadline_at: float
-    result: asyncio.Future[Page | Exception]
+    result: asyncio.Future[Page | Exception] | None
 
     def resolve(self, result: Page | Exception) -> None:
-        if not self.result.done():
+        if self.result is not None and not self.result.done():
             self.result.set_result(result)
+        self.result = None  # the poller keeps the watcher for the whole round, but must not keep its page in memory
 
 
 class Feed:
@@ -93,8 +99,6 @@ class Feed:
         self._head = Position((), 0)
         self._live_position: Position | None = None  # the position of the watchers that keep up
         self.is_draining = False
-        self.listing_semaphore = asyncio.Semaphore(_MAX_READS_PER_ROUND)
-        """Limits how many watchers that start from the beginning can list keys at once."""
 
     async def read(self, after: Position | None, prefix: str, *, limit: int = MAX_CHANGES, wait_s: float = 0) -> Page:
         """Return up to `limit` changes of keys with a prefix, and wait up to `wait_s` for one.
@@ -106,12 +110,13 @@ class Feed:
             UnavailableError: the store does not respond.
         """
         loop = asyncio.get_running_loop()
-        watcher = _Watcher(after, prefix, limit, loop.time() + wait_s, loop.create_future())
+        future: asyncio.Future[Page | Exception] = loop.create_future()
+        watcher = _Watcher(after, prefix, limit, loop.time() + wait_s, future)
         self._watchers[watcher] = None
         if not wait_s or after is None or after != self._live_position:
             self._wakeup.set()
         try:
-            result = await watcher.result
+            result = await future
         finally:
             del self._watchers[watcher]
         if isinstance(result, Exception):
@@ -164,7 +169,6 @@ class Feed:
             except Exception as error:  # noqa: BLE001 - each watcher raises it
                 for watcher in watchers:
                     watcher.resolve(error)
-            del watchers  # free their pages before the wait
             # Let the watchers send their pages and ask again, so that they can share the next read.
             await asyncio.sleep(_ROUND_DELAY_S)
 
@@ -244,11 +248,18 @@ class Feed:
         """Move watchers to a position. Wake the watchers that match a change, or whose time is over."""
         by_prefix = _group_by_prefix(changes, {watcher.prefix for watcher in watchers}) if changes else {}
         now_s = asyncio.get_running_loop().time()
+        due: dict[str, list[_Watcher]] = {}
         for watcher in watchers:
             watcher.position = position
-            matches = by_prefix.get(watcher.prefix, ())
-            if matches or watcher.deadline_at <= now_s or self.is_draining:
-                watcher.resolve(Page(matches, position, more=position != self._head))
+            if watcher.prefix in by_prefix or watcher.deadline_at <= now_s or self.is_draining:
+                due.setdefault(watcher.prefix, []).append(watcher)
+
+        # The watchers of a page run one after the other. So the part of a page that does not fit into the memory budget
+        # is freed before the next page is encoded.
+        for prefix, sharers in due.items():
+            page = Page(by_prefix.get(prefix, ()), position, more=position != self._head)
+            for watcher in sharers:
+                watcher.resolve(page)
 
 
 # The next two functions search sorted lists. Trying each prefix on each key would let one client with many different

@@ -105,7 +105,7 @@ class Reporter:
 
     def _read_metrics(self) -> ProcessMetrics:
         """Return the counts since the start of this process, and its present state."""
-        open_breakers = (kind for kind, tier in self._tiers.items() if tier.breaker.state is not BreakerState.CLOSED)
+        open_breakers = (kind for kind, tier in self._tiers.items() if tier.breaker_state is not BreakerState.CLOSED)
         return read_metrics(self._metrics, self._now_s() - self._started_at, open_breakers)
 
     async def report(self) -> Report:
@@ -167,7 +167,7 @@ class Reporter:
             math.inf in self._saving_since.values()
             or bool(last and last.detail)
             or any(component.status != "up" or component.breaker != BreakerState.CLOSED for component in components)
-            or any(tier.breaker.state is not BreakerState.CLOSED for tier in self._tiers.values())
+            or any(tier.breaker_state is not BreakerState.CLOSED for tier in self._tiers.values())
             or self._metrics.tiers.has_disconnected_backend()
         )
 

@@ -71,7 +71,8 @@ class Committer:
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
         refusals = (ResponseTooLargeError, RejectedByStoreError)
-        self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
+        self._transact = store.for_writes().guarded("transact", store.backend.transact, refusals=refusals)
+        self._transact_read_only = store.guarded("transact", store.backend.transact, refusals=refusals)
         self._transact_large = store.without_breaker().guarded(
             "transact", store.backend.transact, deadline_s=settings.limits.write_deadline_s, refusals=refusals
         )
@@ -124,8 +125,9 @@ class Committer:
                 return Commit()
             return Commit([*builder.writes, *builder.rows.values()], builder.results)
 
+        transact = self._transact_read_only if transaction.read_only else self._transact
         try:
-            await (self._transact_large if is_large else self._transact)(transaction, run)
+            await (self._transact_large if is_large else transact)(transaction, run)
         except UnavailableError as error:
             if transaction.read_only:
                 raise error.with_outcome("not-applied") from error.__cause__

@@ -27,7 +27,7 @@ class HistoryStore:
         self.settings = settings.history
         self.backend = store.backend
         self.committer = committer
-        self.scanner = Scanner(store.without_breaker(), deadline_s=settings.limits.write_deadline_s)
+        self.scanner = Scanner(store, deadline_s=settings.limits.write_deadline_s)
         self._deadline_s = settings.store.deadline_s
 
     @property

@@ -94,6 +94,7 @@ Limit = Literal[
     "address-rate",
     "token-rate",
     "concurrent-requests",
+    "bulk-requests",
     "waiting-readers",
     "watchers",
     "token-watchers",
@@ -301,7 +302,7 @@ class TierMetrics:
             outcome=get_args(CallOutcome),
         )
         self._breakers = families.gauge(
-            "kvcore_breaker_open", "1 while the circuit breaker of a tier is open or half-open.", tier=kinds
+            "kvcore_breaker_open", "1 while a circuit breaker of a tier is open or half-open.", tier=kinds
         )
         self._transitions = families.counter(
             "kvcore_breaker_transitions_total",
@@ -365,7 +366,7 @@ class TierMetrics:
         """Show the state of a tier's circuit breaker, and the connections of its backend."""
         for state in BreakerState:
             self._transitions.labels(tier.kind, state.value)
-        self._breakers.labels(tier.kind).set_function(lambda: tier.breaker.state is not BreakerState.CLOSED)
+        self._breakers.labels(tier.kind).set_function(lambda: tier.breaker_state is not BreakerState.CLOSED)
         if Capability.STATUS in tier.backend.capabilities:
             self._pools[tier.kind] = require(tier.backend, Capability.STATUS), self._retries.labels(tier.kind)
 

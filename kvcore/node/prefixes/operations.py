@@ -100,7 +100,7 @@ class PrefixOperations:
         self._deletions = deletions
         self._scanner = Scanner(store)
         # A deletion gets more time than a listing, so that it can remove the keys that make listings too slow.
-        self._deletion_scanner = Scanner(store.without_breaker(), deadline_s=_PREFIX_TIMEOUT_S)
+        self._deletion_scanner = Scanner(store, deadline_s=_PREFIX_TIMEOUT_S)
         self._guarded_fence = store.without_breaker().guarded("fence", self._fence_store, deadline_s=_PREFIX_TIMEOUT_S)
 
     # --- listing ------------------------------------------------------------------------------------------------------
@@ -121,6 +121,7 @@ class PrefixOperations:
             self._validator.check_key(prefix)
 
     async def _scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        self._store.breaker.check()  # while reads fail, do not let one listing after the other wait for its deadline
         return await self._scanner.page(key_range.within(end=RESERVED_PREFIX), limit)
 
     # --- deleting -----------------------------------------------------------------------------------------------------

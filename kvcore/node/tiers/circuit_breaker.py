@@ -58,13 +58,18 @@ class CircuitBreaker:
         Raises:
             CircuitOpenError: the breaker is open.
         """
+        if self.state is not BreakerState.CLOSED:
+            self.check()
+            self._set_state(BreakerState.HALF_OPEN)
+
+    def check(self) -> None:
+        """Raise `CircuitOpenError` if `acquire` would. This is for a call whose end is not reported."""
         if self.state is BreakerState.CLOSED:
             return
         wait_s = self._retry_at - self._clock()
         if self.state is BreakerState.HALF_OPEN or wait_s > 0:
             self._on_refused()
             raise CircuitOpenError(f"{self._name} failed a moment ago: try again", retry_after_s=max(wait_s, 0.1))
-        self._set_state(BreakerState.HALF_OPEN)
 
     def record_success(self) -> None:
         """Record a response."""

@@ -110,7 +110,7 @@ def isolated_apply(
     A store may be unavailable for a single key, as CockroachDB is if a range has lost its majority. With
     `skip_unavailable_keys`, the other mutations are applied, and the result of such a mutation is `KEY_UNAVAILABLE`.
     """
-    apply = store.guarded(
+    apply = store.for_writes().guarded(
         "apply", store.backend.apply, results_for="all", deadline_s=deadline_s, refusals=(RejectedByStoreError,)
     )
 

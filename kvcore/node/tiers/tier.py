@@ -3,9 +3,11 @@
 There are two kinds of calls, and both have a deadline:
 
 * The ordinary calls of requests share the tier's circuit breaker. After a few failures in a row the breaker opens, and
-  these calls fail at once until a trial call succeeds.
-* Background work, administration and calls with large values use `Tier.without_breaker`. Their results say little about
-  ordinary calls: a purge can time out while reads work, and a poll of the change log can succeed while writes fail.
+  these calls fail at once until a trial call succeeds. Writes to the store have a breaker of their own (see
+  `Tier.for_writes`), because a database whose commits are slow can still answer reads.
+* Background work, administration, listings and calls with large values use `Tier.without_breaker`. Their results say
+  little about ordinary calls: a purge can time out while reads work, and a poll of the change log can succeed while
+  writes fail.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
+from functools import partial
 from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, cast
 
 from msgspec.structs import replace
@@ -96,14 +99,16 @@ class Tier(Generic[B]):
         self.settings = settings
         self.tuning: TierTuning = getattr(tuning, kind)
         self.name = f"the {kind} ({settings.backend})"
-        self.breaker = CircuitBreaker(
-            self.name,
+        create_breaker = partial(
+            CircuitBreaker,
             failures=self.tuning.failures,
             recovery_s=self.tuning.recovery_s,
             clock=clock,
             on_state_change=on_state_change,
             on_refused=on_refused,
         )
+        self.breaker = create_breaker(self.name)
+        self.write_breaker = create_breaker(f"writing to {self.name}")
         self.tracer = tracer
         self._call_observer = call_observer
 
@@ -183,10 +188,21 @@ class Tier(Generic[B]):
         advice = f": check its server with `kvctl doctor`, or raise {self.kind}.deadline_s if the server is far away"
         return f"{timeout_s:g} s{advice if timeout_s == self.settings.deadline_s else ''}"
 
-    def without_breaker(self) -> Tier[B]:
-        """Return a copy of the tier whose calls neither obey nor affect the circuit breaker."""
+    @property
+    def breaker_state(self) -> BreakerState:
+        """The state for health checks and metrics. It is closed only if both circuit breakers are closed."""
+        return self.write_breaker.state if self.breaker.state is BreakerState.CLOSED else self.breaker.state
+
+    def for_writes(self) -> Tier[B]:
+        """Return a copy of the tier whose calls use the circuit breaker for writes."""
         tier = copy.copy(self)
-        tier.breaker = CircuitBreaker(self.name, failures=sys.maxsize, recovery_s=0)
+        tier.breaker = self.write_breaker
+        return tier
+
+    def without_breaker(self) -> Tier[B]:
+        """Return a copy of the tier whose calls neither obey nor affect a circuit breaker."""
+        tier = copy.copy(self)
+        tier.breaker = tier.write_breaker = CircuitBreaker(self.name, failures=sys.maxsize, recovery_s=0)
         return tier
 
     def _record_timeout(self, late_s: float) -> None:
@@ -298,6 +314,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
         async with asyncio.timeout(tier.settings.deadline_s):
             server = await tier.backend.ping()
         tier.breaker.record_ping()
+        tier.write_breaker.record_ping()
     except TimeoutError:
         detail = f"no response within {tier.describe_deadline(tier.settings.deadline_s)}"
     except UnavailableError as error:
@@ -312,7 +329,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
         status="down" if detail and not is_full else "up",
         backend=tier.settings.backend,
         server=server,
-        breaker=tier.breaker.state,
+        breaker=tier.breaker_state,
         ping_ms=round((time.perf_counter() - started_at) * 1000, 3),
         detail=detail,
         warnings=tuple(warnings),

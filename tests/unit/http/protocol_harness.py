@@ -83,6 +83,9 @@ class FakeLoop:
     def time(self) -> float:
         return self.now_s
 
+    def call_soon(self, callback: Callable[..., None], *args: Any) -> None:
+        asyncio.get_running_loop().call_soon(callback, *args)
+
     def create_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return asyncio.create_task(coroutine)
 

@@ -459,6 +459,7 @@ async def test_a_head_beyond_the_limit_is_refused_when_it_is_complete(payload: b
     protocol, transport = harness.connect()
     for part in (payload % (b"x" * size)).partition(b"xxx"):
         protocol.data_received(part)
+    await harness.run()  # a long head takes two iterations of the event loop
     await harness.finish_requests()
     assert transport.count_responses(status) == 1
 

@@ -169,3 +169,16 @@ def test_half_a_configuration_does_not_fall_back_to_plain_http(setting: str) -> 
     """The operator expects TLS."""
     result = kvctl("config", "check", "--profile=memory", f"--set=http.{setting}=file")
     assert (result.exit_code, f"http.{setting} needs" in result.stderr) == (1, True)
+
+
+async def test_tiny_records_are_decrypted_in_several_iterations(
+    create_protocol: partial[HttpsProtocol], tmp_path: Path
+) -> None:
+    """Other connections are served in between, and the request still succeeds."""
+    harness = ProtocolHarness()
+    peer = Peer(harness, create_protocol, tmp_path / "ca.crt")
+    peer.protocol.data_received(peer.encrypt(PUT % 5000) + b"".join(peer.encrypt(b"x") for _ in range(5000)))
+    assert peer.protocol.reader.declared_bytes > 4000
+
+    await harness.finish_requests()
+    assert peer.read().startswith(b"HTTP/1.1 200")

@@ -16,6 +16,7 @@ from kvcore.http.problems import internal_error, problem_response, shutdown_resp
 from kvcore.http.requests import decode_query_component, percent_decode
 from kvcore.http.responses import Response, build_common_headers
 from kvcore.http.server.fast_path.matching import FastRequest
+from kvcore.http.turns import Turns
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
@@ -58,6 +59,11 @@ class RequestGroup:
         self._middleware = middleware
         self._server_tasks = server_tasks
         self._cors_headers = middleware.cors.get_headers(self.scope)
+
+    @property
+    def turns(self) -> Turns:
+        """The turns that requests for many keys wait for."""
+        return self._middleware.limiter.turns
 
     def apply_request_limits(self, requests: list[FastRequest]) -> list[FastRequest]:
         """Refuse the requests that exceed the concurrency limit or the rate of their address. Return the others."""

@@ -12,6 +12,7 @@ from kvcore.http.responses import LARGE_RESPONSE_BYTES, Response
 from kvcore.http.routes.batch import BatchRunner, parse_batch
 from kvcore.http.server.fast_path.group import RESPONSE_CHUNK_SIZE, RequestGroup, request_context
 from kvcore.http.server.fast_path.matching import FastRequest
+from kvcore.http.turns import FEW_KEYS, Turns, estimate_keys
 from kvcore.http.writes import build_patch, build_patch_response, check_patch_head
 from kvcore.node.memory import SMALL_BYTES, get_claim, wait_for_memory
 from kvcore.node.service import Patch, TransactionRequest
@@ -47,8 +48,10 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
             try:
                 headers, size_bytes = request.headers.items(), estimate_parsed_bytes(request.body, limits)
                 idempotency_key = runner.check_head(headers)
-                if size_bytes > SMALL_BYTES:  # the batch may have to wait for memory, which must not delay the group
-                    group.serve_alone(request, partial(_run_large_batch, runner, request, idempotency_key, size_bytes))
+                may_wait = size_bytes > SMALL_BYTES or estimate_keys(request.body) > FEW_KEYS
+                if may_wait:  # for memory or for its turn, which must not delay the group
+                    run = partial(_run_large_batch, runner, group.turns, request, idempotency_key, size_bytes)
+                    group.serve_alone(request, run)
                     continue
                 operations, is_atomic = parse_batch(request.body, limits, idempotency_key)
                 if is_atomic:
@@ -76,11 +79,12 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
 
 
 async def _run_large_batch(
-    runner: BatchRunner, request: FastRequest, idempotency_key: bytes, size_bytes: int
+    runner: BatchRunner, turns: Turns, request: FastRequest, idempotency_key: bytes, size_bytes: int
 ) -> Response:
-    await wait_for_memory(size_bytes)
-    operations, is_atomic = parse_batch(request.body, runner.limits, idempotency_key)
-    return await runner.run(operations, is_atomic, idempotency_key, request.headers.items())
+    async with turns.batch(request.body):
+        await wait_for_memory(size_bytes)
+        operations, is_atomic = parse_batch(request.body, runner.limits, idempotency_key)
+        return await runner.run(operations, is_atomic, idempotency_key, request.headers.items())
 
 
 async def _transact(
