@@ -17,17 +17,18 @@ import time
 from typing import Final
 from zlib import crc32
 
-from kvcore.plugin import Entry, UnreadableEntry, Version, version_at
+from kvcore.plugin import Entry, KeyMetadata, UnreadableEntry, Version, version_at
 
-__all__ = ("compute_checksums", "damaged_entry", "verify_metadata", "verify_value")
+__all__ = ("compute_checksums", "damaged_entry", "decode_metadata", "verify_metadata", "verify_value")
 
 _DAMAGED: Final = "it is damaged in the database. `kvctl sqlite check` lists all damage, and says how to repair it"
 
 
 def compute_checksums(key: str, entry: Entry) -> tuple[int, int | None]:
     """Return the checksums of the metadata and of the value. A tombstone has no checksum of its value."""
-    # The same bytes as in `verify_metadata`.
-    metadata = f"{key}\0{entry.version}\0{entry.media_type}\0{entry.expires_at_ms!r}"
+    # The same bytes as in `verify_metadata` and `decode_metadata`.
+    expiry = "None" if entry.expires_at_ms is None else entry.expires_at_ms
+    metadata = f"{key}\0{entry.version}\0{entry.media_type}\0{expiry}"
     return crc32(metadata.encode()), None if entry.value is None else crc32(entry.value)
 
 
@@ -35,9 +36,26 @@ def verify_metadata(
     key: bytes, version: bytes, media_type: bytes, expires_at_ms: int | None, checksum: int, value: bytes | None
 ) -> Entry:
     """Return the entry that the columns of a row hold, or an `UnreadableEntry` if its metadata is damaged."""
-    if checksum != crc32(b"%b\0%b\0%b\0%r" % (key, version or b"", media_type or b"", expires_at_ms)):
+    expiry = b"None" if expires_at_ms is None else b"%r" % expires_at_ms
+    if checksum != crc32(b"\0".join((key, version or b"", media_type or b"", expiry))):
         return damaged_entry()
     return Entry(Version(version.decode()), value, media_type.decode(), expires_at_ms)
+
+
+def decode_metadata(joined: bytes | None, checksum: int, size_bytes: int) -> KeyMetadata | None:
+    """Return the metadata of a listed key, or None if it is damaged.
+
+    The query has `joined` the columns into the bytes that the checksum covers, which is faster than `verify_metadata`.
+    """
+    if joined is None or checksum != crc32(joined):
+        return None
+
+    try:
+        key, version, media_type, expiry = joined.decode().split("\0")
+    except ValueError:  # a plugin has written a media type with a NUL
+        key, version, *parts, expiry = joined.decode().split("\0")
+        media_type = "\0".join(parts)
+    return KeyMetadata(key, Version(version), size_bytes, media_type, None if expiry == "None" else int(expiry))
 
 
 def verify_value(entry: Entry, value_checksum: int | None) -> Entry:

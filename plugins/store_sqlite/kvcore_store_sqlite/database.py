@@ -259,6 +259,9 @@ def _prepare(path: Path, file: int, connection: apsw.Connection, version: int) -
     migrate_schema(connection, version)
     with suppress(apsw.Error):  # the WAL still has everything, and `checkpoint_if_due` reports a lasting failure
         connection.wal_checkpoint()
+    # A statement keeps copies of the pages that it changes, in case it fails. Beyond 64 KiB they would go to a
+    # temporary file, which is slow, and fails on a full disk. https://www.sqlite.org/tempfiles.html#stmtjrnl
+    connection.pragma("temp_store", "memory")
     # From now on the event loop uses this connection, so SQLite must not block on a lock. `DiskWriter` waits.
     connection.set_busy_timeout(0)
     logger.info("%s the database %s", "opened" if version else "created", connection.filename)

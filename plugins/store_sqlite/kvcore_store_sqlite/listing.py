@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import apsw
 
-from kvcore.plugin import KeyMetadata, KeyRange, ScanPage, UnreadableEntry, strip_labels
-from kvcore_store_sqlite.checksums import verify_metadata
+from kvcore.plugin import KeyMetadata, KeyRange, ScanPage, strip_labels
+from kvcore_store_sqlite.checksums import damaged_entry, decode_metadata
 from kvcore_store_sqlite.damage import KnownDamage
 from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES
 from kvcore_store_sqlite.sql import statement
@@ -44,19 +44,22 @@ def scan(connection: apsw.Connection, key_range: KeyRange, limit: int, now_ms: i
         for count, row in enumerate(heapq.merge(short_keys, long_keys, reverse=key_range.reverse)):
             if len(items) == limit or count == max_rows or characters > _MAX_CHARACTERS:
                 return ScanPage(items, after)
-            key, size_bytes, version, media_type, expires_at_ms, checksum = row
-            after = key.decode()
+            key, size_bytes, checksum, joined = row
+            item = decode_metadata(joined, checksum, size_bytes) or _list_damaged(key.decode(), size_bytes, damage)
+            after = item.key
             characters += len(after)
 
-            entry = verify_metadata(key, version, media_type, expires_at_ms, checksum, b"")
-            media_type = entry.media_type
-            # List a damaged entry too, so that a deletion by prefix finds it and an export names it.
-            if isinstance(entry, UnreadableEntry):
-                damage.observe([after], [entry])
-                _, media_type = strip_labels(entry)
-            if entry.is_live(now_ms):
-                items.append(KeyMetadata(after, entry.version, size_bytes, media_type, entry.expires_at_ms))
+            if item.expires_at_ms is None or now_ms < item.expires_at_ms:
+                items.append(item)
     return ScanPage(items, None)
+
+
+def _list_damaged(key: str, size_bytes: int, damage: KnownDamage) -> KeyMetadata:
+    """A damaged entry is listed too, so that a deletion by prefix finds it and an export names it."""
+    entry = damaged_entry()
+    damage.observe([key], [entry])
+    _, media_type = strip_labels(entry)
+    return KeyMetadata(key, entry.version, size_bytes, media_type, None)
 
 
 def _scan_table(connection: apsw.Connection, table: str, key_range: KeyRange) -> _Rows:

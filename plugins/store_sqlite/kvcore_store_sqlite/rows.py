@@ -7,13 +7,14 @@ would slow down every search. Keys of more than 400 bytes are therefore in the t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import count, groupby
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 from typing import Final
 
 import apsw
 
-from kvcore.plugin import MAX_KEY_BYTES, MAX_READ_BYTES, Entry, Mutation, Version
+from kvcore.plugin import MAX_KEY_BYTES, MAX_READ_BYTES, Entry, Mutation
 from kvcore_store_sqlite.checksums import compute_checksums, damaged_entry, verify_metadata, verify_value
 from kvcore_store_sqlite.sql import statement
 
@@ -24,8 +25,10 @@ LONG_ENTRIES: Final = "kvcore_long_entries"
 TABLES: Final = (ENTRIES, LONG_ENTRIES)
 _SHORT_KEY_BYTES: Final = 400
 _SMALL_VALUE_BYTES: Final = 256
+_ROWS_PER_STATEMENT: Final = 16
+"""Starting a statement costs as much as writing a row. Larger groups than this are not faster."""
 
-Row = tuple[str, Version, bytes | None, str, int | None, int | None, int | None, int, int | None]
+_Row = tuple[str | bytes | int | None, ...]
 
 
 def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]:
@@ -36,7 +39,8 @@ def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]
         for key, entry in iterate(connection, keys):
             entries.append(entry)
             # Searching among long keys is slow even if the values are small, so count each search as 64 KiB.
-            read_bytes += MAX_KEY_BYTES if _table(key) == LONG_ENTRIES else 0
+            if len(key) * 4 > _SHORT_KEY_BYTES and _table(key) == LONG_ENTRIES:
+                read_bytes += MAX_KEY_BYTES
             read_bytes += len(entry.value or b"") if entry else 0
             if read_bytes > MAX_READ_BYTES:
                 break
@@ -49,8 +53,7 @@ def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]
 
 def iterate(connection: apsw.Connection, keys: Sequence[str]) -> Iterator[tuple[str, Entry | None]]:
     """Yield each key with its entry, or with None if it has no row. A value is read only when the caller gets to it."""
-    for table, group in _by_table(keys):
-        table_keys = tuple(group)
+    for table, table_keys in _by_table(keys):
         cursor = connection.execute(statement("get", table), (apsw.carray(table_keys),))
         for key, row in zip(table_keys, cursor, strict=True):
             exists, version, media_type, expires_at_ms, checksum, value, value_checksum = row
@@ -66,68 +69,78 @@ def read_metadata(connection: apsw.Connection, keys: Sequence[str]) -> dict[str,
     return {
         row[0]: verify_metadata(row[0].encode(), *row[1:])
         for table, table_keys in _by_table(keys)
-        for row in connection.execute(statement("get_metadata", table), (apsw.carray(tuple(table_keys)),))
+        for row in connection.execute(statement("get_metadata", table), (apsw.carray(table_keys),))
     }
 
 
-def write(connection: apsw.Connection, mutations: Sequence[Mutation]) -> set[str]:
-    """Write the mutations that are newer than their stored entries. Return their keys."""
-    ids = _assign_large_ids(connection, mutations)
-    written: set[str] = set()
-    cursor = connection.cursor()
-    for mutation in mutations:
-        key = mutation.key
-        cursor.execute(statement("upsert", _table(key)), _row(mutation, ids.get(key)))
-        if connection.changes():  # cheaper than RETURNING, which builds a temporary table for each statement
-            written.add(key)
-    _add_large_values(connection, [mutation for mutation in mutations if mutation.key in written], ids)
-    return written
+def write(connection: apsw.Connection, mutations: Sequence[Mutation]) -> Sequence[Mutation]:
+    """Write the mutations that are newer than their stored entries, and return them. Each key may appear once."""
+    versions = {mutation.key: mutation.entry.version for mutation in mutations}
+    superseded: set[str] = set()
+    for table, keys in _by_table(tuple(versions)):
+        # Usually all stored versions are older than the oldest mutation, so this query returns no row.
+        bindings = apsw.carray(keys), min(map(versions.__getitem__, keys))
+        for key, stored in connection.execute(statement("versions_from", table), bindings):
+            if stored >= versions[key].encode():
+                superseded.add(key)
+
+    newer = [mutation for mutation in mutations if mutation.key not in superseded] if superseded else mutations
+    put(connection, newer)
+    return newer
 
 
 def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
-    """Write the mutations without comparing versions. The caller has already decided that they win."""
-    ids = _assign_large_ids(connection, mutations)
-    rows = {mutation.key: _row(mutation, ids.get(mutation.key)) for mutation in mutations}
-    for table, keys in _by_table(list(rows)):
-        connection.executemany(statement("put", table), [rows[key] for key in keys])
-    _add_large_values(connection, mutations, ids)
+    """Write mutations of different keys without comparing versions. The caller has already decided that they win."""
+    values: defaultdict[str, list[_Row]] = defaultdict(list)  # by table
+    tombstones: defaultdict[str, list[_Row]] = defaultdict(list)
+    large_values: list[_Row] = []
+    large_id = 0
+    for mutation in mutations:
+        key, entry, value = mutation.key, mutation.entry, mutation.entry.value
+        checksum, value_checksum = compute_checksums(key, entry)
+        version, media_type, expires_at_ms = entry.version, entry.media_type, entry.expires_at_ms
+        if value is None:
+            tombstones[_table(key)].append((key, version, media_type, expires_at_ms, checksum))
+            continue
+
+        size_bytes, value_id = len(value), None
+        if size_bytes > _SMALL_VALUE_BYTES:
+            large_id = large_id + 1 if large_values else connection.execute(statement("next_large")).get
+            large_values.append((large_id, value))
+            value, value_id = None, large_id
+        row = key, version, media_type, expires_at_ms, checksum, value_checksum, size_bytes, value_id, value
+        values[_table(key)].append(row)
+
+    for table, rows in tombstones.items():
+        _insert(connection, "put_tombstone", table, rows)
+    for table, rows in values.items():
+        _insert(connection, "put", table, rows)
+    if large_values:  # last, so that they reuse the pages of the values that they replace
+        connection.executemany(statement("large"), large_values)
 
 
-def _assign_large_ids(connection: apsw.Connection, mutations: Sequence[Mutation]) -> dict[str, int]:
-    """Return a new id in `kvcore_large_values` for each key whose value does not fit into its own row."""
-    keys = [mutation.key for mutation in mutations if len(mutation.entry.value or b"") > _SMALL_VALUE_BYTES]
-    return dict(zip(keys, count(connection.execute(statement("next_large")).get), strict=False)) if keys else {}
+def _insert(connection: apsw.Connection, name: str, table: str, rows: Sequence[_Row]) -> None:
+    """Run a statement for the rows, in groups of `_ROWS_PER_STATEMENT`, and then for the remaining rows one by one."""
+    start = 0
+    while (end := start + _ROWS_PER_STATEMENT) <= len(rows):
+        bindings: list[apsw.SQLiteValue] = []
+        for row in rows[start:end]:
+            bindings += row
+        connection.execute(statement(name, table, _ROWS_PER_STATEMENT), bindings)
+        start = end
+
+    connection.executemany(statement(name, table), rows[start:])
 
 
-def _add_large_values(connection: apsw.Connection, written: Sequence[Mutation], ids: Mapping[str, int]) -> None:
-    if ids:
-        large = [(ids[mutation.key], mutation.entry.value) for mutation in written if mutation.key in ids]
-        connection.executemany(statement("large"), large)
-
-
-def _by_table(keys: Sequence[str]) -> Iterable[tuple[str, Iterable[str]]]:
+def _by_table(keys: Sequence[str]) -> list[tuple[str, tuple[str, ...]]]:
     """Split the keys into runs that belong to the same table, keeping their order."""
-    if keys and max(map(len, keys)) * 4 <= _SHORT_KEY_BYTES:
-        return [(ENTRIES, keys)]
-    return groupby(keys, _table)
+    if not keys:
+        return []
+    if max(map(len, keys)) * 4 <= _SHORT_KEY_BYTES:
+        return [(ENTRIES, tuple(keys))]
+    return [(table, tuple(run)) for table, run in groupby(keys, _table)]
 
 
 def _table(key: str) -> str:
     # A character has at most four bytes, so most keys are known to be short without encoding them.
     return LONG_ENTRIES if len(key) * 4 > _SHORT_KEY_BYTES and len(key.encode()) > _SHORT_KEY_BYTES else ENTRIES
-
-
-def _row(mutation: Mutation, large_id: int | None) -> Row:
-    entry = mutation.entry
-    checksum, value_checksum = compute_checksums(mutation.key, entry)
-    return (
-        mutation.key,
-        entry.version,
-        entry.value if large_id is None else None,
-        entry.media_type,
-        entry.expires_at_ms,
-        None if entry.value is None else len(entry.value),
-        large_id,
-        checksum,
-        value_checksum,
-    )

@@ -76,7 +76,8 @@ class Salvage:
                     for record in read(roots):
                         save(record)
                 self._count_losses()
-                rows.write(self._new, self._damaged_undo_rows)  # last, so that they are listed among the losses
+                for row in self._damaged_undo_rows:  # last, so that they are listed among the losses
+                    rows.write(self._new, [row])
 
     def _are_trees_complete(self, roots: range) -> bool:
         """Return True if the entries below the roots match the index for listings and the large values.

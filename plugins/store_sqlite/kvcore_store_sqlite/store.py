@@ -296,24 +296,23 @@ class SqliteStore(Store, Status):
     def _write(self, mutations: Sequence[Mutation]) -> tuple[list[ApplyResult], bool]:
         now = self._now_ms()
         results = self._find_unwritable(mutations, now)
-        allowed = [mutation for mutation in mutations if mutation.key not in results] if results else mutations
-        written = rows.write(self._connection, [mutation for mutation in allowed if not mutation.is_probe])
-        stored: dict[str, Entry] = {}
-        if unwritten := [mutation for mutation in allowed if mutation.key not in written]:
+        allowed = [mutation for mutation in mutations if mutation.key not in results and mutation.entry.version != ZERO]
+        written = build_change_record(rows.write(self._connection, allowed))
+
+        if len(written) + len(results) < len(mutations):
+            unwritten = [write for write in mutations if write.key not in written and write.key not in results]
             stored = self._read_intact(unwritten)
             repairs = [mutation for mutation in unwritten if self._repairs(mutation, stored.get(mutation.key))]
             rows.put(self._connection, repairs)
-            written.update(mutation.key for mutation in repairs)
-        changelog.append(
-            self._connection, build_change_record(mutation for mutation in allowed if mutation.key in written)
-        )
-        for mutation in allowed:
-            key = mutation.key
-            if key in written:
-                results[key] = ApplyResult(ApplyStatus.APPLIED, mutation.entry.version)
-            else:
-                results[key] = evaluate_mutation(mutation, stored.get(key), now)
-        return [results[mutation.key] for mutation in mutations], bool(written)
+            written = {**written, **build_change_record(repairs)}
+            for mutation in unwritten:
+                if mutation.key not in written:
+                    results[mutation.key] = evaluate_mutation(mutation, stored.get(mutation.key), now)
+
+        changelog.append(self._connection, written)
+        applied = ApplyStatus.APPLIED
+        in_order = [results.get(mutation.key) or ApplyResult(applied, mutation.entry.version) for mutation in mutations]
+        return in_order, bool(written)
 
     def _repairs(self, mutation: Mutation, stored: Entry | None) -> bool:
         """Return True if a mutation has lost only against a damaged entry. `stored` is from `_read_intact`."""
@@ -326,12 +325,12 @@ class SqliteStore(Store, Status):
     def _find_unwritable(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
         """Return the results, by key, of the mutations that must not be written even if their version is newer.
 
-        `upsert.sql` only compares versions, so the other rules are checked here. They stop a mutation that is too
+        `rows.write` only compares versions, so the other rules are checked here. They stop a mutation that is too
         large, that is below a prefix fence or the purge horizon, or that restores an entry which a later write has
         replaced.
         """
         results: dict[str, ApplyResult] = {}
-        fences = find_fences(self._connection, ((mutation.key, mutation.version) for mutation in mutations))
+        fences = find_fences(self._connection, ((mutation.key, mutation.entry.version) for mutation in mutations))
         purge_horizon = self._connection.execute(statement("horizon")).get
         candidates = [
             mutation

@@ -149,8 +149,12 @@ class DiskWriter:
     def _rebuild_indexes(self) -> tuple[None, bool]:
         """Make the indexes agree with the rows, because SQLite refuses to change a row that differs from its index."""
         logger.error("the database is damaged, so its indexes are rebuilt; `kvctl sqlite check` lists the damaged keys")
-        for table in TABLES:
-            self._connection.execute(statement("reindex", table))
+        self._connection.pragma("temp_store", "file")  # there may be too many keys to sort them in memory
+        try:
+            for table in TABLES:
+                self._connection.execute(statement("reindex", table))
+        finally:
+            self._connection.pragma("temp_store", "memory")
         return None, True
 
     def _commit(self) -> None:

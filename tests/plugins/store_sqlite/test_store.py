@@ -476,3 +476,27 @@ async def test_old_writes_reach_the_database_file(
     await store.purge(version(0), 1)
     async with open_sqlite(SqliteSettings(path=shutil.copy(path, f"{path}.alone"))) as copy:
         assert list(await copy.get(["key"])) == [put("key").entry]
+
+
+async def test_a_large_call_decides_each_key_by_itself(store: SqliteStore, database: DatabaseFile) -> None:
+    """Rows share statements, whatever their table and their value, and only the newer rows are written and logged."""
+    old, new = [], []
+    for index, (length, value, number, _) in enumerate(
+        product((1, 500), (None, b"", bytes(300)), (4, 5, 6), range(17))
+    ):
+        key = f"{index:03}" + "k" * length
+        old.append(put(key, 5, key.encode() * 100))
+        new.append(Mutation(key, Entry(version(number), value and value + key.encode(), "", NOW_MS + 1)))
+    await store.apply(old)
+
+    results = await store.apply(new)
+
+    winners = [max(pair, key=lambda write: write.version) for pair in zip(old, new, strict=True)]
+    assert [result.version for result in results] == [write.version for write in winners]
+    assert [(await store.get([write.key]))[0] for write in winners] == [write.entry for write in winners]
+    assert count_large_values(database) == sum(bool(write.entry.value) for write in winners)
+
+    listed = [(item.key, item.media_type) for item in (await store.scan(KeyRange(), 1000)).items]
+    assert listed == [(write.key, write.entry.media_type) for write in winners if write.entry.value is not None]
+    (record,) = await store.log_records([RecordId(0, 2)])
+    assert record == {write.key: version(6) for write in new if write.version == version(6)}

@@ -22,10 +22,14 @@ def compact(text: str) -> str:
 
 
 @cache
-def statement(name: str, table: str = "") -> str:
-    """Return the statement in `<name>.sql`. `table` replaces `{table}`, in statements for either table of entries."""
+def statement(name: str, table: str = "", rows: int = 1) -> str:
+    """Return the statement in `<name>.sql`.
+
+    `table` replaces `{table}`, in statements for either table of entries. The list after VALUES appears `rows` times.
+    """
     text = resources.files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
     text = compact(text)  # the driver hashes the text in every call, so shorten it
+    text = re.sub(r"(?<=VALUES )\([^()]*\)", lambda row: ", ".join([row[0]] * rows), text)
     return text.replace("{table}", table).replace("{metadata}", _METADATA)
 
 

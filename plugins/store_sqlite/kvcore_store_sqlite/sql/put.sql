@@ -1,5 +1,7 @@
--- Writes an entry without comparing versions, because the transaction has already decided that it wins.
-INSERT INTO {table} (key, version, value, media_type, expires_at, size, large_id, checksum, value_checksum, is_tombstone)
-VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?6 IS NULL)
-ON CONFLICT (key) DO UPDATE
-    SET version = ?2, value = ?3, media_type = ?4, expires_at = ?5, size = ?6, large_id = ?7, checksum = ?8, value_checksum = ?9;
+-- Writes entries that have a value. Versions are not compared, because the caller has decided that these entries win.
+INSERT INTO {table} (key, version, media_type, expires_at, checksum, value_checksum, size, large_id, value)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)
+ON CONFLICT (key) DO UPDATE SET
+    version = excluded.version, media_type = excluded.media_type, expires_at = excluded.expires_at,
+    checksum = excluded.checksum, value_checksum = excluded.value_checksum,
+    size = excluded.size, large_id = excluded.large_id, value = excluded.value;
