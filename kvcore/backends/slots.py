@@ -27,6 +27,8 @@ was given, and the slot keeps its TTL. Otherwise the slot gets the TTL of the re
 
 from __future__ import annotations
 
+from typing import final
+
 import msgspec
 
 from kvcore.model import ZERO, Entry, Version
@@ -34,6 +36,7 @@ from kvcore.model import ZERO, Entry, Version
 __all__ = ("Lease", "Reservation", "Slot", "has_at_least", "install", "is_stale", "read", "refresh", "reserve")
 
 
+@final  # so that `type(slot) is Lease` works, which is five times as fast as an `isinstance` that fails
 class Lease(msgspec.Struct, frozen=True, gc=False):
     """The right to fill a slot once."""
 
@@ -72,7 +75,7 @@ def has_at_least(slot: Slot, version: Version) -> bool:
 
 def is_stale(slot: Slot, stored: Version) -> bool:
     """Return True if a reader of the slot gets an older version than the store has."""
-    return isinstance(slot, Entry) and slot.version < stored
+    return slot is not None and type(slot) is not Lease and slot.version < stored
 
 
 def reserve(slot: Slot, lease_id: str, *, reader: bool) -> tuple[Slot, Reservation]:
@@ -81,9 +84,11 @@ def reserve(slot: Slot, lease_id: str, *, reader: bool) -> tuple[Slot, Reservati
     A writer takes over another caller's lease, because the value that the other caller is about to install will soon be
     out of date. A reader does not, because one fill is enough.
     """
+    if slot is None:
+        return Lease(lease_id), GRANTED
     if isinstance(slot, Entry):
         return slot, Reservation(granted=False, version=slot.version)
-    if isinstance(slot, Lease) and reader:
+    if reader:
         return slot, GRANTED if slot.id == lease_id else Reservation(granted=False, holder=slot.id)
     return Lease(lease_id), GRANTED
 
@@ -107,12 +112,15 @@ def refresh(slot: Slot, stored: Version, entry: Entry | None = None, lease_id: s
     The version `ZERO` is a special case, because no value can be older. A refresh with `ZERO` and without an entry
     leaves other callers' leases alone, and so only *releases* the caller's own lease.
     """
-    if isinstance(slot, Entry):
-        if slot.version > stored:
-            return slot
-        if slot.version == stored:
-            return slot if entry is None else entry
-        return entry
-    if isinstance(slot, Lease) and slot.id == lease_id:
-        return entry
-    return slot if stored == ZERO else None
+    if slot is None:
+        return None
+    if type(slot) is Lease:
+        if slot.id == lease_id:
+            return entry
+        return slot if stored == ZERO else None
+
+    if slot.version > stored:
+        return slot
+    if slot.version == stored:
+        return slot if entry is None else entry
+    return entry

@@ -16,13 +16,14 @@ import time
 from collections.abc import Callable, Iterable
 
 from kvcore.errors import ClockSkewError
-from kvcore.model import Version, version_at, version_base, version_stamp
+from kvcore.model import ZERO, Version, version_at, version_base, version_stamp
 
-__all__ = ("HybridClock",)
+__all__ = ("HybridClock", "latest_timestamp")
 
 logger = logging.getLogger(__name__)
 
 _COUNTER_BITS = 16
+_STAMP_LENGTH = len(ZERO)
 _FORK_TAGS = 16**8
 _SKEW_WINDOW_MS = 60_000
 _get_stamp = operator.itemgetter(slice(-24, None))  # the same as `version_stamp`, but faster
@@ -31,6 +32,16 @@ _get_stamp = operator.itemgetter(slice(-24, None))  # the same as `version_stamp
 def now_ms() -> int:
     """Return the wall clock in Unix milliseconds."""
     return time.time_ns() // 1_000_000
+
+
+def latest_timestamp(versions: Iterable[Version]) -> Version:
+    """Return the highest timestamp in any of the versions. Observing it is faster than observing each version."""
+    latest = ZERO
+    for version in versions:
+        timestamp = version if len(version) == _STAMP_LENGTH else max(version_base(version), version_stamp(version))
+        if timestamp > latest:  # `max` would take most of the time
+            latest = timestamp
+    return latest
 
 
 class HybridClock:
@@ -64,7 +75,7 @@ class HybridClock:
         timestamp = self._last + 1
         if timestamp >> _COUNTER_BITS < now:
             timestamp = now << _COUNTER_BITS
-        else:
+        elif timestamp >> _COUNTER_BITS > now:
             self._check_skew(timestamp >> _COUNTER_BITS, now)
         self._last = timestamp
         return Version(timestamp.to_bytes(8).hex() + self.tag)
@@ -75,7 +86,7 @@ class HybridClock:
         Raises:
             ClockSkewError: the version is too far ahead of the wall clock, and is ignored.
         """
-        timestamp = int(max(version[:16], version[-24:-8]), 16)
+        timestamp = int(version[:16] if len(version) == _STAMP_LENGTH else max(version[:16], version[-24:-8]), 16)
         if timestamp > self._last:
             self._check_skew(timestamp >> _COUNTER_BITS, self.now_ms())
             self._last = timestamp

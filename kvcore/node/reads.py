@@ -57,6 +57,8 @@ _MIN_POLL_DELAY_S: Final = 0.002
 _MAX_POLL_DELAY_S: Final = 0.2
 _MAX_POLLS_PER_S: Final = 2500
 """All requests that wait for a version together ask the store at most this often."""
+_CLAIM_STEP_BYTES: Final = 2048
+"""Small values are added to the memory of their request in steps of this size, because each step takes time."""
 _FILL_WAIT_S: Final = 0.2
 """How long a reader waits for another reader's fill. After that, the reader asks the store itself."""
 
@@ -147,6 +149,7 @@ class ReadPath:
                 others, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=counter.count
             ):
                 results |= chunk
+        counter.claim_small_values()
         if counter.refusal:  # the whole read fails, so the values that did fit are freed too
             return [copy_error(counter.refusal) for _ in keys]
         return [hit or results[key] for key, hit in zip(keys, hits, strict=True)]
@@ -462,7 +465,7 @@ class _ValueCounter:
         self._max_bytes = max_bytes
         self._min_version = min_version
         self._claim = CURRENT_CLAIM.get()
-        self._total_bytes = 0
+        self._total_bytes = self._unclaimed_bytes = 0
         self.refusal: NoMemoryError | None = None
 
     def count(self, entry: Entry | None) -> None:
@@ -482,10 +485,21 @@ class _ValueCounter:
         if (claim := self._claim) is None:
             return
         size_bytes = response_bytes(len(entry.value))
+        if self._unclaimed_bytes + size_bytes < _CLAIM_STEP_BYTES:
+            self._unclaimed_bytes += size_bytes
+            return
+
+        self.claim_small_values()
         if not claim.fits(size_bytes):
             self.refusal = self.refusal or claim.budget.refuse()
             raise copy_error(self.refusal)
         claim.add(size_bytes)
+
+    def claim_small_values(self) -> None:
+        """Add the small values since the last step to the memory of the request."""
+        if self._claim is not None and self._unclaimed_bytes:
+            self._claim.add(self._unclaimed_bytes)
+            self._unclaimed_bytes = 0
 
 
 def _accepts(on_entry: EntryCallback, entry: Entry) -> bool:

@@ -63,7 +63,7 @@ def poll_requesters(requesters: Sequence[Requester]) -> None:
     it does not notice a close at all while reading from the socket is paused.
     """
     poller = select.poll()
-    for requester in requesters:
+    for requester in set(requesters):  # the writes of a batch share their client
         if requester.fileno >= 0:
             poller.register(requester.fileno, _HANG_UP)
     if events := poller.poll(0):

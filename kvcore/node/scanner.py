@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from sys import getsizeof
 from typing import Final
 
 from kvcore.backends import Capability, KeyRange, Listing, ScanPage, Store, require
@@ -53,7 +52,8 @@ class Scanner:
 
 
 def _page_bytes(page: ScanPage) -> int:
-    return sum(_ITEM_BYTES + getsizeof(item.key) + len(item.media_type) for item in page.items)
+    # For a string, `__sizeof__` gives the same result as `sys.getsizeof` in a quarter of the time.
+    return sum(_ITEM_BYTES + item.key.__sizeof__() + len(item.media_type) for item in page.items)
 
 
 async def _scan(listing: Listing, key_range: KeyRange, limit: int) -> ScanPage:

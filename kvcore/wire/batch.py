@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Literal, final
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, field
@@ -73,12 +73,14 @@ class PutOperation(
     idempotency_key: IdempotencyKey = None
 
 
+@final
 class GetOperation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, tag_field="op", tag="get"):
     """Read a value."""
 
     key: BatchKey
 
 
+@final
 class DeleteOperation(
     msgspec.Struct,
     frozen=True,
@@ -95,6 +97,7 @@ class DeleteOperation(
     idempotency_key: IdempotencyKey = None
 
 
+@final
 class PatchOperation(
     PatchFields, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag_field="op", tag="patch"
 ):
@@ -106,6 +109,7 @@ class PatchOperation(
     idempotency_key: IdempotencyKey = None
 
 
+@final
 class CheckOperation(
     EmbeddedValue, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag_field="op", tag="check"
 ):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Collection, Sequence
-from functools import partial
 from itertools import chain
 from typing import Any, Final, cast
 
@@ -172,10 +171,10 @@ class BatchRunner(msgspec.Struct, frozen=True):
             except ForbiddenError as error:
                 results[index] = error
                 continue
-            if isinstance(operation, Get):
-                keys[index] = operation.key
-            elif isinstance(operation, Write):
+            if type(operation) is Write:
                 writes[index] = operation
+            elif isinstance(operation, Get):
+                keys[index] = operation.key
             elif isinstance(operation, Patch):
                 patches[index] = operation
         calls: list[Awaitable[Sequence[Any]]] = []
@@ -189,15 +188,16 @@ class BatchRunner(msgspec.Struct, frozen=True):
         # Most batches have only one kind of operation. A single call needs no task of its own.
         returned = await calls[0] if len(calls) == 1 else chain.from_iterable(await asyncio.gather(*calls))
         for index, result in zip([*keys, *writes, *patches], returned, strict=True):
-            results[index] = result.entry if isinstance(result, ReadResult) else result
+            results[index] = result.entry if type(result) is ReadResult else result
         return _refuse_without_memory(results) or self._respond(
             operations, list(map(_build_result, operations, results))
         )
 
     def _authorize(self, operation: Operation) -> None:
-        if not isinstance(operation, Write):
+        kind = type(operation)
+        if kind is not Write:
             self.grant.check("read", operation.key)
-        if isinstance(operation, (Write, Patch)):
+        if kind is Write or kind is Patch:
             self.grant.check("write", operation.key)
 
     def _respond(self, operations: Sequence[Operation], results: Sequence[BatchResult]) -> Response:
@@ -229,21 +229,18 @@ def _refuse_without_memory(results: Collection[object]) -> Response | None:
 
 def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:
     key = operation.key
+    if type(operation) is Write and type(result) is WriteResult:
+        status, version = write_status(operation, result), result.version
+        return BatchResult(status, key, version, "stored" if result.stored else "queued")
     if isinstance(result, KvcoreError):
         return _build_error_result(key, problem_response(result))
     if isinstance(operation, Check):
         return BatchResult(status=200, key=key, version=UNSET if result is None else result.version)
     if result is None:
         return _build_error_result(key, _NOT_FOUND)
-    if isinstance(operation, Write):
-        written = result if isinstance(result, WriteResult) else WriteResult(result.version, stored=True)
-        return BatchResult(
-            status=write_status(operation, written),
-            key=key,
-            version=written.version,
-            detail="stored" if written.stored else "queued",
-        )
     entry = cast("Entry", result)
+    if isinstance(operation, Write):  # in a transaction
+        return _build_result(operation, WriteResult(entry.version, stored=True))
     members = embed_entry(entry)
     if isinstance(operation, Get) and entry.value and entry.media_type == JSON and entry.value.strip() != entry.value:
         members["size"] = len(entry.value)
@@ -269,25 +266,29 @@ def parse_batch(body: bytes, limits: LimitSettings, idempotency_key: bytes = b""
         raise InvalidRequestError(
             'Idempotency-Key needs "atomic": true; in other batches, each operation can have an idempotency_key'
         )
-    convert = partial(_parse_operation, is_atomic=batch.atomic)
+
+    def convert(operation: WireOperation) -> Operation:
+        return _parse_operation(operation, is_atomic=batch.atomic)
+
     return convert_many("operations", batch.operations, convert, unique_keys=not batch.atomic), batch.atomic
 
 
 def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
-    if isinstance(operation, GetOperation):
+    # An `isinstance` that fails takes five times as long for a Struct, and a batch has up to thousands of operations.
+    if type(operation) is GetOperation:
         return Get(operation.key)
     condition = _parse_condition(operation)
-    if isinstance(operation, CheckOperation):
+    if type(operation) is CheckOperation:
         if not is_atomic:
             raise InvalidRequestError('a check needs "atomic": true')
         return _parse_check(operation, condition)
     text = operation.idempotency_key
     idempotency_key = b"" if text is None else _parse_idempotency_key(text, is_atomic=is_atomic)
-    if isinstance(operation, PatchOperation):
+    if type(operation) is PatchOperation:
         return convert_patch(operation, condition, idempotency_key)
     if idempotency_key and condition is None:
         raise InvalidRequestError("an idempotency_key needs a condition: other writes are safe to repeat without it")
-    if isinstance(operation, DeleteOperation):
+    if type(operation) is DeleteOperation:
         return Write(operation.key, condition=condition, idempotency_key=idempotency_key)
     value, media_type = parse_embedded_value(operation, operation.media_type)
     expires_at_ms = to_unix_ms(operation.expires_at)
@@ -313,7 +314,7 @@ def _parse_idempotency_key(text: str, *, is_atomic: bool) -> bytes:
 
 def _parse_condition(operation: PutOperation | DeleteOperation | PatchOperation | CheckOperation) -> Condition | None:
     match = operation.if_match
-    if not isinstance(operation, DeleteOperation) and operation.if_none_match is not None:
+    if type(operation) is not DeleteOperation and operation.if_none_match is not None:
         if match is not None:
             raise InvalidRequestError("an operation can have either if_match or if_none_match")
         return ABSENT

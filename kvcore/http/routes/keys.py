@@ -14,7 +14,7 @@ from litestar import Controller
 from kvcore.backends import KeyMetadata, KeyRange, ScanPage
 from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import OverloadedError, ResponseTooLargeError, unwrap
+from kvcore.errors import OverloadedError, ResponseTooLargeError
 from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
@@ -23,7 +23,7 @@ from kvcore.http.turns import Turns
 from kvcore.model import JSON, Version, to_datetime
 from kvcore.node.prefixes.folders import FolderRequest
 from kvcore.node.prefixes.operations import DeletionPosition
-from kvcore.node.service import KeyValueService
+from kvcore.node.service import KeyValueService, ReadResult
 from kvcore.wire.keys import (
     DeletedCount,
     DeletedPage,
@@ -33,7 +33,6 @@ from kvcore.wire.keys import (
     ListedKey,
     ListQuery,
 )
-from kvcore.wire.kv import embed_value
 from kvcore.wire.validation.errors import InvalidRequestError
 
 __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
@@ -138,6 +137,10 @@ def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanP
 
     The sizes of the values count only if `with_values` is true.
     """
+    value_bytes = sum(metadata.size_bytes for metadata in page.items) if with_values else 0
+    if len(_encode([metadata.key for metadata in page.items])) + value_bytes <= max_bytes:
+        return page
+
     total = 0
     for count, metadata in enumerate(page.items):
         total += len(_encode(metadata.key)) + with_values * metadata.size_bytes  # JSON escapes control characters
@@ -161,12 +164,18 @@ async def _read_items_with_values(service: KeyValueService, listed: Sequence[Key
     items = []
     results = await service.read(keys, from_store=True, max_bytes=size_bytes + _MAX_GROWTH_BYTES)
     for key, result in zip(keys, results, strict=True):
-        if isinstance(result, ResponseTooLargeError):
-            raise OverloadedError("the values have grown while they were listed: try again")
-        if (entry := unwrap(result).entry) is not None:
-            size, expires_at = len(entry.value or b""), to_datetime(entry.expires_at_ms)
-            value = embed_value(entry.value or b"", as_json=entry.media_type == JSON)
-            items.append(ListedKey(key, entry.version, size, entry.media_type, expires_at, **value))
+        if not isinstance(result, ReadResult):
+            if isinstance(result, ResponseTooLargeError):
+                raise OverloadedError("the values have grown while they were listed: try again")
+            raise result
+        if (entry := result.entry) is None:
+            continue
+
+        value, expires_at = entry.value or b"", to_datetime(entry.expires_at_ms)
+        if entry.media_type == JSON:
+            items.append(ListedKey(key, entry.version, len(value), JSON, expires_at, json_value=msgspec.Raw(value)))
+        else:
+            items.append(ListedKey(key, entry.version, len(value), entry.media_type, expires_at, binary_value=value))
     return items
 
 

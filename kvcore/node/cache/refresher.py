@@ -137,9 +137,10 @@ def build_refreshes(
     rejected one, which drops that entry and keeps newer entries.
     """
     by_key: dict[str, RefreshRequest] = {}
+    rejected = ApplyStatus.REJECTED
     for mutation, result in zip(mutations, results, strict=True):
         stored_version, entry = result.version, None
-        if result.status is ApplyStatus.REJECTED:
+        if result.status is rejected:
             stored_version = max(stored_version, just_above(mutation.version))
         elif stored_version == mutation.entry.version != ZERO and not mutation.restored:
             # A restored entry is not cached, because the store may already have had its version with another value.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from math import floor
 from typing import Final
 
 from kvcore.config.settings import Settings
@@ -29,13 +30,13 @@ class TtlPolicy:
     ) -> None:
         cache = settings.cache
         self.accepted_ms = int(1000 * max(_ACCEPTED_TTL_S, 2 * cache.ttl_s, 2 * cache.missing_ttl_s))
-        self._ttl_s = cache.ttl_s
-        self._missing_ttl_s = cache.missing_ttl_s
+        self._ttl_ms = 1000.0 * cache.ttl_s
+        self._missing_ttl_ms = 1000.0 * cache.missing_ttl_s
         self._jitter = tuning.ttl_jitter
         self._random = rng
 
     def entry_ms(self, entry: Entry | None) -> int:
         """Return the TTL of an entry from the store, with jitter. It is short for a key that was never written."""
         is_missing = entry is not None and entry.version == ZERO
-        ttl_s = self._missing_ttl_s if is_missing else self._ttl_s
-        return int(1000 * ttl_s * (1.0 + self._jitter * self._random())) or 1
+        ttl_ms = self._missing_ttl_ms if is_missing else self._ttl_ms
+        return floor(ttl_ms * (1.0 + self._jitter * self._random())) or 1

@@ -75,7 +75,7 @@ class CacheWriter:
             raise
         overload = None
         for key, reservation in zip(unique_keys, reservations, strict=True):
-            if isinstance(reservation, KvcoreError):
+            if not isinstance(reservation, Reservation):
                 overload = reservation if isinstance(reservation, BatcherFullError) else overload
                 leases.open.add(key)  # the cache may have granted the lease before the call failed
             elif reservation.version is not None:

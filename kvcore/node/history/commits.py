@@ -160,7 +160,8 @@ class Committer:
             return
         if leases is not None and leases.granted:
             writes = [replace(write, lease_id=leases.id_of(write.key)) for write in writes]
-        results = [ApplyResult(ApplyStatus.APPLIED, write.entry.version) for write in writes]
+        applied = ApplyStatus.APPLIED
+        results = [ApplyResult(applied, write.entry.version) for write in writes]
         if await self._cache_refresher.refresh(writes, results, builder.outdated) and leases is not None:
             leases.open.difference_update([write.key for write in writes], builder.outdated)
         if writes:

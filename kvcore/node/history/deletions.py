@@ -20,9 +20,11 @@ purge keeps them until then: see `kvcore.backends.Store.purge`.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
+from itertools import accumulate
 from typing import Final, Literal, NamedTuple
 from zlib import crc32
 
@@ -43,7 +45,7 @@ from kvcore.errors import (
     outcome_not_applied,
 )
 from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, successor
-from kvcore.node.clock import HybridClock
+from kvcore.node.clock import HybridClock, latest_timestamp
 from kvcore.node.history.rows import (
     DELETIONS,
     PAGES,
@@ -70,6 +72,7 @@ from kvcore.wire.idempotency import result_ttl_s
 __all__ = ("Deletions", "KeptPage", "UndoResult")
 
 _MAX_PAGE_BYTES: Final = 2 << 20
+_MISSING: Final = Entry(ZERO)
 _LISTED_ROWS: Final = 1000
 _MEASURE_S: Final = 3.0
 """After this time, a deletion stops measuring its keys and begins. It then finds out page by page whether it fits."""
@@ -168,7 +171,7 @@ class Deletions:
         deadline_at = loop.time() + _MEASURE_S
         async for page in self._store.scanner.pages(key_range):
             check_requester(get_requester())
-            size_bytes += self._needed_bytes(page.items)
+            size_bytes += sum(_kept_sizes(page.items)) + self._version_bytes(page.items)
             if loop.time() >= deadline_at or size_bytes > self._size.max_deletion_bytes:
                 break
         return size_bytes
@@ -181,9 +184,10 @@ class Deletions:
             NotInHistoryError: the deletion is gone, or belongs to another prefix or author.
             UnreadableValueError: a value cannot be decoded, so it cannot be kept.
         """
-        listed = listed.first(self._count_fitting(map(_listed_bytes, listed.items)))
+        sizes = _kept_sizes(listed.items)
+        listed = listed.first(self._count_fitting(sizes))
         keys, page = [item.key for item in listed.items], PageName(deletion_id, self._clock.stamp())
-        size_bytes = sum(map(_listed_bytes, listed.items))
+        size_bytes = sum(sizes[: len(keys)])
         await wait_for_memory(2 * size_bytes)
 
         def decide(builder: CommitBuilder) -> ScanPage:
@@ -193,9 +197,10 @@ class Deletions:
                     "this token has no such deletion in progress: start again, with no cursor and a new Idempotency-Key"
                 )
             # The keys may have changed since the listing. Some may be gone, and larger values may shorten the page.
-            entries = [(key, builder.snapshot.entries.get(key, Entry(ZERO))) for key in keys]
+            entries = [(key, builder.snapshot.entries.get(key, _MISSING)) for key in keys]
             count = self._count_fitting(kept_bytes(key, old.media_type, len(old.value or b"")) for key, old in entries)
             existing = [(key, old) for key, old in entries[:count] if old.value is not None]
+            builder.clock.observe(latest_timestamp(old.version for _, old in existing))
             kept = [_delete_key(builder, record, key, old) for key, old in existing]
             if kept:
                 page_bytes = put_page(builder, page, kept, record)
@@ -209,7 +214,7 @@ class Deletions:
             return deleted
 
         with _explain_refusals():
-            async with self._size.adding_page(self._needed_bytes(listed.items)):
+            async with self._size.adding_page(size_bytes + self._version_bytes(listed.items)):
                 return await self._store.commit(
                     decide,
                     read_values=[DELETIONS + deletion_id, *keys],
@@ -221,21 +226,17 @@ class Deletions:
 
     def _count_fitting(self, sizes: Iterable[int]) -> int:
         """Return how many of the first keys fit into a page, given their sizes. The first key always fits."""
-        count = total_bytes = 0
         max_bytes = min(_MAX_PAGE_BYTES, self._store.backend.limits.max_value_bytes)
-        for size_bytes in sizes:
-            total_bytes += size_bytes
-            if count and total_bytes > max_bytes:
-                break
-            count += 1
-        return count
+        return max(1, bisect_right([*accumulate(sizes)], max_bytes))
 
-    def _needed_bytes(self, items: Sequence[KeyMetadata]) -> int:
-        """Return the space for keeping keys, and for the versions that deleting them and an undo will record."""
+    def _version_bytes(self, items: Sequence[KeyMetadata]) -> int:
+        """Return the space for the versions that deleting keys and an undo will record."""
+        if not self._settings.prefixes:
+            return 0
+
         sizes = {item.key: item.size_bytes for item in items}
         history_keys = self._store.committer.filter_history_keys(sizes)
-        version_bytes = sum(max_added_bytes(key, sizes[key], self._settings.versions) for key in history_keys)
-        return sum(map(_listed_bytes, items)) + version_bytes
+        return sum(max_added_bytes(key, sizes[key], self._settings.versions) for key in history_keys)
 
     # --- listing ------------------------------------------------------------------------------------------------------
 
@@ -347,19 +348,20 @@ class Deletions:
 
 
 def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: Entry) -> tuple[KeptKey, bytes]:
-    """Write the tombstone of a key. Return what the page keeps of the key and its value.
+    """Write the tombstone of a key whose version the clock has observed. Return what the page keeps of key and value.
 
     Suppose that the key has version 4, the prefix fence is 10, and a write with version 11 is on its way to the queue.
     A tombstone with a new timestamp, 12, would discard that write, and no undo could bring it back. So the tombstone is
     the successor (4, 12), which sorts directly after 4. The write with version 11 then wins, and the fence stops older
     writes. Without a fence, the tombstone itself must stop them, so it gets the new timestamp.
     """
-    if (error := find_unreadable(key, old)) and not is_damaged(old):
+    error = find_unreadable(key, old)
+    if error and not is_damaged(old):
         raise error
-    stamp, value = builder.stamp(above=old.version), old.value or b""
+    stamp, value = builder.clock.stamp(builder.now_ms), old.value or b""
     tombstone = successor(old.version, stamp) if record.is_fenced else stamp
     builder.writes.append(Mutation(key, Entry(tombstone, expires_at_ms=record.expires_at_ms)))
-    if is_damaged(old):  # keep only the name, so that an undo reports the key
+    if error:  # keep only the name of a damaged key, so that an undo reports the key
         return KeptKey(key, tombstone, 0, "", None), b""
     return KeptKey(key, tombstone, len(value), old.media_type, old.expires_at_ms, checksum=crc32(value)), value
 
@@ -398,8 +400,8 @@ def _read_record(stored: SnapshotReader, deletion_id: str) -> DeletionRecord:
     return record
 
 
-def _listed_bytes(item: KeyMetadata) -> int:
-    return kept_bytes(item.key, item.media_type, item.size_bytes)
+def _kept_sizes(items: Iterable[KeyMetadata]) -> list[int]:
+    return [kept_bytes(item.key, item.media_type, item.size_bytes) for item in items]
 
 
 @contextmanager

@@ -65,7 +65,7 @@ class HistoryStore:
             is_dry_run: Lock and write nothing.
         """
         transaction = Transaction(
-            keys=sorted({*read_values, *lock_rows, *client_keys}),
+            keys=sorted(dict.fromkeys([*read_values, *lock_rows, *client_keys])),  # a set would shuffle sorted keys
             value_keys=frozenset(read_values),
             max_bytes=max_bytes,
             digests=digests,

@@ -94,7 +94,7 @@ class WriteObserver:
         """Count and log mutations, given their results."""
         for mutation, result in zip(mutations, results, strict=True):
             if mutation.entry.version != ZERO:  # not a probe
-                self._counters[result.status].inc()
+                self._counters[result.status].value += 1
             if self._log_mutations:
                 status = result.status.value
                 logger.info("a mutation was %s", status, extra=mutation_log_fields(mutation, apply_status=status))

@@ -9,7 +9,7 @@ from operator import attrgetter
 from kvcore.backends import Store
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, copy_error
-from kvcore.model import ApplyResult, Mutation
+from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester
@@ -19,8 +19,6 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import WriteObserver, apply_all
 
 __all__ = ("DirectWriter",)
-
-_is_large = attrgetter("entry.is_large")
 
 
 class DirectWriter:
@@ -60,8 +58,11 @@ class DirectWriter:
         self, writes: Sequence[Mutation], deadline_at: float, requesters: Sequence[Requester] = ()
     ) -> Awaitable[list[ApplyResult | KvcoreError]]:
         """Return a result or an error for each mutation. See `Batcher.many` for the other arguments."""
-        is_large = any(map(_is_large, writes))
-        return (self._large_batcher if is_large else self._batcher).many(writes, deadline_at, requesters)
+        batcher = self._batcher
+        for write in writes:
+            if len(write.entry.value or b"") > LARGE_VALUE_BYTES:
+                batcher = self._large_batcher
+        return batcher.many(writes, deadline_at, requesters)
 
     def _apply_batch(
         self, apply: BulkCall[Mutation, ApplyResult], writes: Sequence[Mutation]

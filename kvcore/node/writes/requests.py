@@ -100,9 +100,7 @@ EarlyResultCallback = Callable[[int, WriteResult | KvcoreError], None]
 
 def check_write(write: Write, validator: EntryValidator, clock: HybridClock) -> None:
     """Raise `RequestError` if a write can never succeed."""
-    validator.check_key(write.key)
-    if write.value is not None:
-        validator.check_value(write.value)
+    validator.check_entry(write.key, write.value or b"")
 
     if write.expires_at_ms is not None:
         if write.ttl_s is not None:

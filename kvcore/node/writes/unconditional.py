@@ -45,6 +45,7 @@ from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("WritePath",)
 
+_APPLIED: Final = ApplyStatus.APPLIED  # in Python 3.11, looking up a member of an enum costs as much as three calls
 _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
 
@@ -196,11 +197,13 @@ class WritePath:
                 writes = _without_result(writes)
             results = await send(mutations, deadline_at, requesters)
             for pending, mutation, result in zip(writes, mutations, results, strict=True):
-                if isinstance(result, ApplyResult):
-                    pending.may_be_queued = uses_queue
-                    self._record_store_result(pending, mutation, result)
-                else:
+                if not isinstance(result, ApplyResult):
                     pending.result = result
+                elif result.status is _APPLIED:
+                    pending.result = WriteResult(mutation.entry.version, stored=True)
+                else:
+                    pending.may_be_queued = uses_queue
+                    self._record_unapplied(pending, mutation, result)
                 if mutation.lease_id and not isinstance(result, KvcoreError):
                     leases.open.discard(mutation.key)  # `send` has updated the slot, which ends the lease
 
@@ -222,8 +225,10 @@ class WritePath:
                 continue
             write = pending.write
             try:
-                if (newest := max(leases.versions.get(write.key, ZERO), pending.superseded_by)) != ZERO:
-                    self._clock.observe(newest)
+                if write.key in leases.versions:
+                    self._clock.observe(leases.versions[write.key])
+                if pending.superseded_by != ZERO:
+                    self._clock.observe(pending.superseded_by)
                 version = self._clock.stamp(now_ms)
             except ClockSkewError as error:
                 pending.result = error
@@ -235,11 +240,9 @@ class WritePath:
             requesters = [pending.write.requester or current for pending in _without_result(writes)]
         return mutations, requesters
 
-    def _record_store_result(self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult) -> None:
-        """Set the result of a write from the store's reply, unless the write must be sent again."""
-        if result.status is ApplyStatus.APPLIED:
-            pending.result = WriteResult(mutation.entry.version, stored=True)
-        elif result.status is ApplyStatus.REJECTED:
+    def _record_unapplied(self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult) -> None:
+        """Set the result of a write that the store has not reported as applied, unless the write must be sent again."""
+        if result.status is ApplyStatus.REJECTED:
             pending.result = RejectedByStoreError(f"the store refuses this write: {result.reason}")
         elif result.status is ApplyStatus.UNKNOWN:
             pending.result = UnavailableError("the write may have been applied, and overwritten or deleted since")

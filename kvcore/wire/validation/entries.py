@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Final
 
-from msgspec import Raw
+from msgspec import UNSET, Raw
 
 from kvcore.errors import InvalidKeyError, KeyTooLongError, RequestError, ValueTooLargeError
 from kvcore.model import JSON, MAX_TTL_S, RESERVED_PREFIX, ZERO, Entry, Limits, is_version, version_base, version_ms
@@ -112,6 +112,15 @@ class EntryValidator:
                 limit_bytes=limit,
             )
 
+    def check_entry(self, key: str, value: bytes) -> None:
+        """Check a key and its value. Raises the errors of `check_key` and `check_value`, and is faster than both."""
+        limits = self.limits
+        is_plain_key = key.isascii() and 0 < len(key) <= limits.max_key_bytes and "\0" not in key
+        if not is_plain_key:
+            self.check_key(key)
+        if len(value) > limits.max_value_bytes:
+            self.check_value(value)
+
     def check_restored(self, entry: Entry, now_ms: int) -> None:
         """Check an entry that keeps its version and its expiry time. `now_ms` is in milliseconds since 1970.
 
@@ -161,6 +170,9 @@ def parse_embedded_value(embedded: EmbeddedValue, media_type: str | None) -> tup
     Raises:
         InvalidRequestError: there is not exactly one value, or it does not have this media type.
     """
+    if media_type is None and embedded.binary_value is UNSET and embedded.json_value is not UNSET:  # the usual case
+        return bytes(embedded.json_value), JSON
+
     if media_type is not None:
         try:
             media_type = parse_media_type(media_type.encode())

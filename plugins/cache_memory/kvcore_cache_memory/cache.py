@@ -183,19 +183,20 @@ class MemoryCache(Cache, AcceptedWrites):
         return None
 
     def _put(self, key: str, slot: Slot, now_s: float, ttl_ms: int) -> None:
-        self._remove(key)
-        if slot is None:
+        item = self._items.get(key)
+        if slot is None or (size_bytes := _size_bytes(key, slot)) > self._max_bytes:
+            if item is not None:
+                self._remove(key)
             return
-        size_bytes = _size_bytes(key, slot)
-        if size_bytes > self._max_bytes:
-            return
+
         self._items[key] = _Item(slot, now_s + ttl_ms / 1000, size_bytes)
         self._bytes += size_bytes
-
-    def _remove(self, key: str) -> None:
-        item = self._items.pop(key, None)
         if item is not None:
             self._bytes -= item.size_bytes
+            self._items.move_to_end(key)
+
+    def _remove(self, key: str) -> None:
+        self._bytes -= self._items.pop(key).size_bytes
 
     def _evict(self, now_s: float, writes: int) -> None:
         """Evict slots until the cache is within its limits. Also free up to two expired slots for each write."""
@@ -215,7 +216,7 @@ class MemoryCache(Cache, AcceptedWrites):
 
 def _size_bytes(key: str, slot: Entry | slots.Lease) -> int:
     # For strings and bytes, `__sizeof__` gives the same result as `sys.getsizeof` in a quarter of the time.
-    if isinstance(slot, slots.Lease):
+    if type(slot) is slots.Lease:
         return _SLOT_BYTES + key.__sizeof__() + slot.id.__sizeof__()
     size = _SLOT_BYTES + key.__sizeof__() + slot.version.__sizeof__() + slot.media_type.__sizeof__()
     return size if slot.value is None else size + slot.value.__sizeof__()

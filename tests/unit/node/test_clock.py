@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvcore.errors import ClockSkewError
 from kvcore.model import ZERO, Version, is_version, version_at, version_ms
-from kvcore.node.clock import HybridClock
+from kvcore.node.clock import HybridClock, latest_timestamp
 
 MAX_AHEAD_MS = 10_000
 START_MS = 1_700_000_000_000
@@ -72,3 +72,9 @@ def test_a_clock_knows_its_own_versions() -> None:
     assert clock.is_own_version(version)
     assert not other.is_own_version(version)
     assert other.stamp() != version
+
+
+def test_the_latest_timestamp_can_be_in_a_lower_version() -> None:
+    """A conditional write keeps its old base, so the highest version need not have the latest timestamp."""
+    assert latest_timestamp([version_at(5), Version(version_at(1) + version_at(9)), version_at(7)]) == version_at(9)
+    assert latest_timestamp([]) == ZERO
