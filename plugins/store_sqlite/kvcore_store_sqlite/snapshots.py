@@ -34,8 +34,8 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction, damage:
     damage.observe(entries, entries.values())
     transaction.check_size(size_bytes)
     results = _read_results(connection, transaction, damage) if transaction.digests else {}
-    purge_horizon = connection.execute(statement("horizon")).get
-    if transaction.read_only:
+    purge_horizon, has_fences = connection.execute(statement("horizon")).get
+    if transaction.read_only or not has_fences:
         return Snapshot(entries, results, purge_horizon=purge_horizon)
     # A fence only stops a write from creating a key, so skip the keys that have a value which never expires.
     missing = Entry(ZERO)

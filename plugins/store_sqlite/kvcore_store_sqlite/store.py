@@ -330,8 +330,11 @@ class SqliteStore(Store, Status):
         replaced.
         """
         results: dict[str, ApplyResult] = {}
-        fences = find_fences(self._connection, ((mutation.key, mutation.entry.version) for mutation in mutations))
-        purge_horizon = self._connection.execute(statement("horizon")).get
+        purge_horizon, has_fences = self._connection.execute(statement("horizon")).get
+        fences: dict[str, Version] = {}
+        if has_fences:
+            fences = find_fences(self._connection, ((mutation.key, mutation.version) for mutation in mutations))
+
         candidates = [
             mutation
             for mutation in mutations
@@ -384,4 +387,4 @@ class SqliteStore(Store, Status):
 
 
 def _has_puts(mutations: Sequence[Mutation]) -> bool:
-    return any(mutation.entry.value is not None and not mutation.is_probe for mutation in mutations)
+    return any(mutation.entry.value is not None and mutation.entry.version != ZERO for mutation in mutations)
