@@ -364,7 +364,7 @@ class Invalidator:
                 return
             checkpoint = str(position)
 
-        await self._start_over(log, checkpoint)
+        await self._start_over(log, checkpoint, is_overdue=is_overdue)
 
     async def _repair(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> Position | None:
         """Refresh the next keys in the log.
@@ -405,7 +405,7 @@ class Invalidator:
         self._confirm_samples(position)
         return True
 
-    async def _start_over(self, log: ChangeLogReader, checkpoint: str) -> None:
+    async def _start_over(self, log: ChangeLogReader, checkpoint: str, *, is_overdue: bool) -> None:
         """Clear the cache, and move the checkpoint to the end of the log."""
         self.distrust_cache()
 
@@ -416,7 +416,11 @@ class Invalidator:
         await self._clear_cache("its checkpoint is too old" if checkpoint else "it has no checkpoint")
 
         self._samples.append(sample)
-        await self._advance_checkpoint(checkpoint, position)
+        is_saved = await self._advance_checkpoint(checkpoint, position)
+        if is_overdue and not is_saved:
+            # Clearing a large cache takes seconds, so another process has taken over, and has begun to work off the
+            # backlog. Unless the checkpoint skips that backlog, that process becomes overdue and clears the cache too.
+            await self._advance_checkpoint(await self._read_checkpoint(), position)
 
     async def _clear_cache(self, reason: str) -> None:
         await self._clear()

@@ -14,6 +14,7 @@ import pytest
 from kvcore.backends import ChangeRecord, RecordId, RefreshRequest
 from kvcore.model import version_at
 from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.changes.log import ReadLimits
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore_store_memory.store import MemoryStore
@@ -150,3 +151,16 @@ async def test_a_repairer_that_falls_behind(has_faster_process: bool) -> None:
     is_within_bound = await cluster.watch_lag_s(13) < 5
     assert (is_within_bound, cluster.counts["clear"]) == ((True, 0) if has_faster_process else (False, 1))
     assert slow.trusts_cache()
+
+
+async def test_a_backlog_is_cleared_once_although_clearing_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checkpoint stands still while the cache is cleared, so other processes take steps meanwhile."""
+    monkeypatch.setattr("kvcore.node.cache.invalidator._STEP_LIMITS", ReadLimits(records=1, key_bytes=1000, keys=100))
+    cluster = Cluster()
+    for _ in range(3):
+        await cluster.start()
+    monkeypatch.setattr(cluster.cache, "clear", lambda: asyncio.sleep(2))
+
+    cluster.write(1000)
+    assert await cluster.watch_lag_s(30) < 16
+    assert cluster.counts["clear"] == 1
