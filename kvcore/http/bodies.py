@@ -13,7 +13,7 @@ from kvcore.http.requests import AnyRequest, body_limit, estimate_parsed_bytes
 from kvcore.http.scope import DEPENDENCIES
 from kvcore.http.turns import Turns
 from kvcore.model import LARGE_VALUE_BYTES
-from kvcore.node.memory import wait_for_memory
+from kvcore.node.memory import get_claim
 from kvcore.node.service import KeyValueService
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.problems import ProblemName
@@ -87,9 +87,13 @@ class Body(Generic[T]):
 
         The request first waits for its turn, and holds the turn until the block ends: see `kvcore.http.turns`.
         """
+        claim = get_claim()
+        claim.is_batch = True
         body = await self._read(self._limits.batch_bytes, "limits.batch_bytes")
+
         async with self._turns.batch(body):
-            await wait_for_memory(estimate_parsed_bytes(body, self._limits))
+            claim.has_turn = True
+            await claim.wait_for(estimate_parsed_bytes(body, self._limits))
             parsed = await self.parser(parse, body, self._limits, *args)
             del body  # free it while the operations run
             yield parsed

@@ -99,6 +99,7 @@ class Turns:
         # These count requests, because each request needs a connection to the database. By default, there are 8.
         self._short_listings = WeightedSemaphore(3)
         self._long_listings = WeightedSemaphore(2)
+        self._first_deletion_pages = WeightedSemaphore(2)
         self._deletions = WeightedSemaphore(2)
 
         # These count keys, because batches share their calls to a backend.
@@ -114,9 +115,13 @@ class Turns:
             return self._take(self._short_listings)
         return self._take(self._long_listings, wait_s=_LONG_WAIT_S)
 
-    def deletion(self) -> _Turn:
-        """Return the turn for one page of a deletion by prefix, of an undo or of an erasure."""
-        return self._take(self._deletions)
+    def deletion(self, *, is_first_page: bool = False) -> _Turn:
+        """Return the turn for a revert, or for one page of a deletion by prefix, of an undo or of an erasure.
+
+        The first page of a deletion checks its whole prefix, which can take seconds. Work that has begun must not time
+        out behind such pages.
+        """
+        return self._take(self._first_deletion_pages if is_first_page else self._deletions)
 
     def batch(self, body: bytes) -> _Turn:
         """Return the turn for a batch or a restore.

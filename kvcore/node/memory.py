@@ -18,7 +18,8 @@ level by one request.
 A few slow clients can reach these levels for minutes: seven uploads of 8 MB count as more than half of the default
 budget. So *medium* requests, which hold at most 1/64 of the budget, have a *reserve*. By default, that size covers any
 read or write of one value. While the medium requests together hold less than 1/8 of the budget, another one may pass
-the queue and the first two levels, up to 7/8 of the budget.
+the queue and the first two levels, up to 7/8 of the budget. Batches have a reserve of their own, because they hold
+their bodies while they wait for their turn, and an import must not block the writes of single values.
 
 Memory is never taken away from a request. If a slow client holds some, the timeouts of its connection free it.
 """
@@ -125,7 +126,7 @@ class MemoryBudget:
         self.full_bytes = self.max_bytes * 3 // 4
         self.max_medium_bytes = self.max_bytes // 64
         self._reserve_bytes = self.max_bytes // 8
-        self._medium_bytes = 0  # the part of `used_bytes` that medium requests hold
+        self._medium_bytes = {False: 0, True: 0}  # what the medium requests hold, by `MemoryClaim.is_batch`
         self.count_limit_hit = partial(metrics.http.count_limit_hit, "buffered-bytes")
         self._queue: deque[_Waiter] = deque()
         # A waiting request may count as in progress, so the queue must leave a part of that limit to small requests.
@@ -140,22 +141,22 @@ class MemoryBudget:
         if self._queue and size_bytes < 0:
             self._admit_waiters()
 
-    def add_medium(self, size_bytes: int) -> None:
+    def add_medium(self, size_bytes: int, *, is_batch: bool) -> None:
         """Change how much the medium requests hold. Freed memory goes to the medium requests in the queue."""
-        self._medium_bytes += size_bytes
-        if size_bytes >= 0 or not self.fits_reserve(0):
+        self._medium_bytes[is_batch] += size_bytes
+        if size_bytes >= 0 or not self.fits_reserve(0, is_batch=is_batch):
             return
 
         for waiter in tuple(self._queue):
-            if self.fits_reserve(waiter.claim.size_bytes + waiter.size_bytes):
+            if self.fits_reserve(waiter.claim.size_bytes + waiter.size_bytes, is_batch=waiter.claim.is_batch):
                 self._queue.remove(waiter)
                 waiter.admit()
 
-    def fits_reserve(self, request_bytes: int, uncounted_bytes: int = 0) -> bool:
+    def fits_reserve(self, request_bytes: int, uncounted_bytes: int = 0, *, is_batch: bool = False) -> bool:
         """Return True if a request of this size may use the reserve, after others have taken `uncounted_bytes`."""
         return (
             request_bytes <= self.max_medium_bytes
-            and self._medium_bytes + uncounted_bytes < self._reserve_bytes
+            and self._medium_bytes[is_batch] + uncounted_bytes < self._reserve_bytes
             and self.used_bytes + uncounted_bytes < self.full_bytes + self._reserve_bytes
         )
 
@@ -166,17 +167,15 @@ class MemoryBudget:
 
     async def wait(self, claim: MemoryClaim, size_bytes: int) -> None:
         """Wait in the queue until a claim may grow, and add the bytes to it. See `MemoryClaim.wait_for`."""
-        # A request that is large already goes first, and may use the second level. Suppose that six batches hold half
-        # of the budget with their bodies, and now need memory to parse them. At the end of the queue, they would wait
-        # for memory that only they can free.
-        is_next = claim.is_large or not self._queue
-        if (is_next and self._can_admit(claim)) or self.fits_reserve(claim.size_bytes + size_bytes):
+        is_next = claim.goes_first or not self._queue
+        fits_reserve = self.fits_reserve(claim.size_bytes + size_bytes, is_batch=claim.is_batch)
+        if fits_reserve or (is_next and self._can_admit(claim)):
             claim.add(size_bytes)
             return
-        if len(self._queue) >= self._max_waiters and not claim.is_large:
+        if len(self._queue) >= self._max_waiters and not claim.goes_first:
             raise self.refuse()
         waiter = _Waiter(claim, size_bytes, asyncio.get_running_loop().create_future())
-        self._queue.insert(0 if claim.is_large else len(self._queue), waiter)
+        self._queue.insert(0 if claim.goes_first else len(self._queue), waiter)
         try:
             await asyncio.wait([waiter.admitted], timeout=self._wait_s)
         finally:
@@ -187,7 +186,7 @@ class MemoryBudget:
             raise self.refuse()
 
     def _can_admit(self, claim: MemoryClaim) -> bool:
-        return claim.others_bytes < (self.full_bytes if claim.is_large else self.half_bytes)
+        return claim.others_bytes < (self.full_bytes if claim.goes_first else self.half_bytes)
 
     def _admit_waiters(self) -> None:
         while self._queue and self._can_admit(self._queue[0].claim):
@@ -220,12 +219,14 @@ class MemoryClaim:
         size_bytes: The memory that it holds, without shared objects.
         is_group: It is for a group of requests on the fast path. Each addition then belongs to another request, so a
             small addition fits however large the claim is.
+        is_batch: It uses the reserve of the batches. Set this before the claim holds memory.
+        has_turn: Its batch is running, and others may wait for it: see `kvcore.http.turns`.
     """
 
     # These are defaults of the class, because most claims never change them, and each request creates a claim.
     size_bytes = _counted_bytes = _medium_bytes = 0
     _shared: Sequence[bytes] = ()
-    _is_closed = False
+    is_batch = has_turn = _is_closed = False
     _token: Token[MemoryClaim | None]
 
     def __init__(self, budget: MemoryBudget, *, is_group: bool = False) -> None:
@@ -246,6 +247,16 @@ class MemoryClaim:
         return self.size_bytes > SMALL_BYTES
 
     @property
+    def goes_first(self) -> bool:
+        """True if the claim passes the queue and may use the second level, because other requests wait for it.
+
+        Suppose that six batches hold half of the budget with their bodies, and now need memory to parse them. At the
+        end of the queue, they would wait for memory that only they can free. Likewise, a batch that has its turn would
+        wait for the memory of the batches that wait for that turn.
+        """
+        return self.is_large or self.has_turn
+
+    @property
     def others_bytes(self) -> int:
         """The memory that all other requests and connections hold."""
         return self.budget.used_bytes - (0 if self.is_group else self._counted_bytes)
@@ -259,7 +270,7 @@ class MemoryClaim:
         return (
             request_bytes <= SMALL_BYTES
             or self.others_bytes + uncounted_bytes < self.budget.full_bytes
-            or self.budget.fits_reserve(request_bytes, uncounted_bytes)
+            or self.budget.fits_reserve(request_bytes, uncounted_bytes, is_batch=self.is_batch)
         )
 
     def add(self, size_bytes: int) -> None:
@@ -276,7 +287,7 @@ class MemoryClaim:
         is_medium = SMALL_BYTES < self.size_bytes <= self.budget.max_medium_bytes
         previous_bytes = self._medium_bytes
         self._medium_bytes = self.size_bytes if is_medium else 0
-        self.budget.add_medium(self._medium_bytes - previous_bytes)
+        self.budget.add_medium(self._medium_bytes - previous_bytes, is_batch=self.is_batch)
 
     def take(self, size_bytes: int) -> None:
         """Count bytes that have just arrived. Raise `NoMemoryError` if they do not fit."""

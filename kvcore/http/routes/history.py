@@ -87,7 +87,7 @@ class HistoryController(Controller):
         set_request_key(request.scope, data.key)
         grant.check("read", data.key)
         grant.check("write", data.key)
-        async with turns.listing(keys=1):
+        async with turns.deletion():
             result = await service.revert(
                 data.key,
                 data.version,

@@ -92,7 +92,7 @@ class KeysController(Controller):
         if headers.condition is not None:
             raise InvalidRequestError("a request for many keys cannot have a condition")
         grant.check_prefix_write(query.prefix)
-        async with turns.deletion():
+        async with turns.deletion(is_first_page=query.cursor is None):
             page = await service.delete_prefix(
                 query.prefix,
                 after=None if query.cursor is None else _parse_deletion_cursor(query.prefix, query.cursor),

@@ -63,10 +63,11 @@ async def fill(server: Server) -> MemoryClaim:
 
 
 def fill_half(server: Server) -> ExitStack:
-    """Take all the memory for bodies, including the reserve. `close` frees it."""
+    """Take all the memory for bodies, including both reserves. `close` frees it."""
     memory, holders = server.node.memory, ExitStack()
     while memory.used_bytes < memory.half_bytes:
         holder = MemoryClaim(memory)
+        holder.is_batch = not memory.fits_reserve(0)
         holder.add(memory.max_medium_bytes)
         holders.callback(holder.close)
     return holders
