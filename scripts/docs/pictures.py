@@ -3,7 +3,8 @@
 python -m scripts.docs.pictures           all of them, in about three minutes
 python -m scripts.docs.pictures embedded  only those of one group: embedded, dead-letters or cluster
 
-It needs Chromium, and for the cluster the servers of deploy.local. Run nothing else meanwhile: the figures are real.
+It needs Chromium, the font Inter, and for the cluster the servers of deploy.local.
+Run nothing else meanwhile: the figures are real.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from tests.support.chromium import TIMEOUT_MS, running_chromium
 from tests.support.poison_node import poison_node
 
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
-DESKTOP: Final[dict[str, Any]] = {"viewport": {"width": 1200, "height": 750}}
+DESKTOP: Final[dict[str, Any]] = {"viewport": {"width": 1200, "height": 780}}
 PHONE: Final[dict[str, Any]] = {"viewport": {"width": 390, "height": 780}, "is_mobile": True, "color_scheme": "dark"}
 KEY: Final = "config/checkout/payments"
 PAYMENTS: Final = {"provider": "card", "currencies": ["EUR", "USD"], "retry": {"attempts": 3, "backoff_ms": 250}}
@@ -134,11 +135,18 @@ def embedded(folder: Path) -> None:
                 expect(console.value).to_contain_text("GBP")
                 if window is DESKTOP:
                     expect(console.item("payments")).to_be_visible()
-                    console.row("orders/").get_by_text("Count").click()
-                    expect(console.row("orders/")).to_contain_text("keys,")
+                    expect(console.row("orders/")).to_contain_text("1,000+ keys")
+                    expect(console.tree.locator(".count:empty")).to_have_count(0)
                     save(console, "keys")
+                    console.search("checkout")
+                    expect(console.search_status).to_have_text(re.compile("searched$"))
+                    console.press("More")
+                    console.page.emulate_media(color_scheme="dark")
+                    save(console, "search")
+                    console.page.emulate_media(color_scheme="light")
+                    console.page.get_by_role("link", name="Clear").click()
                 console.press("History")
-                console.page.get_by_role("radio").nth(1).check()
+                console.page.get_by_role("dialog").get_by_role("radio").nth(1).check()
                 expect(console.page.get_by_role("insertion").last).to_contain_text("10")
                 save(console, f"history{suffix}")
                 console.press("Close")

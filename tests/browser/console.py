@@ -25,6 +25,7 @@ class Console:
         self.url = url
         self.status = page.locator("#badge")
         self.watch_status = page.locator("#watching")
+        self.search_status = page.locator("#search-status")
         self.notice = page.locator("#newer-text")
         self.result = page.locator("#result")
         self.alert = page.get_by_role("alert").filter(visible=True)
@@ -102,8 +103,19 @@ class Console:
 
     def find(self, prefix: str) -> None:
         """Show the keys with a prefix."""
-        self.page.get_by_role("searchbox", name="Prefix").fill(prefix)
+        self.search(prefix, mode="Starts with")
+
+    def search(self, text: str, *, mode: str = "Contains") -> None:
+        """Search the names of the keys."""
+        self.page.get_by_label("How to match names").select_option(label=mode)
+        self.page.get_by_role("searchbox", name="Search keys").fill(text)
         self.press("Find")
+
+    def copy_key(self, action: str, name: str) -> None:
+        """Choose "Rename" or "Duplicate", and confirm a new name."""
+        self.choose(action)
+        self.dialog(action).get_by_label("New name").fill(name)
+        self.confirm(action)
 
     def item(self, name: str) -> Locator:
         """Return the key or folder with a name in the tree."""

@@ -86,7 +86,7 @@ def test_a_folder_is_listed_without_reading_the_folders_in_it(console: Console, 
     urls: list[str] = []
 
     def on_request(request: Request) -> None:
-        if "/keys?prefix=test" in request.url:  # the root is listed again after the writes
+        if "/keys?prefix=test" in request.url and "delimiter" in request.url:  # neither the root nor a count
             urls.append(request.url)
 
     console.page.on("request", on_request)
@@ -148,11 +148,12 @@ def test_the_keyboard_is_enough(console: Console, client: Client, key: str) -> N
     client.put(f"{key}/folder/a", "a", ack="stored")
     keyboard = console.page.keyboard
     expect(console.tree.get_by_role("treeitem").first).to_be_visible()
-    keyboard.press("/")
+    for name in ("/", "Shift+Tab", "s", "Tab"):  # chooses "Starts with"
+        keyboard.press(name)
     keyboard.type(f"{key}/")
     keyboard.press("Enter")
     expect(console.tree.get_by_role("treeitem")).to_have_text(["folder/"])
-    for _ in range(3):  # over "Find" and "New key"; the checkbox is disabled without keys
+    for _ in range(5):  # over "Find", "New key" and two folders above; the checkbox is disabled without keys
         keyboard.press("Tab")
     expect(console.item("folder/")).to_be_focused()
     keyboard.press("ArrowRight")

@@ -74,3 +74,12 @@ def test_a_queue_without_workers_raises_an_alarm(open_console: ConsoleFactory, n
     expect(queue).not_to_contain_text("No worker")
     console.page.route("**/admin/queue", without_workers)
     expect(queue.get_by_role("status")).to_contain_text("No worker")
+
+
+@pytest.mark.slow
+def test_the_charts_collect_while_another_view_is_shown(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """Their lines have several points before the Live view is opened."""
+    console = open_console(node.url, "keys", polls_fast=True)
+    for name in ("requests", "queue", "lag"):
+        line = console.page.locator(f"[aria-labelledby=chart-{name}] .line").first
+        expect(line).to_have_attribute("d", re.compile("L"))

@@ -32,3 +32,11 @@ def test_a_key_is_created_found_changed_and_deleted(console: Console, client: Cl
     expect(console.item(key.removeprefix("test/"))).to_have_count(0)
     expect(console.alert).to_have_count(0)
     assert get_text(client, key) is None
+
+
+def test_a_word_is_saved_as_a_string(console: Console, client: Client, key: str) -> None:
+    """`kvctl put` does the same."""
+    console.create(key, "valor123")
+    console.save()
+    console.expect_value('"valor123"')
+    assert get_text(client, key) == '"valor123"'

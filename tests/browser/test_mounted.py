@@ -24,12 +24,18 @@ NGINX_PAGE = Path(__file__).parents[2] / "docs/deploy/nginx.md"
 
 @pytest.mark.slow
 def test_the_pages_work_below_a_path(open_console: ConsoleFactory) -> None:
-    """The console writes a key and the API page lists it, without a request outside the path."""
+    """The console works with a key and the API page lists it, without a request outside the path."""
     with serve(mount(create_app({"store": {"backend": "memory"}}), "/apps", "/store")) as origin:
         console = open_console(f"{origin}/apps/store")
         with console.page as page:
             console.create("greeting", '{"n": 1}')
             console.save()
+            console.copy_key("Rename", "a/greeting")
+            expect(console.row("a/")).to_contain_text("1 key")
+            with page.expect_download():
+                console.press("Export all keys")
+            console.search("eet")
+            expect(console.item("a/greeting")).to_be_visible()
             page.get_by_role("link", name="API documentation").click()
             page.locator('.opblock-get [data-path="/keys"]').click()
             page.get_by_role("button", name="Execute").click()

@@ -84,6 +84,29 @@ def test_a_token_for_some_prefixes_opens_on_them(auth_console: Console) -> None:
     expect(console.alert).to_contain_text("keys that begin with “team/” or “user-”")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("token", [READER, TEAM], ids=["read-only", "some prefixes"])
+def test_a_limited_token_counts_exports_and_searches(auth_console: Console, token: str) -> None:
+    """A rename to a name outside the prefixes is refused as a whole."""
+    console = auth_console
+    with Client(console.url, token=ADMIN) as client:
+        client.put("user-x/needle", 1)
+        enter_token(console, token)
+        expect(console.watch_status).to_have_text("Live")
+        console.find("user-")
+        expect(console.row("user-x/")).to_contain_text("1 key")
+        with console.page.expect_download() as download:
+            console.item("user-x/").press("e")
+        assert b"needle" in download.value.path().read_bytes()
+
+        console.search("eedl")
+        console.item("user-x/needle").click()
+        if token == TEAM:
+            console.copy_key("Rename", "other/needle")
+            expect(console.alert).to_contain_text("keys that begin with “team/” or “user-”")
+            assert client.get("user-x/needle") is not None
+
+
 def test_a_read_only_token_is_offered_nothing_that_would_fail(auth_console: Console) -> None:
     """It cannot edit, delete, restore or undo. A link to a view for administrators says which scope is missing."""
     console, page = auth_console, auth_console.page
@@ -94,7 +117,9 @@ def test_a_read_only_token_is_offered_nothing_that_would_fail(auth_console: Cons
     expect(page.get_by_role("banner")).to_contain_text("read (read-only)")
     console.read("read/a", "1")
     expect(page.get_by_role("navigation").get_by_role("link")).to_have_text(["Keys", "Deletions", "Live", "Health"])
-    expect(page.get_by_role("main").get_by_role("button")).to_have_text(["Find", "Count all keys", "History", "More"])
+    expect(page.get_by_role("main").get_by_role("button")).to_have_text(
+        ["Find", "Count all keys", "Export all keys", "History", "More"]
+    )
     expect(page.get_by_role("link", name="New key")).to_have_count(0)
     console.enter_value("2")
     console.expect_value("1")

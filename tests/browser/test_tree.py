@@ -37,7 +37,7 @@ def test_colons_and_slashes_form_folders(
     console.open(f"keys?prefix={key}/")
     items = console.tree.get_by_role("treeitem")
     expect(items).to_have_text(["a:", "b:", "c/"])
-    assert len([url for url in urls if "/keys?" in url]) == 1
+    assert len([url for url in urls if "delimiter" in url]) == 1
     console.item("b:").click()
     console.item("c/").click()
     client.put(f"{key}/b:y:1", 1)
@@ -86,7 +86,7 @@ def test_a_folder_is_counted_on_request(console: Console, client: Client, key: s
     for folder in "xy":
         client.batch([Put(f"{key}/b/{folder}/{number}", 10) for number in range(768)], ack="stored")
     fill(console, client, key, "a", "c/1")
-    console.row("b/").get_by_text("Count").click()
+    console.row("b/").get_by_text("1,000+ keys").click()
     expect(console.row("b/")).to_contain_text("1,536 keys, 3 KiB")
     expect(console.item("b/")).to_have_attribute("aria-expanded", "false")
     console.item("c/").press("c")
@@ -96,13 +96,39 @@ def test_a_folder_is_counted_on_request(console: Console, client: Client, key: s
 
 
 @pytest.mark.slow
+def test_only_visible_folders_are_counted(console: Console, client: Client, key: str) -> None:
+    """A folder is counted when it scrolls into view, and again when it changes."""
+    urls: list[str] = []
+    console.page.on("request", lambda request: urls.append(request.url))
+    fill(console, client, key, "!", *(f"{number:02}/a" for number in range(90)))
+    expect(console.row("00/")).to_contain_text("1 key")
+    client.put(f"{key}/00/deep/b", 1)
+    expect(console.row("00/")).to_contain_text("2 keys")
+
+    console.item("89/").focus()
+    expect(console.item("89/")).to_have_accessible_description("1 key")
+    assert [url for url in urls if "%2F45%2F" in url] == []
+
+
+@pytest.mark.slow
+def test_a_folder_is_opened_alone(console: Console, client: Client, key: str) -> None:
+    """The path above the tree leads back."""
+    fill(console, client, key, "a", "b/1")
+    console.item("b/").press("o")
+    expect(console.tree.get_by_role("treeitem")).to_have_text(["1"])
+    console.page.get_by_role("group", name="Current folder").get_by_role("link").last.click()
+    expect(console.tree.get_by_role("treeitem")).to_have_text(["a", "b/"])
+
+
+@pytest.mark.slow
 def test_a_count_can_be_stopped(console: Console, client: Client, key: str) -> None:
     """It then shows a lower bound."""
     for folder in "xy":
         client.batch([Put(f"{key}/b/{folder}/{number}", 10) for number in range(768)], ack="stored")
     fill(console, client, key, "a")
+    expect(console.row("b/")).to_contain_text("1,000+ keys")
     with console.delay_responses(f"/keys?prefix={quote(f'{key}/b/', safe='')}&limit=1000"):
-        console.row("b/").get_by_text("Count").click()
+        console.row("b/").get_by_text("1,000+ keys").click()
         console.row("b/").get_by_text("Counting").click()
     expect(console.row("b/")).to_contain_text("at least 1,000 keys")
 
@@ -189,4 +215,4 @@ def test_keys_that_were_not_deleted_are_reported(console: Console, client: Clien
     console.press("Delete selected")
     console.confirm("Delete")
     expect(console.result).to_have_text("Deleted 3 keys.")
-    expect(console.page.get_by_role("searchbox", name="Prefix")).to_be_focused()
+    expect(console.page.get_by_role("searchbox", name="Search keys")).to_be_focused()

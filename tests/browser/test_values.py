@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import base64
 import json
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from playwright.sync_api import expect
 
-from kvcore.client import Client
+from kvcore.client import Client, Value
 from tests.browser.console import Console
 from tests.support.poison_node import PoisonNode
 
@@ -42,6 +43,13 @@ def replace_all(console: Console, old: str, new: str) -> None:
     panel.get_by_label("Find").fill(old)
     panel.get_by_label("Replace").fill(new)
     panel.get_by_role("button", name="replace all").click()
+
+
+def read(client: Client, key: str) -> Value:
+    """Return the value of a key that must exist."""
+    value = client.get(key)
+    assert value is not None
+    return value
 
 
 def test_an_edit_changes_nothing_else(console: Console, client: Client, key: str) -> None:
@@ -91,7 +99,7 @@ def test_a_value_of_1_mib_can_be_edited(console: Console, client: Client, key: s
 
 
 def test_invalid_json_is_marked_and_refused(console: Console, client: Client, key: str) -> None:
-    """The editor marks the line. The error of the node is shown until the next attempt, and the text stays."""
+    """The editor marks the line. The warning is shown until the next attempt, and the text stays."""
     console.create(key, '{\n"a": 1,\noops}')
     expect(console.editor.locator(".cm-lint-marker-error")).to_be_visible()
     console.press("Save")
@@ -100,6 +108,59 @@ def test_invalid_json_is_marked_and_refused(console: Console, client: Client, ke
     console.enter_value("{}")
     console.save()
     expect(console.alert).to_have_count(0)
+
+
+def test_a_value_is_edited_as_text_or_as_json(console: Console, client: Client, key: str) -> None:
+    """A word that replaces a JSON value of another kind is probably a mistake, so the console asks."""
+    console.create(key, "true")
+    for kind, media_type in (("Text", "text/plain; charset=utf-8"), ("JSON", "application/json")):
+        console.editor.get_by_role("radio", name=kind).check()
+        console.save()
+        assert (read(client, key).data, read(client, key).media_type) == (b"true", media_type)
+
+    console.enter_value("False")
+    console.press("Save")
+    expect(console.alert).to_contain_text("not valid JSON")
+    console.press("Save as text")
+    expect(console.result).to_contain_text("Saved")
+    assert (read(client, key).data, read(client, key).media_type) == (b"False", "text/plain; charset=utf-8")
+
+
+def test_the_expiry_is_kept_exactly(console: Console, client: Client, key: str) -> None:
+    """That holds for a save, a forced save after a renewal, and an undo, even if the browser's clock is wrong."""
+    console.page.clock.set_fixed_time("2020-01-01")
+    console.create(key, "1")
+    console.ttl.fill("1h")
+    console.save()
+    expires_at = read(client, key).expires_at
+    console.enter_value("2")
+    console.save()
+    assert read(client, key).expires_at == expires_at
+
+    console.enter_value("3")
+    client.put(key, 4, ttl_s=7200)
+    expires_at = read(client, key).expires_at
+    console.press("Save")
+    console.press("Save anyway")
+    expect(console.result).to_contain_text("Saved")
+    console.delete()
+    console.press("Undo")
+    expect(console.result).to_have_text("Restored 1 key.")
+    assert (read(client, key).data, read(client, key).expires_at) == (b"3", expires_at)
+
+
+def test_an_edit_of_a_key_that_has_expired_can_be_saved(console: Console, client: Client, key: str) -> None:
+    """With the old expiry, the value would vanish at once."""
+    client.put(key, 1, ttl_s=3600)
+    console.read(key, "1")
+    console.enter_value("2")
+    client.delete(key)
+    console.page.clock.set_fixed_time(datetime.now(UTC) + timedelta(days=1))
+    console.press("Save")
+    expect(console.alert).to_contain_text("has expired")
+    console.press("Save anyway")
+    expect(console.result).to_contain_text("Saved")
+    assert read(client, key).expires_at is None
 
 
 @pytest.mark.parametrize("media_type", ["image/png", "application/octet-stream"])

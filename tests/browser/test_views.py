@@ -118,8 +118,22 @@ def check_keys(console: Console) -> None:
     console.item("2026/").click()
     console.check("0001")
     console.check("photos/")
-    console.row("orders/").get_by_text("Count").click()
+    console.row("orders/").get_by_text("22 keys").click()
     expect(console.row("orders/")).to_contain_text("22 keys,")
+
+
+def rename_to_existing_key(console: Console) -> None:
+    """Rename a key to a name that is taken."""
+    console.read(NOTE, "two\nlines")
+    console.copy_key("Rename", "orders/2026/0001")
+    expect(console.alert).to_be_visible()
+
+
+def show_nothing(console: Console, path: str) -> None:
+    """Reload a view while its list is empty."""
+    console.page.route(f"**{path}?*", lambda route: route.fulfill(json={"data": [], "cursor": None, "enabled": True}))
+    console.page.reload()
+    expect(console.page.get_by_text("There are no")).to_be_visible()
 
 
 def open_menu(console: Console) -> None:
@@ -159,6 +173,11 @@ STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
         for view in VIEWS
     },
     "empty": ("keys?prefix=none/", lambda console: expect(console.page.get_by_text("No key starts")).to_be_visible()),
+    "no-deletions": ("deletions", lambda console: show_nothing(console, "/deletions")),
+    "no-letters": ("dead-letters", lambda console: show_nothing(console, "/admin/dead-letters")),
+    "search": ("keys?prefix=orders/&search=01", lambda console: expect(console.tree).to_contain_text("0019")),
+    "no-match": ("keys?search=none", lambda console: expect(console.page.get_by_text("No name")).to_be_visible()),
+    "rename": ("keys", rename_to_existing_key),
     "menu": ("keys", open_menu),
     "prefixes": ("keys", lambda console: limit_token(console, "keys", "2026/")),
     "read-only": ("keys", lambda console: limit_token(console, f"keys?key={NOTE}", "lines")),

@@ -9,8 +9,8 @@ const SVG = "http://www.w3.org/2000/svg";
 const WIDTH = 300;
 const HEIGHT = 100;
 const COLOURS = 6;
-const MIN_WINDOW_MS = 60_000;
-const MAX_WINDOW_MS = 5 * MIN_WINDOW_MS;
+const MIN_WINDOW_MS = 10_000;
+const MAX_WINDOW_MS = 300_000;
 
 /** @typedef {Map<string, number | null>} Values by the name of their line; null: not measured */
 
@@ -84,7 +84,8 @@ export class Chart {
     const now = this.points.at(-1)?.time ?? 0;
     const windowMs = Math.max(MIN_WINDOW_MS, now - (this.points[0]?.time ?? 0));
     this.top.textContent = this.format(top);
-    this.start.textContent = `${formatCount(Math.round(windowMs / 60_000), "minute")} ago`;
+    const [unit, unitMs] = windowMs < 60_000 ? ["second", 1000] : ["minute", 60_000];
+    this.start.textContent = this.points.length < 2 ? "Collecting…" : `${formatCount(Math.round(windowMs / unitMs), unit)} ago`;
     const grid = [0, HEIGHT / 2, HEIGHT].map((y) => createPath(`M0 ${y}H${WIDTH}`, "grid"));
     const columns = this.points.map(({ time, values }) => ({ x: WIDTH * (1 - (now - time) / windowMs), values }));
     const lines = this.names.map((name) =>

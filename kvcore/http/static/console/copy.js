@@ -1,5 +1,5 @@
 /**
- * Copying to the clipboard.
+ * Copying to the clipboard or to a file.
  */
 
 import { element } from "./elements.js";
@@ -37,4 +37,18 @@ function copySelection(text) {
   field.remove();
   focused?.focus();
   if (!isCopied) throw new Error("not copied");
+}
+
+/**
+ * Let the browser save a file, and return the name of the file.
+ *
+ * @param {Blob} content
+ * @param {string} name may be too long for a file, and have any characters
+ */
+export function download(content, name) {
+  const fileName = name.replace(/[^\p{L}\p{N}._-]+/gu, "_").slice(-100);
+  const link = element("a", { href: URL.createObjectURL(content), download: fileName });
+  link.click();
+  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
+  return fileName;
 }

@@ -4,7 +4,7 @@
 
 import { buildKeysUrl } from "./address.js";
 import { Problem, requestJson, request } from "./api.js";
-import { button, byId, element, setChildren, setProperties } from "./elements.js";
+import { button, byId, element, setChildren, setEmptyState, setProperties } from "./elements.js";
 import {
   formatBytes,
   formatCount,
@@ -61,25 +61,23 @@ export function startDeadLetters() {
 export async function listDeadLetters() {
   /** @type {DeadLetter[]} */
   let letters = [];
-  let emptyMessage = "There are no dead letters.";
+  let emptyState = ["There are no dead letters.", "If the store refuses a queued write, it appears here."];
   try {
     letters = (await requestJson(`/admin/dead-letters?limit=${LIMIT}`, { scope: "admin" })).data;
   } catch (error) {
-    emptyMessage = "";
+    emptyState = ["", ""];
     if (error instanceof Problem && error.status === 501)
-      emptyMessage =
-        "This node has no queue that keeps dead letters. If the store refuses a write, the client gets an error.";
+      emptyState = [
+        "This node has no queue that keeps dead letters.",
+        "If the store refuses a write, the client gets an error.",
+      ];
     else showError("letters-alert", error);
   }
   setChildren(rows, ...letters.map(createRow));
   byId("letters").hidden = letters.length === 0;
   byId("letter").hidden = true;
-  byId("letters-note").textContent =
-    letters.length === 0
-      ? emptyMessage
-      : letters.length < LIMIT
-        ? ""
-        : `These are the oldest ${LIMIT}. There may be more.`;
+  byId("letters-note").textContent = letters.length < LIMIT ? "" : `These are the oldest ${LIMIT}. There may be more.`;
+  if (letters.length === 0) setEmptyState(byId("letters-note"), ...emptyState);
   showSelection();
 }
 

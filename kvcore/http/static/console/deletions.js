@@ -6,7 +6,7 @@ import { buildKeysUrl } from "./address.js";
 import { requestJson } from "./api.js";
 import { mayWritePrefix } from "./caller.js";
 import { confirmAction } from "./confirm.js";
-import { button, byId, element, setChildren, setText } from "./elements.js";
+import { button, byId, element, setChildren, setEmptyState, setText } from "./elements.js";
 import { formatCount, formatKey, relativeTime, renderKey } from "./format.js";
 import { clearNotices, showError } from "./notices.js";
 import { undo } from "./undo.js";
@@ -57,11 +57,14 @@ export async function listDeletions() {
   setChildren(byId("deletions").tBodies[0], ...deletions.map(createRow));
   byId("deletions").hidden = deletions.length === 0;
   byId("more-deletions").hidden = !hasMore;
-  let note = "";
+
+  const note = byId("deletions-note");
+  setText(note, "");
   if (result instanceof Error) showError("deletions-alert", result);
-  else if (!isEnabled) note = "This node keeps no new deletions, because the setting history.undo_s is 0.";
-  else if (deletions.length === 0) note = "There are no recent deletions. When you delete a folder, it appears here.";
-  setText(byId("deletions-note"), note);
+  else if (!isEnabled)
+    setEmptyState(note, "Undo is off.", "This node keeps no new deletions, because the setting history.undo_s is 0.");
+  else if (deletions.length === 0)
+    setEmptyState(note, "There are no recent deletions.", "When you delete a folder, it appears here.");
 }
 
 async function readDeletions() {

@@ -5,9 +5,9 @@
 import { buildKeysUrl } from "./address.js";
 import { Problem, resolveUrl } from "./api.js";
 import { hasScope, mayWrite } from "./caller.js";
-import { copy } from "./copy.js";
+import { copy, download } from "./copy.js";
 import { button, byId, element, setChildren, setProperties, setText } from "./elements.js";
-import { deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
+import { FROM_STORE, deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { currentHealth } from "./health.js";
 import { openHistory } from "./history.js";
@@ -15,13 +15,18 @@ import { loadImage } from "./image.js";
 import { startMenu } from "./menu.js";
 import { clearNotices, showError, showResult } from "./notices.js";
 import { confirmAction } from "./confirm.js";
+import { sleep } from "./polling.js";
+import { openRename, startRename } from "./rename.js";
 import { currentToken } from "./token.js";
 import { offerUndo } from "./undo.js";
 import { decode, hexDump } from "./value.js";
 import {
+  TEXT_TYPE,
   getEditedValue,
   isValueChanged,
+  quotePlainWords,
   replaceValue,
+  setMediaType,
   setReadOnly,
   showValue,
   startValueField,
@@ -34,9 +39,8 @@ import {
 
 const PREVIEW_CHARACTERS = 400;
 const BUSY_POLL_MS = 50;
-const FROM_STORE = { "Cache-Control": "no-cache" };
 /** @type {Record<string, number>} */
-const UNIT_MS = { s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400 };
 
 /** @type {HTMLFormElement} */
 const form = byId("key-form");
@@ -72,12 +76,15 @@ let onChange = () => {};
 export function startEditor(callback) {
   onChange = callback;
   startValueField();
+  startRename();
   startMenu(byId("more"), byId("menu"));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     if (isWritable()) void save();
   });
   byId("delete").addEventListener("click", () => void remove());
+  byId("rename").addEventListener("click", () => void renameOrDuplicate(true));
+  byId("duplicate").addEventListener("click", () => void renameOrDuplicate(false));
   byId("history-open").addEventListener("click", () => void openHistory(currentKey()));
   byId("show-newer").addEventListener("click", () => {
     showRemoteEntry(currentKey(), remoteEntry);
@@ -96,7 +103,7 @@ export function startEditor(callback) {
     "click",
     () => void copy(curlCommand(currentKey()), "a curl command that reads the key"),
   );
-  byId("download").addEventListener("click", download);
+  byId("download").addEventListener("click", () => download(new Blob([getEditedValue().value]), currentKey()));
   byId("choose-file").addEventListener("click", () => byId("upload").click());
   byId("upload").addEventListener("change", () => void upload());
   addEventListener("beforeunload", (event) => {
@@ -106,7 +113,7 @@ export function startEditor(callback) {
     if (event.key.toLowerCase() !== "s" || !(event.ctrlKey || event.metaKey) || byId("view-keys").hidden || form.hidden)
       return;
     event.preventDefault();
-    form.requestSubmit();
+    if (!isActing()) form.requestSubmit();
   });
 }
 
@@ -197,7 +204,7 @@ function showProperties() {
   byId("no-key").hidden = current !== null;
   const metadata = current === "new" ? null : current;
   byId("new-key").hidden = keyField.disabled = metadata !== null;
-  for (const id of ["properties", "history-open", "copy-items", "delete-items"]) byId(id).hidden = metadata === null;
+  for (const id of ["properties", "history-open", "copy-items", "key-items"]) byId(id).hidden = metadata === null;
   ttlField.placeholder = metadata?.expires_at ? "unchanged" : "never";
   setChildren(byId("key-name"), metadata ? element("span", { class: "key" }, ...renderKey(metadata.key)) : "New key");
   if (metadata === null) return;
@@ -229,18 +236,22 @@ export async function refreshKey(key, changes) {
   if (changes !== null && !change) return;
   // Wait for a save in progress, because the feed can report that write before its response arrives, and it would look
   // like somebody else's. Also wait for an open confirmation, which must apply to the version that the user has seen.
-  while (isBusy || byId("confirm").open) await new Promise((resolve) => setTimeout(resolve, BUSY_POLL_MS));
+  while (isActing()) await sleep(BUSY_POLL_MS);
   const previous = current;
   if (previous === "new" || (previous?.key ?? openedKey) !== key) return;
   const version = previous?.version ?? "";
   if (change && (change.version < version || (change.version === version && !change.deleted))) return;
   const remote = change?.deleted ? null : await readNewest(key, version, change?.version);
-  if (isBusy || byId("confirm").open || current !== previous || (previous?.key ?? openedKey) !== key)
+  if (isActing() || current !== previous || (previous?.key ?? openedKey) !== key)
     return refreshKey(key, changes);
   if ((remote?.version ?? "") === version) return;
   if (!isUnsaved()) return showRemoteEntry(key, remote);
   remoteEntry = remote;
   showNotice(`Somebody else ${remote ? "changed" : "deleted"} this key. Your edits are not saved.`);
+}
+
+function isActing() {
+  return isBusy || byId("confirm").open || byId("rename-dialog").open;
 }
 
 /**
@@ -275,24 +286,33 @@ function showNotice(text) {
 
 // --- saving and deleting --------------------------------------------------------------------------------------------
 
-/** @param {Condition} [condition] */
+/**
+ * @param {Condition} [condition]
+ * @param {string | null} [keptExpiry] applies unless the user has entered a time to live
+ */
 async function save(
   condition = current === "new" ? { isNew: true } : { version: /** @type {KeyMetadata} */ (current).version },
+  keptExpiry = current === "new" ? null : /** @type {KeyMetadata} */ (current).expires_at,
 ) {
   if (isBusy) return;
   clearNotices();
+  const syntaxError = quotePlainWords();
+  if (syntaxError !== null) return warnOfInvalidJson(syntaxError);
+
+  const ttl = getTtl();
   const previous = current;
   const edited = getEditedValue();
   const entry = {
     key: currentKey(),
     value: edited.value,
     media_type: mediaTypeField.value.trim() || "application/octet-stream",
-    expires_at: getExpiry(),
+    expires_at: ttlField.value === "" ? keptExpiry : null,
   };
   isBusy = true;
   try {
     const { value, ...rest } = entry;
-    const metadata = { ...rest, version: await writeEntry(entry, condition), size: value.length };
+    const metadata = { ...rest, version: await writeEntry({ ...entry, ttl }, condition), size: value.length };
+    if (ttl !== undefined) metadata.expires_at = await readExpiry(metadata, ttl);
     if (current === previous) {
       current = metadata;
       ttlField.value = "";
@@ -305,6 +325,49 @@ async function save(
     await showFailure(error, previous, entry.key, "Save anyway", save);
   }
   isBusy = false;
+}
+
+/**
+ * Return the expiry that the node has given to a write, so that the next save can keep it. The clock of the browser may
+ * be wrong, so if the key cannot be read, count from the time in the version.
+ *
+ * @param {KeyMetadata} written
+ * @param {number} ttl in seconds
+ */
+async function readExpiry({ key, version }, ttl) {
+  const entry = await readEntry(key, { isBackground: true, minVersion: version }).catch(() => null);
+  if (entry?.version === version) return entry.expires_at;
+  return new Date(parseVersionTime(version).getTime() + 1000 * ttl).toISOString();
+}
+
+/** @param {string} syntaxError */
+function warnOfInvalidJson(syntaxError) {
+  const saveAsText = () => {
+    setMediaType(TEXT_TYPE);
+    form.requestSubmit();
+  };
+  showError(
+    "key-alert",
+    "This is not valid JSON, so it was not saved. Correct the value, or save it as plain text.",
+    element("p", { class: "note" }, syntaxError),
+    button("Save as text", saveAsText),
+  );
+}
+
+/** @param {boolean} isRename */
+async function renameOrDuplicate(isRename) {
+  if (isBusy || !(await confirmDiscard())) return;
+
+  const previous = current;
+  const key = currentKey();
+  const onDone = (/** @type {Entry} */ entry) => {
+    clearNotices();
+    if (current === previous) show(entry);
+    showResult(`${isRename ? "Renamed" : "Copied"} ${formatKey(key)} to ${formatKey(entry.key)}.`);
+    onChange(entry.key, entry, current === entry);
+    if (isRename) onChange(key, null, false);
+  };
+  openRename({ key, isRename, onDone });
 }
 
 async function remove() {
@@ -337,7 +400,7 @@ async function removeIf(condition) {
  * @param {KeyMetadata | "new" | null} previous what the editor showed
  * @param {string} key
  * @param {string} label of the button that ignores what others have changed
- * @param {(condition: Condition) => Promise<void>} retry
+ * @param {(condition: Condition, keptExpiry?: string | null) => Promise<void>} retry
  */
 async function showFailure(error, previous, key, label, retry) {
   const isConflict = error instanceof Problem && error.type === "/problems/condition-failed";
@@ -360,7 +423,13 @@ async function showFailure(error, previous, key, label, retry) {
     showError("key-alert", remote, ...retryPrompt);
     return;
   }
-  const message = remote === null ? "Somebody else deleted this key." : "Somebody else changed this key.";
+
+  // Somebody may have renewed the key, so its newest expiry counts. An expiry that has passed would drop the value.
+  const expiry = previous === "new" ? null : (remote ?? previous).expires_at;
+  const hasExpired = remote === null && expiry !== null && Date.parse(expiry) <= Date.now();
+  const message = hasExpired
+    ? "This key has expired. If you save it again without a time to live, it never expires."
+    : `Somebody else ${remote ? "changed" : "deleted"} this key.`;
   const discard = () => {
     clearNotices();
     show(remote);
@@ -376,7 +445,7 @@ async function showFailure(error, previous, key, label, retry) {
       "div",
       { class: "row" },
       button("Discard my change", discard),
-      button(label, () => void retry(condition)),
+      button(label, () => void retry(condition, hasExpired ? null : expiry)),
     ),
   );
 }
@@ -393,13 +462,10 @@ function currentKey() {
   return current === "new" || current === null ? keyField.value : current.key;
 }
 
-/** Return when the value will expire: as before, unless the user has entered a time to live. */
-function getExpiry() {
-  const ttl = ttlField.value.trim();
-  if (ttl === "") return current === "new" ? null : /** @type {KeyMetadata} */ (current).expires_at;
-  return ttl === "never"
-    ? null
-    : new Date(Date.now() + parseInt(ttl) * (UNIT_MS[ttl.slice(-1)] ?? UNIT_MS.s)).toISOString();
+/** Return the time to live that the user has entered, in seconds, or undefined. */
+function getTtl() {
+  const text = ttlField.value;
+  return text === "" || text === "never" ? undefined : parseInt(text) * (UNIT_S[text.slice(-1)] ?? 1);
 }
 
 function isWritable() {
@@ -428,17 +494,6 @@ async function upload() {
   const file = input.files?.[0];
   if (file) replaceValue(new Uint8Array(await file.arrayBuffer()), file.type || "application/octet-stream");
   input.value = ""; // so that the same file can be chosen again
-}
-
-function download() {
-  const link = element("a", {
-    href: URL.createObjectURL(new Blob([/** @type {BlobPart} */ (getEditedValue().value)])),
-    download: currentKey()
-      .replace(/[^\p{L}\p{N}._-]+/gu, "_")
-      .slice(-100),
-  });
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
 }
 
 /** @param {string} key */

@@ -83,3 +83,14 @@ export function setProperties(list, properties) {
     ),
   );
 }
+
+/**
+ * Say why a list is empty, and what would fill it. Without a title, remove the message.
+ *
+ * @param {Element} parent
+ * @param {string} title
+ * @param {string} hint
+ */
+export function setEmptyState(parent, title, hint) {
+  setChildren(parent, ...(title ? [element("strong", {}, title), ` ${hint}`] : []));
+}

@@ -5,7 +5,11 @@
  */
 
 import { Problem, request, requestJson } from "./api.js";
+import { encodeBase64 } from "./value.js";
 
+export const FROM_STORE = { "Cache-Control": "no-cache" };
+/** For requests that can carry many megabytes. */
+export const VALUES_TIMEOUT_MS = 120_000;
 const JSON_HEADERS = { "Content-Type": "application/json" };
 
 /**
@@ -77,19 +81,51 @@ export async function readEntry(key, { minVersion, ...options } = {}) {
 /**
  * Write an entry and return its version.
  *
- * @param {Omit<Entry, "version" | "size">} entry
+ * @param {Omit<Entry, "version" | "size"> & {ttl?: number}} entry `ttl`, in seconds, replaces `expires_at`
  * @param {Condition} condition
  * @returns {Promise<string>}
  * @throws {Problem}
  */
-export async function writeEntry({ key, value, media_type: mediaType, expires_at: expiresAt }, condition) {
-  const ttl = expiresAt === null ? null : Math.max(1, Math.ceil((Date.parse(expiresAt) - Date.now()) / 1000));
+export async function writeEntry({ key, value, media_type: mediaType, expires_at: expiresAt, ttl }, condition) {
+  let target = buildKeyTarget(key);
+  if (ttl !== undefined) target += `&ttl=${ttl}`;
+  else if (expiresAt !== null) target += `&expires_at=${encodeURIComponent(expiresAt)}`;
+
   /** @type {Record<string, string>} */
   const headers = mediaType ? { "Content-Type": mediaType } : {};
   const body = new Blob([/** @type {BlobPart} */ (value)]);
-  const target = `${buildKeyTarget(key)}${ttl === null ? "" : `&ttl=${ttl}`}`;
   const response = await write(target, condition, { method: "PUT", headers, body });
   return (await response.json()).data.version;
+}
+
+/**
+ * Write an entry under another key in one transaction, and return the copy. A transaction is never queued.
+ *
+ * @param {Entry} source must still be current
+ * @param {string} key must be new, or have `replacedVersion`
+ * @param {{deletesSource: boolean, replacedVersion?: string}} options
+ * @returns {Promise<Entry>}
+ * @throws {Problem}
+ */
+export async function copyEntry(source, key, { deletesSource, replacedVersion }) {
+  const put = {
+    op: "put",
+    key,
+    value_base64: encodeBase64(source.value),
+    media_type: source.media_type,
+    expires_at: source.expires_at ?? undefined,
+    ...(replacedVersion ? { if_match: replacedVersion } : { if_none_match: "*" }),
+  };
+  const operations = [put, { op: deletesSource ? "delete" : "check", key: source.key, if_match: source.version }];
+
+  const { data } = await requestJson("/batch?ack=stored", {
+    method: "POST",
+    headers: { ...JSON_HEADERS, ...idempotencyHeader() },
+    body: JSON.stringify({ atomic: true, operations }),
+    scope: "write",
+    timeoutMs: VALUES_TIMEOUT_MS,
+  });
+  return { ...source, key, version: data[0].version };
 }
 
 /**

@@ -2,12 +2,15 @@
  * Listing one folder: the keys and folders directly below a prefix. A folder ends with "/" or ":".
  */
 
-import { requestJson } from "./api.js";
+import { Problem, request, requestJson } from "./api.js";
+import { sleep } from "./polling.js";
 
+export const MAX_PAGE_KEYS = 1000;
 const DELIMITERS = { delimiter: "/", other_delimiter: ":" };
 const PAGE_SIZE = 100;
 const MAX_REQUESTS = 20;
 const FIRST_KEYS = 3;
+const RATE_LIMIT_PAUSE_MS = 500;
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
 
@@ -36,6 +39,34 @@ export async function listFolder(prefix, cursor, isBackground = false) {
   return { items: new Map(items.sort(([a], [b]) => (a < b ? -1 : 1))), cursor };
 }
 
+/** @typedef {{data: KeyMetadata[], cursor: string | null, text: string}} KeyPage `text`: the whole response */
+
+/**
+ * Read one page of a flat listing. A long listing can reach the rate limit of a token, so a request that the user can
+ * stop with a signal waits and tries again.
+ *
+ * @param {{prefix: string, start?: string, cursor?: string, limit?: number, values?: boolean}} parameters
+ * @param {import("./api.js").Options} options
+ * @returns {Promise<KeyPage>}
+ * @throws {Problem}
+ */
+export async function readKeyPage({ cursor, limit = MAX_PAGE_KEYS, ...parameters }, options = {}) {
+  const query = new URLSearchParams({ ...parameters, limit, ...(cursor ? { cursor } : {}) });
+  for (;;) {
+    try {
+      const response = await request(`/keys?${query}`, { scope: "read", ...options });
+      const text = await response.text();
+      options.signal?.throwIfAborted();
+      return { ...JSON.parse(text), text };
+    } catch (error) {
+      if (!(error instanceof Problem))
+        throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
+      if (error.status !== 429 || !options.signal) throw error;
+      await sleep(RATE_LIMIT_PAUSE_MS);
+    }
+  }
+}
+
 /** @typedef {{count: number, bytes: number, isComplete: boolean, firstKeys: string[]}} Total `bytes`: of the values */
 
 /**
@@ -48,16 +79,16 @@ export async function listFolder(prefix, cursor, isBackground = false) {
 export async function* measureKeys(prefix) {
   /** @type {Total} */
   const total = { count: 0, bytes: 0, isComplete: false, firstKeys: [] };
-  const query = new URLSearchParams({ prefix, limit: "1000" });
+  let cursor;
   while (!total.isComplete) {
-    const page = await requestJson(`/keys?${query}`, { scope: "read" });
+    const page = await readKeyPage({ prefix, cursor });
     for (const { key, size } of page.data) {
       if (total.count < FIRST_KEYS) total.firstKeys.push(key);
       total.count += 1;
       total.bytes += size;
     }
     total.isComplete = page.cursor === null;
-    query.set("cursor", page.cursor);
+    cursor = page.cursor;
     yield total;
   }
 }

@@ -100,6 +100,43 @@ export function isJson(text) {
 }
 
 /**
+ * Return true if a text was probably meant as JSON: it begins like an object, an array or a string, or has a member.
+ *
+ * @param {string} text
+ */
+export function looksLikeJson(text) {
+  return /^\s*[{["]|"\s*:/.test(text);
+}
+
+/**
+ * Yield the values of all members with a name as they are written, with the space around them.
+ *
+ * @param {string} text valid JSON
+ * @param {string} name
+ * @param {number} memberDepth how many objects and arrays enclose the members
+ * @returns {Generator<string>}
+ */
+export function* findRawMembers(text, name, memberDepth) {
+  const label = `"${name}":`;
+  let depth = 0;
+  let start = -1; // of the value
+  for (let index = 0; index < text.length; index += 1) {
+    const character = text[index];
+    if (start >= 0 && depth === memberDepth && (character === "," || character === "}")) {
+      yield text.slice(start, index);
+      start = -1;
+    }
+
+    if (character === '"') {
+      if (depth === memberDepth && text.startsWith(label, index)) start = index + label.length;
+      index = findStringEnd(text, index);
+    }
+    if (character === "{" || character === "[") depth += 1;
+    if (character === "}" || character === "]") depth -= 1;
+  }
+}
+
+/**
  * Return a member of nested objects as it is written, or null if it does not exist.
  *
  * @param {string} text valid JSON

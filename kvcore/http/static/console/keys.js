@@ -11,19 +11,25 @@ import { getFolder } from "./folders.js";
 import { renderKey } from "./format.js";
 import { startHistory } from "./history.js";
 import { clearNotices, showError } from "./notices.js";
-import { refreshTree, reloadTree, showTree, startTree, updateTree } from "./tree.js";
+import { refreshTree, reloadTree, showTree, startTree, stopSearch, updateTree } from "./tree.js";
 import { Watcher } from "./watcher.js";
 import { showWelcome } from "./welcome.js";
 
 const STATES = { "": "", live: "Live", reconnecting: "Reconnecting…", refused: "No live updates" };
+const MAX_PATH_LINKS = 5;
+const PATH_CHARACTERS = 40;
 
 /** @type {HTMLInputElement} */
-const prefixField = byId("prefix");
+const searchField = byId("search-text");
+/** "contains" or "prefix". @type {HTMLSelectElement} */
+const searchMode = byId("search-mode");
 const treeWatcher = new Watcher(refreshTree, showState);
 const keyWatcher = new Watcher(refreshKey, showState); // the open key can be outside the prefix of the tree
 
 /** The prefix of the keys in the tree. */
 let prefix = "";
+/** What the names of the listed keys contain. If it is empty, the tree is shown. */
+let search = "";
 /** What the editor shows: `key`, `new` or nothing. @type {{key?: string, new?: string}} */
 let selection = {};
 
@@ -35,14 +41,16 @@ export function startKeys() {
   byId("search").addEventListener("submit", (/** @type {Event} */ event) => {
     event.preventDefault();
     clearNotices();
-    if (prefixField.value === prefix) void reloadTree();
-    else location.hash = buildKeysUrl(prefixField.value, selection);
+    const text = searchField.value;
+    const [nextPrefix, nextSearch] = searchMode.value === "prefix" ? [text, ""] : [prefix, text];
+    if (nextPrefix === prefix && nextSearch === search) void reloadTree();
+    else location.hash = buildKeysUrl(nextPrefix, selection, nextSearch);
   });
   addEventListener("keydown", (event) => {
     const target = /** @type {HTMLElement} */ (event.composedPath()[0]);
     if (event.key !== "/" || byId("view-keys").hidden || target.isContentEditable || target.matches("input")) return;
     event.preventDefault();
-    prefixField.focus();
+    searchField.focus();
   });
 }
 
@@ -55,15 +63,19 @@ export async function showKeys(parameters) {
   const requestedHash = location.hash;
   const previous = selection;
   const [key, newKey] = [parameters.get("key"), parameters.get("new")];
-  prefix = prefixField.value = choosePrefix(parameters.get("prefix") ?? "", key ?? newKey ?? "");
+  prefix = choosePrefix(parameters.get("prefix") ?? "", key ?? newKey ?? "");
+  search = parameters.get("search") ?? "";
+  if (search !== "") searchMode.value = "contains";
+  searchField.value = searchMode.value === "prefix" ? prefix : search;
   showTokenPrefixes();
+  showPath();
   showWelcome(prefix);
   setSelection(key !== null ? { key } : newKey !== null ? { new: newKey } : {});
   void keyWatcher.watch(null);
   // Get a cursor of the change feed first, and list afterwards. Otherwise a change between the two would be missed.
-  void treeWatcher.watch(prefix).then(() => showTree(prefix, selection.key ?? null));
+  void treeWatcher.watch(prefix).then(() => showTree(prefix, selection.key ?? null, search));
   const isReplaced = await (key !== null ? openKey(key) : newKey !== null ? startNewKey(newKey) : closeEditor());
-  if (!isReplaced && location.hash === requestedHash) location.replace(buildKeysUrl(prefix, previous));
+  if (!isReplaced && location.hash === requestedHash) location.replace(buildKeysUrl(prefix, previous, search));
   else if (location.hash === requestedHash) void keyWatcher.watch(key);
 }
 
@@ -84,15 +96,35 @@ function choosePrefix(requested, key) {
 function showTokenPrefixes() {
   const hadFocus = byId("prefixes").contains(document.activeElement);
   const links = getLimitingPrefixes().map((each) =>
-    element("a", { class: "key", href: buildKeysUrl(each), "aria-current": String(prefix.startsWith(each)) }, ...renderKey(each)),
+    element("a", { class: "key", href: buildKeysUrl(each, {}, search), "aria-current": String(prefix.startsWith(each)) }, ...renderKey(each)),
   );
   setChildren(byId("prefixes"), element("span", { class: "note" }, "Your prefixes:"), ...links);
   byId("prefixes").hidden = links.length === 0;
   if (hadFocus) links.find((link) => link.ariaCurrent === "true")?.focus();
 }
 
-/** Stop watching while another view is shown. */
+/** Show the prefix of the tree, with a link to each folder above it that the token may list. */
+function showPath() {
+  const allowed = getLimitingPrefixes();
+  const mayList = (/** @type {string} */ name) => allowed.length === 0 || allowed.some((each) => name.startsWith(each));
+
+  const folders = [];
+  for (let name = prefix; name && mayList(name) && folders.length < MAX_PATH_LINKS; name = getFolder(name.slice(0, -1)))
+    folders.unshift(name);
+
+  const parts = folders.map((name, index) => {
+    const label = renderKey(name.slice(folders[index - 1]?.length), PATH_CHARACTERS);
+    if (name === prefix) return element("strong", { class: "key" }, ...label);
+    return element("a", { class: "key", href: buildKeysUrl(name, {}, search) }, ...label);
+  });
+  if (mayList("")) parts.unshift(element("a", { href: buildKeysUrl("", {}, search) }, "All keys"));
+  setChildren(byId("path"), ...parts);
+  byId("path").hidden = prefix === "" || allowed.includes(prefix);
+}
+
+/** Stop watching and searching while another view is shown. */
 export function leaveKeys() {
+  stopSearch();
   void treeWatcher.watch(null);
   void keyWatcher.watch(null);
 }
@@ -124,20 +156,22 @@ function onChange(key, metadata, isShown) {
   if (!isShown) return;
   setSelection(metadata ? { key } : {});
   if (!byId("view-keys").hidden) {
-    history.replaceState(null, "", buildKeysUrl(prefix, selection));
+    history.replaceState(null, "", buildKeysUrl(prefix, selection, search));
     void keyWatcher.watch(metadata && key);
   }
-  void showTree(prefix, metadata && key);
+  void showTree(prefix, metadata && key, search);
 }
 
 /** @param {{key?: string, new?: string}} next */
 function setSelection(next) {
   selection = next;
   const name = next.key ?? next.new ?? prefix;
-  byId("keys-link").href = buildKeysUrl(prefix, selection); // the way back from the other views
+  byId("keys-link").href = buildKeysUrl(prefix, selection, search); // the way back from the other views
   // A token's prefix need not end with a delimiter, and a new key must still begin with it.
   const start = getLimitingPrefixes().find((each) => name.startsWith(each) && each.length > getFolder(name).length);
-  byId("new").href = byId("create").href = buildKeysUrl(prefix, { new: start ?? getFolder(name) });
-  byId("back").href = buildKeysUrl(prefix);
+  byId("new").href = byId("create").href = buildKeysUrl(prefix, { new: start ?? getFolder(name) }, search);
+  byId("back").href = buildKeysUrl(prefix, {}, search);
+  setText(byId("back"), search === "" ? "← All keys" : "← Search results");
+  byId("search-clear").href = buildKeysUrl(prefix, selection);
   byId("view-keys").classList.toggle("has-key", "key" in next || "new" in next);
 }

@@ -31,11 +31,12 @@ const charts = {
 
 let pollNow = () => {};
 
-/** Poll the metrics, whichever view is shown, so that the charts have a history. */
+/** Poll the metrics and the queue, whichever view is shown, so that the charts have a history. */
 export function startLive() {
   setChildren(byId("charts"), ...Object.values(charts).map((chart) => chart.figure));
   startPolling(pollMetrics, INTERVAL_MS);
   pollNow = startPolling(pollQueue, QUEUE_INTERVAL_MS);
+  document.addEventListener("tokenchange", pollNow);
 }
 
 /** Ask for the state of the queue at once. */
@@ -92,7 +93,7 @@ async function pollQueue() {
   const hasQueue = hasTier("queue") && hasScope("admin");
   charts.hits.figure.hidden = !hasTier("cache");
   charts.queue.figure.hidden = charts.lag.figure.hidden = !hasQueue;
-  const queue = hasQueue && !byId("view-live").hidden ? await fetchAdminData("/admin/queue", charts.queue) : null;
+  const queue = hasQueue ? await fetchAdminData("/admin/queue", charts.queue) : null;
   if (queue === null) return true;
   const channels = /** @type {[string, Record<string, number | null>][]} */ (Object.entries(queue.channels));
   charts.queue.add(new Map(channels.map(([channel, { waiting }]) => [CHANNELS[channel], waiting])));
@@ -101,7 +102,11 @@ async function pollQueue() {
     return true; // without a worker, the probe that measures the lag would stay in the queue
   }
   if (queue.dead_letters) charts.queue.showMessage(formatCount(queue.dead_letters, "dead letter"));
-  const lag = await fetchAdminData("/admin/queue/lag", charts.lag);
+
+  // While the store is down, the probes of every open console would pile up in the queue.
+  const isStoreDown = currentHealth()?.components.store?.status === "down";
+  if (isStoreDown) charts.lag.showMessage("The store is down, so writes stay in the queue.");
+  const lag = isStoreDown ? null : await fetchAdminData("/admin/queue/lag", charts.lag);
   charts.lag.add(new Map([["Lag", lag && lag.lag_s]]));
   return true;
 }

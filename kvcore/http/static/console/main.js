@@ -63,6 +63,11 @@ function show(view, section) {
   byId("not-started").hidden = true;
   for (const name of [...Object.keys(VIEWS), "denied"]) byId(`view-${name}`).hidden = name !== section;
   document.querySelectorAll("nav a").forEach((link) => (link.ariaCurrent = link.id === `${view}-link` ? "page" : null));
+
+  // On a phone, the links scroll sideways.
+  const { parentElement: links, offsetLeft } = byId(`${view}-link`);
+  links.scrollLeft = offsetLeft - links.clientWidth / 2;
+
   const heading = /** @type {HTMLElement} */ (document.querySelector(`#view-${section} h1`));
   document.title = `${heading.textContent} · kvcore`;
   if (current !== "" && current !== section) heading.focus();

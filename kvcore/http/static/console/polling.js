@@ -35,3 +35,8 @@ export function startPolling(poll, intervalMs) {
   void run();
   return run;
 }
+
+/** @param {number} ms */
+export function sleep(ms) {
+  return new Promise((resolve) => setTimeout(resolve, ms));
+}

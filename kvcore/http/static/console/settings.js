@@ -66,7 +66,8 @@ function showMatching() {
     }
     group.hidden = rows.every((row) => row.hidden);
   }
-  byId("settings-count").textContent = count === 0 ? "No setting matches." : formatCount(count, "setting");
+  byId("settings-count").textContent = formatCount(count, "setting");
+  byId("no-settings").hidden = count > 0;
 }
 
 /** @param {Setting[]} settings */

@@ -1,6 +1,9 @@
 /**
  * The text editor: CodeMirror, with JSON as its only language.
  *
+ * No other module knows CodeMirror. They use `text`, `isReadOnly`, `open`, `update`, `replace`, `setLanguage` and `focus`,
+ * which take and return only strings and booleans.
+ *
  * The editor is in a shadow root because of the Content-Security-Policy, which forbids <style> elements. In a shadow
  * root, CodeMirror adds its styles as a constructed style sheet instead.
  */
@@ -30,6 +33,7 @@ import {
   syntaxHighlighting,
   tags,
 } from "./codemirror.js";
+import { looksLikeJson } from "./json.js";
 
 const PARSE_TIMEOUT_MS = 200;
 
@@ -90,13 +94,13 @@ export class TextEditor {
     this.view = new EditorView({ root, parent: /** @type {any} */ (root) });
   }
 
+  /** The text, with "\n" for every line break. */
   get text() {
     return this.view.state.doc.toString();
   }
 
-  /** The text as an immutable object, which is quick to compare with `eq`. */
-  get document() {
-    return this.view.state.doc;
+  focus() {
+    this.view.focus();
   }
 
   /**
@@ -141,7 +145,6 @@ export class TextEditor {
    */
   replace(text) {
     this.view.dispatch({ changes: { from: 0, to: this.view.state.doc.length, insert: text } });
-    this.view.focus();
   }
 
   /** @param {boolean} isJson */
@@ -178,9 +181,10 @@ const jsonSupport = [json(), linter(findError), lintGutter()];
  * @param {any} view
  */
 function findError({ state }) {
-  if (state.doc.length === 0) return [];
+  const text = state.doc.toString();
+  if (!looksLikeJson(text)) return []; // plain words are saved as a string
   try {
-    JSON.parse(state.doc.toString());
+    JSON.parse(text);
     return [];
   } catch (error) {
     let from = state.doc.length;

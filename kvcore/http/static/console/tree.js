@@ -1,14 +1,18 @@
 /**
  * The tree of keys. Keys are split at "/" and ":". A folder is listed when it is opened, and again when it changes.
+ *
+ * During a search, the root holds the matching keys and no folders.
  */
 
 import { buildKeysUrl } from "./address.js";
 import { mayWrite, mayWritePrefix } from "./caller.js";
-import { byId, button, element, setText } from "./elements.js";
+import { byId, button, element, setEmptyState, setText } from "./elements.js";
+import { exportFolder } from "./export.js";
 import { findKey, getChildFolder, getFolder, listFolder } from "./folders.js";
-import { resetCount, toggleCount } from "./foldersize.js";
+import { FolderCount, countVisibleFolders, resetCount, toggleCount } from "./foldersize.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { showError } from "./notices.js";
+import { Search } from "./search.js";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
 /** @typedef {KeyMetadata | Folder} Item */
@@ -16,6 +20,8 @@ import { showError } from "./notices.js";
 
 const LABEL_CHARACTERS = 60;
 const MAX_LEVELS = 32;
+/** The parts of a folder's row that a letter clicks. */
+const FOLDER_SHORTCUTS = new Map([["c", ".count"], ["o", ".open"], ["e", ".export"]]);
 
 class Folder {
   /** @param {string} prefix */
@@ -35,6 +41,12 @@ class Folder {
     /** @type {Promise<void> | null} the last listing that was started */
     this.listing = null;
     this.pendingListings = 0;
+    /** @type {FolderCount | null} null until the folder has a row */
+    this.count = null;
+  }
+
+  markCountStale() {
+    if (this.count) this.count.isStale = true;
   }
 
   get isListed() {
@@ -63,6 +75,8 @@ const tree = byId("tree");
 const rowCache = new WeakMap();
 
 let root = new Folder("");
+/** @type {Search | null} */
+let search = null;
 /** The key that is open. @type {string | null} */
 let selectedKey = null;
 /** The name of the row that Tab reaches. */
@@ -84,6 +98,9 @@ export function startTree(onDelete) {
   byId("check-all").addEventListener("change", () => checkAll(getChecked().length === 0));
   byId("delete-checked").addEventListener("click", onDelete);
   byId("count-all").addEventListener("click", () => void toggleCount(root.prefix, byId("count-all")));
+  byId("export-all").addEventListener("click", () => void exportFolder(root.prefix));
+  byId("search-toggle").addEventListener("click", () => (search.isRunning ? search.stop() : void search.run()));
+  void countVisibleFolders();
   tree.addEventListener("focusin", ({ target }) => {
     activeName = /** @type {HTMLElement} */ (target).dataset.name ?? "";
     rows().forEach((row) => (row.tabIndex = row === target ? 0 : -1));
@@ -95,24 +112,34 @@ export function startTree(onDelete) {
  *
  * @param {string} prefix
  * @param {string | null} key
+ * @param {string} searchText if not empty, show only the keys whose names contain this text
  */
-export async function showTree(prefix, key) {
+export async function showTree(prefix, key, searchText) {
   const previousRow = tree.querySelector("[aria-selected=true]");
   selectedKey = key;
   render();
-  if (prefix !== root.prefix || !root.isListed) await reloadTree(prefix);
+  const isSameList = prefix === root.prefix && searchText === (search?.text ?? "");
+  if (!isSameList || !root.isListed) await reloadTree(prefix, searchText);
   else if (key !== null) await revealKey(key);
   else previousRow?.scrollIntoView({ block: "nearest" }); // on a phone, the editor hid the tree until now
 }
 
 /**
- * List the open folders again.
+ * List the open folders again, or start the search again.
  *
  * @param {string} prefix
+ * @param {string} searchText
  */
-export async function reloadTree(prefix = root.prefix) {
+export async function reloadTree(prefix = root.prefix, searchText = search?.text ?? "") {
   const open = openPrefixes(root);
   resetTree(prefix);
+  if (searchText !== "") {
+    root.pages = 1;
+    search = new Search(prefix, searchText, root.items, render);
+    void search.run();
+    return;
+  }
+
   await listMore(root);
   for (const folder of open) await openFolders(folder);
   if (selectedKey !== null) await revealKey(selectedKey);
@@ -124,13 +151,20 @@ export async function reloadTree(prefix = root.prefix) {
  * @param {string} prefix
  */
 export function resetTree(prefix = root.prefix) {
+  stopSearch();
+  search = null;
   root = new Folder(prefix);
   resetCount(byId("count-all"));
 }
 
+/** Stop a search that is running. Its matches stay. */
+export function stopSearch() {
+  search?.stop();
+}
+
 /** Put the focus into the tree, or into the search if the tree is empty. */
 export function focusTree() {
-  (rows().find((row) => row.tabIndex === 0) ?? byId("prefix")).focus({ preventScroll: true });
+  (rows().find((row) => row.tabIndex === 0) ?? byId("search-text")).focus({ preventScroll: true });
 }
 
 /**
@@ -140,7 +174,9 @@ export function focusTree() {
  * @param {KeyMetadata | null} metadata
  */
 export function updateTree(key, metadata) {
-  if (key.startsWith(root.prefix)) updateFolder(root, key, metadata);
+  getPath(key).forEach((folder) => folder.count?.recount());
+  const belongsInList = key.startsWith(root.prefix) && (search === null || search.pattern.test(key));
+  if (belongsInList) updateFolder(root, key, metadata);
   render();
 }
 
@@ -151,6 +187,7 @@ export function updateTree(key, metadata) {
  */
 export function removeFolder(prefix) {
   const path = getPath(prefix);
+  path.forEach((folder) => folder.count?.recount());
   for (let level = path.length - 1; level > 0; level -= 1)
     if (path[level].prefix === prefix || path[level].isEmpty) path[level - 1].items.delete(path[level].prefix);
   render();
@@ -176,7 +213,7 @@ function getPath(name) {
  */
 function updateFolder(folder, key, metadata) {
   if (!folder.isListed) return;
-  const name = getChildFolder(key, folder.prefix);
+  const name = search ? null : getChildFolder(key, folder.prefix);
   if (name === null) {
     if (metadata === null) folder.items.delete(key);
     else setItem(folder, key, metadata);
@@ -217,7 +254,7 @@ function openPrefixes(folder) {
 async function revealKey(key) {
   if (!key.startsWith(root.prefix)) return;
   await openFolders(key);
-  const isMissing = () => key === selectedKey && !tree.querySelector("[aria-selected=true]");
+  const isMissing = () => search === null && key === selectedKey && !tree.querySelector("[aria-selected=true]");
   // An error is ignored here, because the editor reads the same key and reports it.
   const metadata = isMissing() && root.isListed ? await findKey(key).catch(() => null) : null;
   for (let level = 0; metadata !== null && isMissing() && level < MAX_LEVELS; level += 1) {
@@ -298,12 +335,20 @@ async function listMore(folder) {
 export async function refreshTree(prefix, changes) {
   if (prefix !== root.prefix || changes?.length === 0) return;
   if (changes === null) markStale(root);
-  else changes.forEach((change) => applyChange(root, change));
+  else changes.forEach((change) => (search ? applyChangeToMatches(change) : applyChange(root, change)));
   await refreshFolder(root).finally(render);
+}
+
+/** @param {import("./watcher.js").Change} change */
+function applyChangeToMatches(change) {
+  const match = root.items.get(change.key);
+  const applies = match ? change.version >= match.version : !search.isFull && search.pattern.test(change.key);
+  if (applies) updateFolder(root, change.key, change.deleted ? null : change);
 }
 
 /** @param {Folder} folder */
 function markStale(folder) {
+  folder.markCountStale();
   folder.isStale = folder.listing !== null;
   for (const item of folder.items.values()) if (item instanceof Folder) markStale(item);
 }
@@ -313,6 +358,7 @@ function markStale(folder) {
  * @param {import("./watcher.js").Change} change
  */
 function applyChange(folder, change) {
+  folder.markCountStale();
   if (folder.listing === null) return;
   const item = folder.items.get(getChildFolder(change.key, folder.prefix) ?? change.key);
   // A subfolder may have lost its last key, and a listing in flight may be older than the change.
@@ -447,7 +493,11 @@ function renderHead() {
   setText(byId("checked-count"), count === 0 ? "" : `${count} selected`);
   byId("delete-checked").hidden = count === 0;
   byId("tree-columns").hidden = count > 0;
-  byId("tree-head").hidden = byId("count-all").hidden = root.items.size === 0;
+  byId("tree-head").hidden = root.items.size === 0;
+  byId("count-all").hidden = byId("export-all").hidden = root.items.size === 0 || search !== null;
+  setText(byId("export-all"), root.prefix === "" ? "Export all keys" : "Export these keys");
+  byId("search-bar").hidden = search === null;
+  search?.showProgress();
 }
 
 /**
@@ -487,11 +537,25 @@ function render() {
   const current = allRows.find((row) => row.dataset.name === activeName) ?? neighbour ?? allRows[0];
   allRows.forEach((row) => (row.tabIndex = row === current ? 0 : -1));
   // A listing that began before a deletion can bring a row back for a moment, and the focus must not vanish with it.
-  if (hadFocus) (root.isEmpty ? byId("prefix") : current)?.focus({ preventScroll: true });
-  const emptyMessage = root.prefix === "" ? "There are no keys yet." : `No key starts with “${formatKey(root.prefix)}”.`;
+  if (hadFocus) (root.isEmpty ? byId("search-text") : current)?.focus({ preventScroll: true });
+  renderNote();
+  byId("view-keys").classList.toggle("no-keys", root.isEmpty && search === null);
+}
+
+function renderNote() {
+  const note = byId("list-note");
   const isLoading = !root.isListed && byId("list-alert").hidden;
-  byId("list-note").textContent = root.isEmpty ? emptyMessage : isLoading ? "Loading…" : "";
-  byId("view-keys").classList.toggle("no-keys", root.isEmpty);
+  setText(note, isLoading ? "Loading…" : "");
+  if (!root.isEmpty || (search !== null && !search.isComplete)) return;
+
+  const prefix = `“${formatKey(root.prefix)}”`;
+  if (search !== null) {
+    const scope = root.prefix === "" ? "all keys" : `the keys that start with ${prefix}`;
+    setEmptyState(note, `No name contains “${formatKey(search.text)}”.`, `The search covered ${scope}.`);
+  } else {
+    const title = root.prefix === "" ? "There are no keys yet." : `No key starts with ${prefix}.`;
+    setEmptyState(note, title, "New keys appear here as they are written.");
+  }
 }
 
 /**
@@ -522,7 +586,7 @@ function sortItems(folder) {
 function folderRows(folder, level) {
   const items = sortItems(folder);
   const itemRows = items.map(([name, item]) => {
-    const label = renderKey(name.slice(getFolder(folder.prefix).length) || name, LABEL_CHARACTERS);
+    const label = rowCache.has(item) ? [] : renderLabel(name, folder);
     if (!(item instanceof Folder)) return [keyRow(item, label, level)];
     return [folderRow(item, label, level), ...(item.isOpen ? folderRows(item, level + 1) : [])];
   });
@@ -531,6 +595,22 @@ function folderRows(folder, level) {
     itemRows.splice(listed, 0, [moreRow(folder, listed, level)]);
   }
   return itemRows.flat();
+}
+
+/**
+ * Return a name without its folder. In a search, return the whole name with the match marked.
+ *
+ * @param {string} name
+ * @param {Folder} folder
+ */
+function renderLabel(name, folder) {
+  if (search === null) return renderKey(name.slice(getFolder(folder.prefix).length) || name, LABEL_CHARACTERS);
+
+  return renderKey(name).flatMap((part) => {
+    const match = typeof part === "string" ? search.pattern.exec(part) : null;
+    if (match === null) return [part];
+    return [part.slice(0, match.index), element("mark", {}, match[0]), part.slice(match.index + match[0].length)];
+  });
 }
 
 /**
@@ -544,16 +624,30 @@ function folderRow(folder, label, level) {
     event.preventDefault();
     void toggle(folder);
   };
-  const create = () => element("a", { href: buildKeysUrl(folder.prefix), click, "aria-keyshortcuts": "C" }, ...label);
+  const create = () => element("a", { href: buildKeysUrl(folder.prefix), click, "aria-keyshortcuts": "C O E" }, ...label);
   const rowElement = itemRow(folder, create, folder.prefix, level);
   rowElement.children[0].ariaExpanded = String(folder.isOpen);
-  if (!rowElement.querySelector(".count")) {
-    const onClick = () => void toggleCount(folder.prefix, output);
-    const output = element("span", { class: "count", "aria-hidden": "true", click: onClick });
-    resetCount(output);
-    rowElement.append(output);
+  if (folder.count === null) {
+    folder.count = new FolderCount(folder.prefix);
+    rowElement.append(folder.count.output, renderFolderActions(folder.prefix));
   }
   return rowElement;
+}
+
+/**
+ * ARIA allows no buttons in a tree, so these actions are only drawn, and the keyboard has a shortcut for each.
+ *
+ * @param {string} prefix
+ */
+function renderFolderActions(prefix) {
+  const open = () => (location.hash = buildKeysUrl(prefix));
+  const download = () => void exportFolder(prefix);
+  return element(
+    "span",
+    { class: "folder-actions", "aria-hidden": "true" },
+    element("span", { class: "open", title: "Show only this folder. Shortcut: O", click: open }, "Open"),
+    element("span", { class: "export", title: "Download its keys and values. Shortcut: E", click: download }, "Export"),
+  );
 }
 
 /**
@@ -565,7 +659,7 @@ function keyRow(metadata, label, level) {
   const { key, version, size, media_type: mediaType, expires_at: expiresAt } = metadata;
   const rowElement = itemRow(
     metadata,
-    () => element("a", { href: buildKeysUrl(root.prefix, { key }) }, ...label),
+    () => element("a", { href: buildKeysUrl(root.prefix, { key }, search?.text) }, ...label),
     key,
     level,
   );
@@ -648,8 +742,8 @@ function onKeyDown(event) {
   const allRows = rows();
   const index = allRows.indexOf(/** @type {HTMLElement} */ (event.target));
   const { ariaExpanded: expanded, ariaLevel: level } = allRows[index];
-  if (event.key === "c" && !event.ctrlKey && !event.metaKey)
-    /** @type {HTMLElement | null} */ (allRows[index].parentElement.querySelector(".count"))?.click();
+  if (FOLDER_SHORTCUTS.has(event.key) && !event.ctrlKey && !event.metaKey && !event.altKey)
+    allRows[index].parentElement.querySelector(FOLDER_SHORTCUTS.get(event.key))?.click();
   const parent = allRows.slice(0, index).findLast((row) => Number(row.ariaLevel) < Number(level));
   /** @type {Record<string, HTMLElement | undefined>} */
   const targets = {

@@ -6,6 +6,7 @@ const JSON_TYPE = /^\s*(application\/json|[^;]*\+json)\s*(;|$)/i;
 const CHARSET = /;\s*charset\s*=\s*"?([^\s";]+)/i;
 const ROW_BYTES = 8;
 const MAX_ROWS = 32;
+const MAX_ARGUMENTS = 8192;
 
 /** @param {string} mediaType */
 export function isJsonType(mediaType) {
@@ -49,4 +50,12 @@ export function hexDump(value) {
     rows.push(`${offset.toString(16).padStart(4, "0")}  ${hex} ${ascii}`);
   }
   return rows.join("\n") + (value.length > ROW_BYTES * MAX_ROWS ? "\n…" : "");
+}
+
+/** @param {Uint8Array} value */
+export function encodeBase64(value) {
+  let characters = "";
+  for (let offset = 0; offset < value.length; offset += MAX_ARGUMENTS)
+    characters += String.fromCharCode.apply(null, value.subarray(offset, offset + MAX_ARGUMENTS));
+  return btoa(characters);
 }

@@ -7,9 +7,13 @@
 
 import { byId, setChildren } from "./elements.js";
 import { loadImage } from "./image.js";
-import { indentJson, isJson, detectOneLineStyle, collapseJson } from "./json.js";
+import { indentJson, isJson, detectOneLineStyle, collapseJson, looksLikeJson } from "./json.js";
 import { TextEditor } from "./texteditor.js";
 import { decode, hexDump, isJsonType } from "./value.js";
+
+export const TEXT_TYPE = "text/plain; charset=utf-8";
+/** The media types for which the node refuses invalid JSON. */
+const STRICT_JSON_TYPE = /^\s*(application|text)\/json\s*(;|$)/i;
 
 /** @type {HTMLInputElement} */
 const mediaTypeField = byId("media-type");
@@ -17,8 +21,9 @@ const editor = new TextEditor(byId("text"), "Value");
 
 /** The value as it was read, uploaded or saved. @type {Uint8Array} */
 let original = new Uint8Array();
-/** The editor's document for `original`, or null if the value is not text. @type {any} */
-let originalDocument = editor.document;
+/** The editor's text for `original`, or null if the value is not text. @type {string | null} */
+let originalText = editor.text;
+let originalType = "";
 let isReplaced = false;
 let lineBreak = "\n";
 /** The spacing of JSON that is stored on one line; undefined: save the text as it is shown. @type {import("./json.js").Style | undefined} */
@@ -28,19 +33,31 @@ let image = null;
 /** Numbers the images, so that a slow one does not replace a newer one. */
 let imageSequence = 0;
 
-/** @typedef {{value: Uint8Array, document: any}} EditedValue a value to save, and the document that it comes from */
+/** @typedef {{value: Uint8Array, text: string | null}} EditedValue a value to save, and the text that it comes from */
 
 /** Connect the buttons. */
 export function startValueField() {
-  mediaTypeField.addEventListener("input", () => {
-    if (originalDocument !== null) editor.setLanguage(isJsonType(mediaTypeField.value));
-    void showImage();
-    showTools();
-  });
+  mediaTypeField.addEventListener("input", applyMediaType);
+  // Switching there and back restores a media type such as text/csv.
+  byId("as-json").addEventListener("change", () => setMediaType(isJsonType(originalType) ? originalType : "application/json"));
+  byId("as-text").addEventListener("change", () => setMediaType(isJsonType(originalType) ? TEXT_TYPE : originalType));
   byId("format").addEventListener("click", () => {
     if (isJson(editor.text)) editor.replace(indentJson(editor.text));
+    editor.focus();
   });
   byId("replace").addEventListener("click", () => replaceValue(new Uint8Array(), "text/plain"));
+}
+
+/** @param {string} mediaType */
+export function setMediaType(mediaType) {
+  mediaTypeField.value = mediaType;
+  applyMediaType();
+}
+
+function applyMediaType() {
+  if (originalText !== null) editor.setLanguage(isJsonType(mediaTypeField.value));
+  void showImage();
+  showTools();
 }
 
 /**
@@ -64,16 +81,16 @@ export function showValue(value, mediaType, isUpdate = false) {
   original = value;
   isReplaced = false;
   style = undefined;
-  mediaTypeField.value = mediaType;
+  mediaTypeField.value = originalType = mediaType;
   if (decoded === null) {
-    originalDocument = null;
+    originalText = null;
     byId("hex").textContent = hexDump(value);
   } else {
     lineBreak = decoded.lineBreak;
     const lines = isJsonType(mediaType) && isJson(decoded.text) ? indentJson(decoded.text) : decoded.text;
     if (lines !== decoded.text) style = detectOneLineStyle(decoded.text);
     editor[isUpdate ? "update" : "open"](style ? lines : decoded.text, isJsonType(mediaType));
-    originalDocument = editor.document;
+    originalText = editor.text;
   }
   if (!isUpdate) image = null;
   void showImage();
@@ -97,10 +114,32 @@ export function replaceValue(value, mediaType) {
  * @returns {EditedValue}
  */
 export function getEditedValue() {
-  const document = originalDocument === null ? null : editor.document;
-  if (document === null || document.eq(originalDocument)) return { value: original, document };
-  const text = style && isJson(editor.text) ? collapseJson(editor.text, style) : editor.text;
-  return { value: new TextEncoder().encode(text.replaceAll("\n", lineBreak)), document };
+  const text = originalText === null ? null : editor.text;
+  if (text === null || text === originalText) return { value: original, text };
+  const stored = style && isJson(text) ? collapseJson(text, style) : text;
+  return { value: new TextEncoder().encode(stored.replaceAll("\n", lineBreak)), text };
+}
+
+/**
+ * If the value must be JSON but is plain words, make it a JSON string, as `kvctl put` does.
+ *
+ * A text that is probably a mistake stays as it is. That includes words that replace another kind of JSON value: if
+ * `False` silently became a string, a program would take that flag for true.
+ *
+ * @returns {string | null} the syntax error of such a text
+ */
+export function quotePlainWords() {
+  if (originalText === null || !STRICT_JSON_TYPE.test(mediaTypeField.value)) return null;
+
+  const { text } = editor;
+  try {
+    JSON.parse(text);
+  } catch (error) {
+    const changesKind = isJson(originalText) && typeof JSON.parse(originalText) !== "string";
+    if (looksLikeJson(text) || changesKind || isReplaced) return /** @type {Error} */ (error).message;
+    editor.replace(JSON.stringify(text));
+  }
+  return null;
 }
 
 /**
@@ -108,16 +147,16 @@ export function getEditedValue() {
  *
  * @param {EditedValue} saved
  */
-export function markValueSaved({ value, document }) {
+export function markValueSaved({ value, text }) {
   original = value;
-  originalDocument = document;
+  originalText = text;
   isReplaced = false;
   void showImage();
 }
 
 /** Return true if there is something to save. */
 export function isValueChanged() {
-  return isReplaced || (originalDocument !== null && !originalDocument.eq(editor.document));
+  return isReplaced || (originalText !== null && originalText !== editor.text);
 }
 
 async function showImage() {
@@ -130,10 +169,11 @@ async function showImage() {
 }
 
 function showTools() {
-  const isText = originalDocument !== null;
+  const isText = originalText !== null;
   setChildren(byId("image"), image);
   byId("image").hidden = image === null;
-  byId("text").hidden = byId("copy-value").hidden = !isText;
+  byId("text").hidden = byId("copy-value").hidden = byId("value-kind").hidden = !isText;
+  byId(isJsonType(mediaTypeField.value) ? "as-json" : "as-text").checked = true;
   byId("replace").hidden = isText;
   byId("hex").hidden = isText || image !== null;
   byId("format").hidden = !isText || !isJsonType(mediaTypeField.value);

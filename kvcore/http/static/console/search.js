@@ -1,0 +1,113 @@
+/**
+ * A search for any part of a name. The node lists keys only by prefix, so the page reads the names and compares them.
+ *
+ * The page keeps only the matches, and the search pauses after every 100 of them. So a million keys cost time, but
+ * neither memory nor rows.
+ */
+
+import { byId, setText } from "./elements.js";
+import { readKeyPage } from "./folders.js";
+import { formatCount } from "./format.js";
+import { showError } from "./notices.js";
+
+/** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
+
+const MATCHES_PER_RUN = 100;
+
+export class Search {
+  isRunning = false;
+  isComplete = false;
+  #searchedCount = 0;
+  #maxMatches = 0;
+  /** Where the search continues. @type {{start?: string, cursor?: string}} */
+  #position = {};
+  #controller = new AbortController();
+
+  /**
+   * @param {string} prefix of the keys to search
+   * @param {string} text upper and lower case are the same
+   * @param {Map<string, any>} matches receives the metadata of each match
+   * @param {() => void} onChange called when there are new matches, and when the search starts or ends
+   */
+  constructor(prefix, text, matches, onChange) {
+    this.prefix = prefix;
+    this.text = text;
+    this.pattern = new RegExp(text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), "iu");
+    this.matches = matches;
+    this.onChange = onChange;
+  }
+
+  get isFull() {
+    return this.matches.size >= this.#maxMatches;
+  }
+
+  /** Start or continue the search. */
+  async run() {
+    this.#controller = new AbortController();
+    this.#maxMatches = this.matches.size + MATCHES_PER_RUN;
+    this.isRunning = true;
+    byId("list-alert").hidden = true;
+    this.onChange();
+
+    const { signal } = this.#controller;
+    try {
+      if (this.#searchedCount === 0) await this.#findBeginnings(signal);
+      while (!this.isComplete && !this.isFull) await this.#searchPage(signal);
+    } catch (error) {
+      if (!signal.aborted) showError("list-alert", error);
+    }
+
+    this.isRunning = false;
+    this.onChange();
+  }
+
+  stop() {
+    this.#controller.abort();
+  }
+
+  /** Show how far the search has come, and the button that stops or continues it. */
+  showProgress() {
+    const found = `${formatCount(this.matches.size, "key")} found`;
+    const searched = `${this.#searchedCount.toLocaleString("en")} searched${this.isComplete ? "" : " so far"}`;
+    setText(byId("search-status"), `${found}, ${searched}`);
+    byId("search-bar").ariaBusy = String(this.isRunning);
+    setText(byId("search-toggle"), this.isRunning ? "Stop" : "Continue");
+    byId("search-toggle").hidden = this.isComplete;
+  }
+
+  /**
+   * Most people type the beginning of a name. The node finds such keys at once, even if they are the last of a million.
+   *
+   * @param {AbortSignal} signal
+   */
+  async #findBeginnings(signal) {
+    const prefix = this.text.startsWith(this.prefix) ? this.text : this.prefix + this.text;
+    const page = await readKeyPage({ prefix, limit: MATCHES_PER_RUN / 2 }, { signal });
+    page.data.forEach((metadata) => this.#addIfMatching(metadata));
+    this.onChange();
+  }
+
+  /** @param {AbortSignal} signal */
+  async #searchPage(signal) {
+    const page = await readKeyPage({ prefix: this.prefix, ...this.#position }, { signal });
+    const previousCount = this.matches.size;
+    for (const metadata of page.data) {
+      if (this.isFull) {
+        this.#position = { start: metadata.key };
+        return;
+      }
+      this.#searchedCount += 1;
+      this.#addIfMatching(metadata);
+    }
+
+    this.#position.cursor = page.cursor;
+    this.isComplete = page.cursor === null;
+    if (this.matches.size > previousCount) this.onChange();
+    else this.showProgress();
+  }
+
+  /** @param {KeyMetadata} metadata */
+  #addIfMatching(metadata) {
+    if (this.pattern.test(metadata.key) && !this.matches.has(metadata.key)) this.matches.set(metadata.key, metadata);
+  }
+}

@@ -1,0 +1,81 @@
+"""Searching for any part of a name."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from playwright.sync_api import Route, expect
+
+from kvcore.client import Client, Put
+from tests.browser.console import Console
+
+
+def fill(console: Console, client: Client, key: str, names: list[str]) -> None:
+    """Write keys in the folder of the test, and show that folder."""
+    for start in range(0, len(names), 1000):
+        client.batch([Put(f"{key}/{name}", 1) for name in names[start : start + 1000]], ack="stored")
+    console.open(f"keys?prefix={key}/")
+    expect(console.page.get_by_role("group", name="Current folder")).to_be_visible()
+
+
+def test_any_part_of_a_name_is_found(console: Console, client: Client, key: str) -> None:
+    """The list is flat, case does not matter, and no character has a special meaning."""
+    fill(console, client, key, ["a/b:É.(1", "c/é.(/d", "éx("])
+    console.search("é.(")
+    expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/a/b:É.(1", f"{key}/c/é.(/d"])
+    expect(console.tree.locator("mark")).to_have_text(["É.(", "é.("])
+    expect(console.search_status).to_have_text("2 keys found, 3 searched")
+
+    console.search("nothing")
+    expect(console.page.get_by_text("No name contains “nothing”")).to_be_visible()
+
+
+@pytest.mark.slow
+def test_matches_work_like_the_keys_of_the_tree(console: Console, client: Client, key: str) -> None:
+    """They can be opened and deleted, follow changes, and survive a reload."""
+    fill(console, client, key, ["a/x1", "b/x2", "c"])
+    console.search("x")
+    console.item(f"{key}/a/x1").click()
+    console.expect_value("1")
+    console.page.reload()
+    expect(console.search_status).to_have_text("2 keys found, 3 searched")
+
+    client.put_many({f"{key}/d/x3": 1, f"{key}/d/y": 1})
+    console.check(f"{key}/b/x2")
+    console.press("Delete selected")
+    console.confirm("Delete")
+    expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/a/x1", f"{key}/d/x3"])
+
+    console.page.get_by_role("link", name="Clear").click()
+    expect(console.tree.get_by_role("treeitem")).to_have_text(["a/", "x1", "c", "d/"])
+
+
+@pytest.mark.slow
+def test_a_search_is_stopped_and_continued(console: Console, client: Client, key: str) -> None:
+    """A key that begins with the text is found before its page. A rate limit only delays the search."""
+    fill(console, client, key, [*(f"{number:04}" for number in range(1500)), "y-z", "z"])
+    held: list[Route] = []
+    next_page = re.compile(r"limit=1000&cursor=")
+    console.page.route(next_page, lambda route: held.append(route))
+    console.search("z")
+    expect(console.search_status).to_have_text("1 key found, 1,000 searched so far")
+    console.press("Stop")
+    expect(console.button("Continue")).to_be_focused()
+
+    console.page.unroute(next_page)
+    console.page.route(next_page, lambda route: route.fulfill(status=429, json={"title": "Too many"}), times=1)
+    console.press("Continue")
+    expect(console.search_status).to_have_text("2 keys found, 1,502 searched")
+    expect(console.alert).to_have_count(0)
+
+
+@pytest.mark.slow
+def test_a_search_pauses_after_many_matches(console: Console, client: Client, key: str) -> None:
+    """It continues in the middle of a page, and skips no key."""
+    names = [f"{number:03}x" for number in range(150)]
+    fill(console, client, key, names)
+    console.search("x")
+    expect(console.search_status).to_have_text("100 keys found, 100 searched so far")
+    console.press("Continue")
+    expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/{name}" for name in names])
