@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import ClassVar, Final
 
 import msgspec
+from sortedcontainers import SortedList
 
 from kvcore.plugin import (
     ZERO,
@@ -43,7 +44,6 @@ from kvcore.plugin import (
     version_stamp,
 )
 from kvcore_store_memory.expiry_heap import ExpiryHeap
-from kvcore_store_memory.sorted_keys import SortedKeys
 
 __all__ = ("MemoryStore", "MemoryStoreSettings", "open_store")
 
@@ -73,8 +73,8 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         self._expiring: ExpiryHeap[str] = ExpiryHeap()
         self._tombstones: ExpiryHeap[str] = ExpiryHeap()
         self._result_times: ExpiryHeap[bytes] = ExpiryHeap()
-        self._live_keys = SortedKeys()
-        """The keys that are not tombstones."""
+        self._live_keys: SortedList[str] = SortedList()
+        """The keys that are not tombstones. Python's order of strings is the byte order of UTF-8."""
         self._log: OrderedDict[int, tuple[ChangeRecordHeader, ChangeRecord]] = OrderedDict()
         self._high_watermark = self._log_bytes = self._total_changes = 0
         self._purge_horizon = ZERO
@@ -110,7 +110,11 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         items: list[KeyMetadata] = []
         key: str | None = None
         now_ms = self._now_ms()
-        for number, next_key in enumerate(self._live_keys.within(key_range)):
+        keys = self._live_keys.irange(
+            key_range.start, key_range.end, inclusive=(True, False), reverse=key_range.reverse
+        )
+
+        for number, next_key in enumerate(keys):
             if len(items) == limit or number == _MAX_SCAN_KEYS:
                 return ScanPage(items, key)
             key, entry = next_key, self._entries[next_key]

@@ -63,4 +63,4 @@ async def test_keeps_nothing_of_replaced_and_purged_entries() -> None:
     assert len(store._expiring._heap) <= 2
     now_ms = 99
     await store.purge(version(2**96 - 1), 9)
-    assert not any((store._entries, *store._live_keys._chunks, store._expiring._heap, store._tombstones._heap))
+    assert not any((store._entries, store._live_keys, store._expiring._heap, store._tombstones._heap))
