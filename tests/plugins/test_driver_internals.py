@@ -1,4 +1,9 @@
-"""One test for each use of a driver's internals. No server runs."""
+"""The internals of the drivers on which the plugins rely. No server runs.
+
+pyproject.toml allows only the tested versions of these drivers, and the tox environment `newest` tries later ones. To
+allow a later version, raise it in pyproject.toml and constraints.txt, and run `./test.sh -e plugins -- --slow`. That
+run also covers psycopg's `generators.execute` and `error_from_result`, which need a server.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,15 @@
-"""pyproject.toml agrees with the folders of the repository."""
+"""pyproject.toml agrees with the rest of the repository."""
 
 from __future__ import annotations
 
+import re
 import tomllib
+from itertools import chain
 from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.version import Version
 
 ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -32,3 +38,14 @@ def test_the_import_rules_name_every_plugin() -> None:
         contracts["A plugin knows only the public modules"]["source_modules"],
     ):
         assert [module for module in modules if module.startswith("kvcore_")] == PLUGINS
+
+
+@pytest.mark.parametrize("name", ["aio-pika", "aiormq", "psycopg", "redis", "uvicorn"])
+def test_a_library_whose_internals_are_used_has_a_version_cap(name: str) -> None:
+    """The pinned version is allowed, and the next minor version is not."""
+    requirements = map(Requirement, chain(*PROJECT["project"]["optional-dependencies"].values()))
+    (allowed,) = (requirement.specifier for requirement in requirements if requirement.name == name)
+    (pinned,) = map(Version, re.findall(rf"^{name}==(.+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE))
+
+    assert pinned in allowed
+    assert f"{pinned.major}.{pinned.minor + 1}" not in allowed
