@@ -11,7 +11,7 @@ from kvcore.errors import PluginError
 
 __all__ = ("install_hint", "require_server")
 
-_SERVER_MODULES: Final = ("httptools", "litestar", "structlog", "tomlkit", "uvicorn", "uvloop")
+_SERVER_MODULES: Final = ("httptools", "litestar", "structlog", "swagger_ui", "tomlkit", "uvicorn", "uvloop")
 
 
 def install_hint(extra: str) -> str:

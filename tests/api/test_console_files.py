@@ -65,6 +65,7 @@ def test_the_documentation_needs_no_other_host(client: httpx.Client) -> None:
     assert assets
     for asset in assets:
         assert client.get(asset).status_code == 200, asset
+    assert client.get("/docs/assets/oauth2-redirect.html").status_code == 404  # swagger-ui-py has this page too
 
 
 @pytest.mark.parametrize("path", ["/", "/docs", "/docs/"])

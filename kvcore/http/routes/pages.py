@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from hashlib import blake2b, sha256
-from importlib import resources
+from importlib import metadata, resources
 from typing import Any, Final
 
 from litestar import Request, get
@@ -31,7 +31,8 @@ from kvcore.wire.problems import PROBLEMS
 __all__ = ("OpenApiJson", "SwaggerUi", "explain_problem", "page_handlers")
 
 _STATIC: Final = resources.files("kvcore.http") / "static"
-_SWAGGER_FILES: Final = frozenset(file.name for file in (_STATIC / "swagger-ui").iterdir())
+_SWAGGER_FILES: Final = frozenset({"LICENSE", "favicon-32x32.png", "swagger-ui-bundle.js", "swagger-ui.css"})
+"""The files of the package swagger-ui-py that a node serves. The package has more, such as Swagger Editor."""
 _CONSOLE_ACCESS: Final = {"access": "token", "open_if": "open_console"}
 _EDITOR: Final = "codemirror.js"
 _PAGE: Final = "index.html"
@@ -58,7 +59,7 @@ _ASSET_HEADERS: Final = b"cache-control: max-age=31536000, immutable\r\n"
 
 
 class SwaggerUi(OpenAPIRenderPlugin):
-    """Swagger UI from the files in this package. Litestar's own plugin would load them from another host."""
+    """Swagger UI from files that the node serves. Litestar's own plugin would load them from another host."""
 
     def __init__(self) -> None:
         super().__init__(path="/")
@@ -81,9 +82,11 @@ class OpenApiJson(JsonRenderPlugin):
 
 def page_handlers() -> list[HTTPRouteHandler | Router]:
     """Return the handlers of the pages and their files."""
+    # Importing the package to find its folder would also load Jinja, which a node does not need.
+    swagger_folder = metadata.distribution("swagger-ui-py").locate_file("swagger_ui/static")
     assets = create_static_files_router(
         path="/docs/assets",
-        directories=[str(_STATIC / "swagger-ui")],
+        directories=[str(swagger_folder)],
         guards=[_refuse_unknown_asset],
         opt=DOCS_ACCESS,
         include_in_schema=False,
@@ -101,7 +104,7 @@ async def explain_problem(request: Request[Any, Any, Any]) -> ASGIApp:
 
 
 def _refuse_unknown_asset(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:
-    # Without this guard, the file system would raise an error for a name that is too long or has a NUL.
+    # This guard also keeps the file system from raising an error for a name that is too long or has a NUL.
     if str(connection.path_params.get("file_path", "")).lstrip("/") not in _SWAGGER_FILES:
         raise NotFoundException
 
