@@ -52,7 +52,7 @@ install_extras() {
 }
 
 # What was installed, and where from; the code itself is read from this folder and needs no new installation.
-fingerprint=$(cd "$here" && echo "$here" && cksum constraints.txt pyproject.toml)
+fingerprint=$(cd "$here" && echo "$here" && cksum constraints.txt pyproject.toml scripts/codemirror/*.js*)
 
 if [ "$(cat "$stamp" 2>/dev/null)" != "$fingerprint" ] || ! "$venv/bin/python" -P -c 'import kvcore' 2>/dev/null; then
     python=$(find_python) || exit 1
@@ -60,6 +60,8 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "$fingerprint" ] || ! "$venv/bin/python" -
     rm -f "$stamp" 2>/dev/null || fail "cannot write to $here"
     ensure_venv "$venv" "$python"
     install_extras embedded,deploy
+    [ -e "$here/kvcore/http/static/codemirror" ] ||
+        echo "start.sh: npm is missing or failed, so the console edits in a plain text area: see docs/start/install.md" >&2
     echo "$fingerprint" >"$stamp"
 fi
 

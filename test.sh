@@ -38,6 +38,7 @@ esac
 # Choose what this run needs: groups of deploy/downloads.toml, and EXECUTABLE:DEBIAN_PACKAGE.
 downloads=servers
 programs="chromium:chromium curl:curl wget:wget shasum:perl openssl:openssl zstd:zstd"
+programs="$programs ${CI:+npm:npm}" # elsewhere, the short run can skip the tests of the console's editor
 case "$* " in
 "run -e lint " | "run -e types " | "run -e audit ") downloads='' programs='' ;;
 "run -e unit "*) programs=zstd:zstd ;;
@@ -58,6 +59,11 @@ esac
 prepare_environment "$downloads" "$programs"
 case $downloads in
 *tools) install_requirements requirements-slow.txt || echo "test.sh: going on without requirements-slow.txt" >&2 ;;
+esac
+
+# Build the console's editor if its sources have changed, or if npm has been installed after kvcore.
+case $programs in
+*chromium*) run_python python -m hatchling build --hooks-only --target wheel --directory .test ;;
 esac
 
 # tox does not find pyenv's interpreters through its shims.

@@ -16,6 +16,8 @@ version=$(hatchling version)
 grep -Eq "^## $version( |\$)" CHANGELOG.md || fail "CHANGELOG.md needs the heading \"## $version\""
 
 rm -rf dist
+# Hatchling would build the editor too, but would go on without the editor after a failure.
+npm --prefix scripts/codemirror run build
 hatchling build --directory dist
 npm pack ./clients/typescript --pack-destination dist
 

@@ -27,6 +27,10 @@ jobs:
           persist-credentials: false
       - name: Let Git read a checkout that another user owns
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install Node.js, which builds the console's editor
+        uses: actions/setup-node@v6
+        with:
+          node-version: "24"
       - run: .ci/run
 
   # These tests are slow ones, but the nightly run cannot report that its own workflow is invalid.

@@ -1,6 +1,13 @@
 # The image of kvcore. It runs nodes (`serve`, the default), workers (`worker`) and every other command of kvctl.
 # Build it from the root of the repository: docker build -f deploy/compose/Dockerfile .
 ARG PYTHON_IMAGE=python:3.13-slim-trixie
+ARG NODEJS_IMAGE=node:24-trixie-slim
+
+# The editor of the console. Node.js is only in this stage.
+FROM ${NODEJS_IMAGE} AS editor
+WORKDIR /source/scripts/codemirror
+COPY scripts/codemirror ./
+RUN npm run build
 
 FROM ${PYTHON_IMAGE} AS build
 ENV PIP_CONSTRAINT=/source/constraints.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
@@ -8,12 +15,15 @@ WORKDIR /source
 COPY constraints.txt LICENSE pyproject.toml README.md ./
 COPY kvcore kvcore
 COPY plugins plugins
+COPY scripts/codemirror scripts/codemirror
+COPY --from=editor /source/kvcore/http/static/codemirror kvcore/http/static/codemirror
 # The environment has no pip, so no package can be added later. Bytecode is compiled now because the file system is read-only later.
-# constraints.txt pins all versions.
+# constraints.txt pins all versions. pip would also succeed without the editor, so `ls` checks for it.
 # hadolint ignore=DL3013
 RUN python -m venv --without-pip /opt/kvcore \
     && pip --python /opt/kvcore/bin/python install --compile --only-binary=:all: \
-        ".[deploy,embedded,encryption,jsonschema,jwt,otel,production]"
+        ".[deploy,embedded,encryption,jsonschema,jwt,otel,production]" \
+    && ls /opt/kvcore/lib/python*/site-packages/kvcore/http/static/codemirror/codemirror.js
 
 # COPY keeps the modes of the clone. With umask 077, only root could read these files.
 FROM ${PYTHON_IMAGE} AS files

@@ -245,7 +245,7 @@ services:
       context: ../..
       dockerfile: deploy/compose/Dockerfile
       target: stack
-      args: {PYTHON_IMAGE: "${PYTHON_IMAGE}"}
+      args: {PYTHON_IMAGE: "${PYTHON_IMAGE}", NODEJS_IMAGE: "${NODEJS_IMAGE}"}
     pull_policy: build # otherwise `docker compose up` would keep the old code
     command: [store, migrate]
     depends_on:

@@ -1,10 +1,17 @@
 // Bundles CodeMirror into one file, and writes the licenses of the packages in it next to it: node build.js [FOLDER]
 
+import { createHash } from "node:crypto";
 import { mkdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { build } from "esbuild";
 
 const folder = process.argv[2] ?? "../../kvcore/http/static/codemirror";
+
+// hatch_build.py computes the same digest, to tell whether a bundle is up to date.
+const digest = createHash("sha256");
+for (const name of ["build.js", "codemirror.js", "package-lock.json", "package.json"]) {
+  digest.update(await readFile(name));
+}
 
 const { metafile } = await build({
   entryPoints: ["codemirror.js"],
@@ -15,6 +22,7 @@ const { metafile } = await build({
   minify: true,
   metafile: true,
   banner: { js: "/* CodeMirror 6, bundled by scripts/codemirror. See LICENSE. */" },
+  footer: { js: `/* Sources: ${digest.digest("hex")} */` },
 });
 
 const packages = new Set(

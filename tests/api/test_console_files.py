@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
-import subprocess
 from pathlib import Path
 from urllib.parse import urljoin
 
@@ -15,13 +13,10 @@ import kvcore.http
 from kvcore.config import describe
 from kvcore.registry import load_plugins
 from tests.api.calls import send
-from tests.support.fixtures import require_tool, skip_or_fail
 
 STATIC = Path(kvcore.http.__file__).parent / "static"
 CONSOLE = STATIC / "console"
-BUNDLE = STATIC / "codemirror"
-BUILD = Path(__file__).parents[2] / "scripts" / "codemirror"
-ASSETS = {file.name: file for file in (*CONSOLE.iterdir(), BUNDLE / "codemirror.js") if file.name != "index.html"}
+ASSETS = {file.name: file for file in CONSOLE.iterdir() if file.name != "index.html"}
 MEDIA_TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
 
@@ -86,26 +81,11 @@ def test_the_console_never_makes_markup_from_values(file: Path) -> None:
         r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(|new Function|https?://|\sstyle=|\son\w+="
     )
     assert re.findall(forbidden, text) == []
-    assert {path.removeprefix("./") for path in re.findall(r'(?:from|import) "([^"]+)"', text)} <= set(ASSETS)
+    imports = {path.removeprefix("./") for path in re.findall(r'(?:from|import) "([^"]+)"', text)}
+    assert imports <= {*ASSETS, "codemirror.js"}
 
 
 def test_descriptions_of_settings_have_no_markup_but_code() -> None:
     """The console shows them, and so does `kvctl`. Neither can follow a link to a file of the repository."""
     descriptions = {setting.path: setting.description for setting in describe(load_plugins())}
     assert {path: text for path, text in descriptions.items() if re.search(r"\]\(|\*\*", text)} == {}
-
-
-@pytest.mark.slow
-def test_the_bundled_editor_comes_from_its_sources(tmp_path: Path) -> None:
-    """A build with the pinned versions gives the same files."""
-    npm = require_tool("npm")
-    project = shutil.copytree(BUILD, tmp_path / "project", ignore=shutil.ignore_patterns("node_modules"))
-    install = [npm, "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
-    result = subprocess.run(install, cwd=project, capture_output=True, text=True, check=False)
-    if result.returncode:
-        skip_or_fail(f"npm cannot fetch the packages: {result.stderr.strip()}")
-    built = tmp_path / "built"
-    subprocess.run([npm, "run", "build", "--", str(built)], cwd=project, check=True, capture_output=True)
-    assert {file.name: file.read_bytes() for file in built.iterdir()} == {
-        file.name: file.read_bytes() for file in BUNDLE.iterdir()
-    }

@@ -11,6 +11,7 @@ from urllib.parse import quote
 from playwright.sync_api import BrowserContext, ConsoleMessage, Locator, Page, Request, Response, Route, expect
 
 from kvcore.client import Client
+from tests.support.installation import require_editor
 
 __all__ = ("VIEWS", "Console", "ConsoleFactory", "collect_errors", "get_text")
 
@@ -33,10 +34,15 @@ class Console:
         self.editor = page.get_by_role("region", name="Key", exact=True)
         self.heading = self.editor.get_by_role("heading", level=2)
         self.key = self.editor.get_by_role("textbox", name="Key", exact=True)
-        self.value = self.editor.get_by_role("textbox", name="Value")
         self.media_type = self.editor.get_by_label("Media type", exact=True)
         self.ttl = self.editor.get_by_label("Time to live")
         self.file = self.editor.get_by_label("Upload")
+
+    @property
+    def value(self) -> Locator:
+        """CodeMirror's field. A test that uses it is skipped if CodeMirror was not built."""
+        require_editor()
+        return self.editor.get_by_role("textbox", name="Value")
 
     def open(self, address: str) -> None:
         """Open an address of the console, such as a view."""

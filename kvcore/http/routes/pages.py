@@ -4,6 +4,9 @@ The pages load nothing from other hosts. Their URLs are relative, so they also w
 
 The paths of the console's files contain a digest of all of them. So browsers can cache them forever, and a page never
 mixes two versions while nodes are being upgraded.
+
+The editor's bundle is not part of that digest, because a node that was installed without npm has no bundle. Behind a
+load balancer, that node would otherwise refuse all files that the page of another node asks for.
 """
 
 from __future__ import annotations
@@ -34,7 +37,9 @@ _STATIC: Final = resources.files("kvcore.http") / "static"
 _SWAGGER_FILES: Final = frozenset({"LICENSE", "favicon-32x32.png", "swagger-ui-bundle.js", "swagger-ui.css"})
 """The files of the package swagger-ui-py that a node serves. The package has more, such as Swagger Editor."""
 _CONSOLE_ACCESS: Final = {"access": "token", "open_if": "open_console"}
-_EDITOR: Final = "codemirror.js"
+_EDITOR: Final = _STATIC / "codemirror" / "codemirror.js"
+_NO_EDITOR: Final = b"export {};\n"
+"""Takes the place of a bundle that was not built. The console then uses a plain text area."""
 _PAGE: Final = "index.html"
 _MEDIA_TYPES: Final = {
     ".css": b"text/css; charset=utf-8",
@@ -50,10 +55,7 @@ _POLICY: Final = (
     b" base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
 ) % b64encode(sha256(_INLINE_SCRIPT.encode()).digest())
 _PAGE_HEADERS: Final = (
-    b"content-security-policy: %s\r\n"
-    b"referrer-policy: no-referrer\r\n"
-    b"cross-origin-opener-policy: same-origin\r\n"
-    b"cache-control: no-cache\r\n"
+    b"content-security-policy: %s\r\nreferrer-policy: no-referrer\r\ncross-origin-opener-policy: same-origin\r\n"
 ) % _POLICY
 _ASSET_HEADERS: Final = b"cache-control: max-age=31536000, immutable\r\n"
 
@@ -112,26 +114,38 @@ def _refuse_unknown_asset(connection: ASGIConnection[Any, Any, Any, Any], _: Bas
 def _console_handlers() -> list[HTTPRouteHandler]:
     """Return the handlers of the page and of its files."""
     files = {file.name: file.read_bytes() for file in (_STATIC / "console").iterdir()}
-    files[_EDITOR] = (_STATIC / "codemirror" / _EDITOR).read_bytes()
     digest = _digest(files)
     page = files.pop(_PAGE).replace(b"/VERSION/", b"/%s/" % digest.encode())
-    etag = b'"%s"' % digest.encode()
+
+    editor = _EDITOR.read_bytes() if _EDITOR.is_file() else _NO_EDITOR
+    editor_digest = _digest({_EDITOR.name: editor})
 
     @get("/", include_in_schema=False, opt=_CONSOLE_ACCESS)
     async def index(request: Request[Any, Any, Any]) -> ASGIApp:
-        headers = b"%setag: %s\r\n" % (_PAGE_HEADERS, etag)
-        if digest in request.headers.get("if-none-match", ""):  # a proxy that compresses adds to the ETag
-            return Response(304, headers)
-        return make_response(page, _MEDIA_TYPES[".html"], headers)
+        return _respond_if_changed(request, _PAGE, page, digest, _PAGE_HEADERS)
 
     @get("/console/{version:str}/{name:str}", include_in_schema=False, opt=_CONSOLE_ACCESS)
     async def asset(request: Request[Any, Any, Any]) -> ASGIApp:
         name = request.path_params["name"]
-        if request.path_params["version"] != digest or name not in files:
+        if request.path_params["version"] != digest:
+            raise NotFoundException
+        if name == _EDITOR.name:
+            return _respond_if_changed(request, name, editor, editor_digest)
+        if name not in files:
             raise NotFoundException
         return make_response(files[name], _media_type(name), _ASSET_HEADERS)
 
     return [index, asset]
+
+
+def _respond_if_changed(
+    request: Request[Any, Any, Any], name: str, content: bytes, digest: str, headers: bytes = b""
+) -> ASGIApp:
+    """Return a file that browsers must ask for each time, or 304 if the browser has the content with this digest."""
+    headers += b'cache-control: no-cache\r\netag: "%s"\r\n' % digest.encode()
+    if digest in request.headers.get("if-none-match", ""):  # a proxy that compresses adds to the ETag
+        return Response(304, headers)
+    return make_response(content, _media_type(name), headers)
 
 
 def _digest(files: dict[str, bytes]) -> str:

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import yaml
 
 from kvcore import __version__
 from tests.support.fixtures import require_tool
+from tests.support.installation import EDITOR
 from tests.support.typescript import copy_sources, run
 
 ROOT = Path(__file__).parents[3]
@@ -69,12 +71,19 @@ def test_a_release_has_all_files(tmp_path: Path) -> None:
     for name, script in (("docker", FAKE_DOCKER), ("git", "#!/bin/sh\n")):
         (tmp_path / name).write_text(script)
         (tmp_path / name).chmod(0o755)
+    shutil.rmtree(tmp_path / EDITOR, ignore_errors=True)
     run(f"scripts/release.sh v{__version__}", tmp_path, PATH=f"{tmp_path}:{os.environ['PATH']}")
     checked = run("shasum --check SHA256SUMS", tmp_path / "dist")
     suffixes = ("-image.tar.gz", "-py3-none-any.whl", ".tar.gz", ".tgz")
     assert set(checked.splitlines()) == {f"kvcore-{__version__}{suffix}: OK" for suffix in suffixes}
     with tarfile.open(tmp_path / f"dist/kvcore-{__version__}.tgz") as package:
         assert "package/dist/index.js" in package.getnames()
+
+    with tarfile.open(tmp_path / f"dist/kvcore-{__version__}.tar.gz") as sdist:
+        assert f"kvcore-{__version__}/{EDITOR}/codemirror.js" in sdist.getnames()
+        assert not any("node_modules" in name for name in sdist.getnames())
+    with zipfile.ZipFile(tmp_path / f"dist/kvcore-{__version__}-py3-none-any.whl") as wheel:
+        assert f"{EDITOR}/codemirror.js" in wheel.namelist()
 
 
 @pytest.mark.slow

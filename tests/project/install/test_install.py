@@ -9,8 +9,6 @@ import signal
 import subprocess
 import sys
 import zipfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 
@@ -23,11 +21,11 @@ from deploy.servers.process import wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 from tests.support.adapters import read_configuration
 from tests.support.fixtures import require_tool, required
+from tests.support.installation import PINNED, ROOT, copy_repository, install, run, running_node
 from tests.support.kvctl import KVCTL
 from tests.support.readme import read_tour
+from tests.support.typescript import copy_sources
 
-ROOT = Path(__file__).parents[3]
-PINNED = f"--constraint={ROOT / 'constraints.txt'}"
 USE_ADAPTER = {
     "django": """
 from django.conf import settings
@@ -50,26 +48,7 @@ pytestmark = pytest.mark.timeout(900)
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """A clean copy of the repository, in a folder with a space in its name."""
-    folder = tmp_path / "a checkout"
-    generated = shutil.ignore_patterns(".git", ".venv*", ".tox", ".test", ".*_cache", ".hypothesis", "__pycache__")
-    users_files = {".env", "build", "data", "kvcore.toml", "tokens.toml"}
-
-    def ignore(parent: str, names: list[str]) -> set[str]:
-        if "kvcore-local" in names:  # a folder of `./start.sh local --data`
-            return set(names)
-        return generated(parent, names) | (users_files if Path(parent) == ROOT else {"secrets"})
-
-    shutil.copytree(ROOT, folder, ignore=ignore)
-    return folder
-
-
-def run(*command: str, cwd: Path, **variables: str) -> str:
-    """Run a command that must succeed, and return what it prints."""
-    result = subprocess.run(
-        command, cwd=cwd, env=os.environ | variables, capture_output=True, text=True, check=False, timeout=800
-    )
-    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
-    return result.stdout
+    return copy_repository(tmp_path / "a checkout")
 
 
 @pytest.fixture(scope="module")
@@ -78,14 +57,6 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("dist")
     run("uv", "build", "--no-build-isolation", f"--python={sys.executable}", f"--out-dir={folder}", cwd=ROOT)
     return next(folder.glob("*.whl"))
-
-
-def install(folder: Path, *arguments: str) -> Path:
-    """Install packages in a new environment, and return the folder of its programs."""
-    run("uv", "venv", f"--python={sys.executable}", "environment", cwd=folder)
-    programs = folder / "environment" / "bin"
-    run("uv", "pip", "install", f"--python={programs / 'python'}", "--only-binary=:all:", *arguments, cwd=folder)
-    return programs
 
 
 def test_the_wheel_has_every_file(wheel: Path) -> None:
@@ -201,26 +172,6 @@ def test_the_extra_testing_runs_a_conformance_suite(wheel: Path, tmp_path: Path)
     run(str(programs / "pytest"), "--override-ini=anyio_mode=auto", "test_store.py", cwd=tmp_path)
 
 
-@contextmanager
-def running_node(*command: str) -> Iterator[str]:
-    """Run a node until it is ready, yield its URL, and stop it with Ctrl-C."""
-    environment = os.environ | {"KVCORE_HTTP__PORT": "0"}
-    with subprocess.Popen(command, cwd="/", env=environment, stderr=subprocess.PIPE, text=True) as node:
-        assert node.stderr is not None
-        lines: list[str] = []
-        try:
-            for line in node.stderr:
-                lines.append(line)
-                if line.startswith("kvcore is ready"):
-                    break
-            url = re.search(r"^health +(http\S+)/health$", "".join(lines), re.MULTILINE)
-            assert url, "".join(lines)
-            yield url[1]
-        finally:
-            node.send_signal(signal.SIGINT)
-        assert node.wait(60) == 0
-
-
 @pytest.mark.slow
 def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
     """It works in a clean checkout, from any folder. The README's tour needs nothing else, and the data stays."""
@@ -329,8 +280,8 @@ def test_a_python_without_venv_is_refused(checkout: Path, tmp_path: Path, script
 @pytest.fixture
 def start_script(tmp_path: Path) -> Path:
     """Return start.sh in a folder that has only what it reads."""
-    (tmp_path / "scripts").mkdir()
-    for name in ("start.sh", "scripts/venv.sh", "constraints.txt", "pyproject.toml"):
+    copy_sources("scripts", tmp_path / "scripts")
+    for name in ("start.sh", "constraints.txt", "pyproject.toml"):
         shutil.copy(ROOT / name, tmp_path / name)
     return tmp_path / "start.sh"
 

@@ -48,7 +48,8 @@ export function startKeys() {
   });
   addEventListener("keydown", (event) => {
     const target = /** @type {HTMLElement} */ (event.composedPath()[0]);
-    if (event.key !== "/" || byId("view-keys").hidden || target.isContentEditable || target.matches("input")) return;
+    const isTyping = target.isContentEditable || target.matches("input, textarea");
+    if (event.key !== "/" || byId("view-keys").hidden || isTyping) return;
     event.preventDefault();
     searchField.focus();
   });

@@ -8,7 +8,12 @@
  * root, CodeMirror adds its styles as a constructed style sheet instead.
  */
 
-import {
+import * as codemirror from "./codemirror.js";
+import { looksLikeJson } from "./json.js";
+import { TextArea } from "./textarea.js";
+
+// If kvcore was installed without npm, codemirror.js is empty, and all these names are undefined.
+const {
   Compartment,
   EditorState,
   EditorView,
@@ -32,12 +37,12 @@ import {
   searchKeymap,
   syntaxHighlighting,
   tags,
-} from "./codemirror.js";
-import { looksLikeJson } from "./json.js";
+} = codemirror;
+const hasCodeMirror = EditorView !== undefined;
 
 const PARSE_TIMEOUT_MS = 200;
 
-const theme = EditorView.theme({
+const theme = EditorView?.theme({
   "&": {
     flex: "1",
     minHeight: "0",
@@ -59,13 +64,13 @@ const theme = EditorView.theme({
   ".cm-searchMatch-selected": { backgroundColor: "transparent", outline: "2px solid var(--accent)" },
 });
 
-const colours = HighlightStyle.define([
+const colours = HighlightStyle?.define([
   { tag: tags.propertyName, color: "var(--accent)" },
   { tag: tags.string, color: "var(--success)" },
   { tag: [tags.number, tags.bool, tags.null], color: "var(--warn)" },
 ]);
 
-export class TextEditor {
+class CodeEditor {
   /**
    * @param {HTMLElement} parent
    * @param {string} label name of the field
@@ -153,6 +158,8 @@ export class TextEditor {
   }
 }
 
+export const TextEditor = hasCodeMirror ? CodeEditor : TextArea;
+
 /**
  * Replace selected text. Chrome would keep its colours as inline styles, which the Content-Security-Policy blocks and
  * reports.
@@ -173,7 +180,7 @@ function replaceSelection({ inputType, data }, view) {
   return true;
 }
 
-const jsonSupport = [json(), linter(findError), lintGutter()];
+const jsonSupport = hasCodeMirror ? [json(), linter(findError), lintGutter()] : [];
 
 /**
  * Return the first error in a JSON text. JSON.parse decides whether there is one, and the syntax tree knows where.
