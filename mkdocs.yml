@@ -1,22 +1,12 @@
-# The documentation site: `mkdocs serve` shows it, and `mkdocs build` writes it to build/site.
-# Paths start at the root of the repository. scripts/docs/mkdocs_hooks.py says why.
+# The documentation site. scripts/docs/build_site.py copies this file and the pages to build/, and runs Zensical there.
+# The paths of pages and assets start at the root of the repository.
 site_name: kvcore
 site_description: A key-value service with a REST API, in front of the servers that you already run.
-site_dir: build/site
+docs_dir: pages
 dev_addr: 127.0.0.1:8100 # a node uses 8000
 use_directory_urls: false
-strict: true
-hooks: [scripts/docs/mkdocs_hooks.py]
-watch: [README.md, kvcore]
-
-validation:
-  omitted_files: warn
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
 
 theme:
-  name: material
   font: false # the site loads nothing from other servers
   favicon: kvcore/http/static/console/icon.svg
   icon: {logo: material/key-variant}
@@ -37,7 +27,10 @@ markdown_extensions:
       # The `console` blocks have commands without a prompt.
       extend_pygments_lang: [{name: console, lang: bash}]
   - pymdownx.superfences
-  - toc: {permalink: true, toc_depth: 3}
+  - toc:
+      permalink: true
+      toc_depth: 3
+      slugify: {object: pymdownx.slugs.slugify, kwds: {case: lower}} # the anchors that GitHub gives to headings
 
 plugins:
   - search:
