@@ -3,6 +3,10 @@
 The classes of prometheus_client lock a mutex for each update, and search the buckets of a histogram one by one. A node
 updates its metrics from one thread only, so these classes need no lock. `MetricFamilies` hands their values to
 prometheus_client, which only formats them.
+
+These classes save 10 % of a cached read. On an embedded node, `bench.instructions` counted 205,000 instructions for one
+read, and 228,000 with the counters and histograms of prometheus_client 0.26. With 64 reads at once, it counted 94,000
+and 105,000 for each read.
 """
 
 from __future__ import annotations
