@@ -91,8 +91,11 @@ class Body(Generic[T]):
         claim.is_batch = True
         body = await self._read(self._limits.batch_bytes, "limits.batch_bytes")
 
+        # A batch with a small body needs memory only during its turn. It takes that memory from the other reserve, or
+        # it would wait for the batches that wait for its turn.
+        claim.is_batch = claim.is_large
+
         async with self._turns.batch(body):
-            claim.has_turn = True
             await claim.wait_for(estimate_parsed_bytes(body, self._limits))
             parsed = await self.parser(parse, body, self._limits, *args)
             del body  # free it while the operations run

@@ -167,15 +167,18 @@ class MemoryBudget:
 
     async def wait(self, claim: MemoryClaim, size_bytes: int) -> None:
         """Wait in the queue until a claim may grow, and add the bytes to it. See `MemoryClaim.wait_for`."""
-        is_next = claim.goes_first or not self._queue
+        # A request that is large already goes first, and may use the second level. Suppose that six batches hold half
+        # of the budget with their bodies, and now need memory to parse them. At the end of the queue, they would wait
+        # for memory that only they can free.
+        is_next = claim.is_large or not self._queue
         fits_reserve = self.fits_reserve(claim.size_bytes + size_bytes, is_batch=claim.is_batch)
         if fits_reserve or (is_next and self._can_admit(claim)):
             claim.add(size_bytes)
             return
-        if len(self._queue) >= self._max_waiters and not claim.goes_first:
+        if len(self._queue) >= self._max_waiters and not claim.is_large:
             raise self.refuse()
         waiter = _Waiter(claim, size_bytes, asyncio.get_running_loop().create_future())
-        self._queue.insert(0 if claim.goes_first else len(self._queue), waiter)
+        self._queue.insert(0 if claim.is_large else len(self._queue), waiter)
         try:
             await asyncio.wait([waiter.admitted], timeout=self._wait_s)
         finally:
@@ -186,7 +189,7 @@ class MemoryBudget:
             raise self.refuse()
 
     def _can_admit(self, claim: MemoryClaim) -> bool:
-        return claim.others_bytes < (self.full_bytes if claim.goes_first else self.half_bytes)
+        return claim.others_bytes < (self.full_bytes if claim.is_large else self.half_bytes)
 
     def _admit_waiters(self) -> None:
         while self._queue and self._can_admit(self._queue[0].claim):
@@ -219,14 +222,13 @@ class MemoryClaim:
         size_bytes: The memory that it holds, without shared objects.
         is_group: It is for a group of requests on the fast path. Each addition then belongs to another request, so a
             small addition fits however large the claim is.
-        is_batch: It uses the reserve of the batches. Set this before the claim holds memory.
-        has_turn: Its batch is running, and others may wait for it: see `kvcore.http.turns`.
+        is_batch: It uses the reserve of the batches. Change this only while the claim is small.
     """
 
     # These are defaults of the class, because most claims never change them, and each request creates a claim.
     size_bytes = _counted_bytes = _medium_bytes = 0
     _shared: Sequence[bytes] = ()
-    is_batch = has_turn = _is_closed = False
+    is_batch = _is_closed = False
     _token: Token[MemoryClaim | None]
 
     def __init__(self, budget: MemoryBudget, *, is_group: bool = False) -> None:
@@ -245,16 +247,6 @@ class MemoryClaim:
     def is_large(self) -> bool:
         """True if it holds more than `SMALL_BYTES`."""
         return self.size_bytes > SMALL_BYTES
-
-    @property
-    def goes_first(self) -> bool:
-        """True if the claim passes the queue and may use the second level, because other requests wait for it.
-
-        Suppose that six batches hold half of the budget with their bodies, and now need memory to parse them. At the
-        end of the queue, they would wait for memory that only they can free. Likewise, a batch that has its turn would
-        wait for the memory of the batches that wait for that turn.
-        """
-        return self.is_large or self.has_turn
 
     @property
     def others_bytes(self) -> int:

@@ -89,20 +89,16 @@ async def test_medium_requests_pass_the_queue_while_their_reserve_has_space() ->
     await large
 
 
-async def test_waiting_batches_block_neither_single_values_nor_the_running_batch() -> None:
+async def test_waiting_batches_do_not_block_single_values() -> None:
     """The bodies of an import can hold half of the budget while they wait for their turn."""
     budget = make_budget()
-    batches = [MemoryClaim(budget) for _ in range(33)]
-    for batch in batches:
+    for _ in range(32):
+        batch = MemoryClaim(budget)
         batch.is_batch = True
-    running, *waiting = batches
-    for batch in waiting:
         await batch.wait_for(budget.max_medium_bytes)
 
-    running.has_turn = True
     async with asyncio.timeout(0.1):
         await MemoryClaim(budget).wait_for(budget.max_medium_bytes)
-        await running.wait_for(MIB)
 
 
 async def test_a_queue_of_uploads_leaves_memory_for_reads() -> None:

@@ -82,7 +82,6 @@ async def _run_large_batch(
     runner: BatchRunner, turns: Turns, request: FastRequest, idempotency_key: bytes, size_bytes: int
 ) -> Response:
     async with turns.batch(request.body):
-        get_claim().has_turn = True
         await wait_for_memory(size_bytes)
         operations, is_atomic = parse_batch(request.body, runner.limits, idempotency_key)
         return await runner.run(operations, is_atomic, idempotency_key, request.headers.items())
