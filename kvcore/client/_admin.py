@@ -150,11 +150,14 @@ class AdminOperations:
 
         The client sends requests until nothing is left, and calls `progress` with the number so far after each.
         """
-        removed, is_first = 0, True
+        removed = 0
+        is_first = True
         while True:
             call = _build_post("/purge", {}, json_parser(Data[wire.Purged]))
             result = (yield from self._retrier.run_part(call, is_first=is_first)).data
-            removed, is_first = removed + result.removed, False
+            is_first = False
+
+            removed += result.removed
             if progress:
                 progress(removed)
             if not result.more:
@@ -170,7 +173,8 @@ class AdminOperations:
         Raises:
             RequestError: both `key` and `prefix` are given, or neither.
         """
-        erased, cursor = 0, None
+        erased = 0
+        cursor = None
         while True:
             call = Call(
                 method="DELETE",
@@ -180,10 +184,13 @@ class AdminOperations:
                 parse=json_parser(ErasedPage),
             )
             page = yield from self._retrier.run_part(call, is_first=cursor is None)
+
             erased += page.data.erased
             if progress:
                 progress(erased)
-            if (cursor := page.cursor) is None:
+
+            cursor = page.cursor
+            if cursor is None:
                 return erased
 
     def restore(self, entries: Iterable[EntryToRestore]) -> Steps[Sequence[RestoreOutcome | KvcoreError]]:
@@ -211,6 +218,7 @@ class AdminOperations:
             items = parse_json(response, wire.RestoreResults).data
             if len(items) != len(wire_entries):
                 raise unexpected_response_error(response)
+
             results = [_parse_restore_result(item, response) for item in items]
             for result in results:
                 if isinstance(result, UnavailableError):
@@ -218,7 +226,9 @@ class AdminOperations:
             return results
 
         call = _build_post("/restore", wire.RestoreRequest(entries=wire_entries), parse)
-        attempts, puts = self._retrier.begin(call), [Put(entry.key, None) for entry in wire_entries]
+        attempts = self._retrier.begin(call)
+
+        puts = [Put(entry.key, None) for entry in wire_entries]  # these only tell the tracker which keys are written
         results = yield from self._tracker.track(puts, self._retrier.run(call, attempts))
         return [cover_attempts(result, is_write=True, may_have_applied=attempts.may_have_applied) for result in results]
 
@@ -230,11 +240,17 @@ class AdminOperations:
         return self._retrier.run(_build_post(path, body, json_parser(type_)))
 
     def _settle(self, action: str, ids: Iterable[str]) -> Steps[int]:
-        count, is_first, remaining = 0, True, (to_str("id", letter_id) for letter_id in ids)
+        """Replay or discard dead letters, in as many requests as needed. Return how many existed."""
+        remaining = (to_str("id", letter_id) for letter_id in ids)
+
+        count = 0
+        is_first = True
         while chunk := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
             call = _build_post(f"/dead-letters/{action}", {"ids": chunk}, json_parser(Data[dict[str, int]]))
-            count += sum((yield from self._retrier.run_part(call, is_first=is_first)).data.values())
+            counts = yield from self._retrier.run_part(call, is_first=is_first)
+            count += sum(counts.data.values())
             is_first = False
+
         return count
 
     def _get(self, path: str, type_: type[Data[T]]) -> Steps[T]:

@@ -29,6 +29,7 @@ class AiohttpTransport:
         self._options: dict[str, Any] = {"allow_redirects": False, "skip_auto_headers": ("Content-Type",)}
         if proxy := endpoint.proxy:
             self._options |= {"proxy": proxy.origin, "proxy_headers": proxy.proxy_headers()}
+
         self._session: aiohttp.ClientSession | None = None
         self._lifetime = _open_session(endpoint)
         # This reference outlasts the transport. Without it, the garbage collector could finalize the session together
@@ -44,14 +45,18 @@ class AiohttpTransport:
         self._session = self._session or await anext(self._lifetime, None)
         if self._session is None:
             raise RuntimeError("the client is closed")
+
         headers = {**self._endpoint.headers, **call.headers}
         body: Any = call.body
         deadline_at = asyncio.get_running_loop().time() + deadline_s
+
         try:
             # This timer covers the upload, because aiohttp's `sock_read` starts only after the upload.
             async with asyncio.timeout(timeout_s) as timer:
                 if body is not None and len(body) > CHUNK_BYTES:
-                    headers["Content-Length"], body = str(len(body)), _upload(body, timer, timeout_s, deadline_at)
+                    headers["Content-Length"] = str(len(body))
+                    body = _upload(body, timer, timeout_s, deadline_at)
+
                 response = await self._session.request(
                     call.method,
                     URL(self._endpoint.url + call.target, encoded=True),
@@ -108,6 +113,7 @@ async def _open_session(endpoint: Endpoint) -> AsyncGenerator[aiohttp.ClientSess
             if transport and sock and sock.fileno() >= 0:
                 reset_connection(sock.fileno())
                 transport.abort()
+
             if isinstance(error, aiohttp.ClientError | OSError):
                 # After its own error, aiohttp would repeat a PUT or DELETE, and hide that the first may be applied.
                 raise _translate_error(endpoint, error) from None
@@ -133,5 +139,7 @@ async def _upload(
 
 
 def _translate_error(endpoint: Endpoint, error: Exception) -> UnavailableError:
-    reason = "" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
-    return endpoint.connect_error(reason) if isinstance(error, _CONNECT_ERRORS) else endpoint.response_error(reason)
+    reason = "" if isinstance(error, TimeoutError) else (str(error) or type(error).__name__)
+    if isinstance(error, _CONNECT_ERRORS):
+        return endpoint.connect_error(reason)
+    return endpoint.response_error(reason)

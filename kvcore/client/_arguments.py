@@ -49,7 +49,9 @@ def to_str(name: str, argument: object) -> str:
     """Return the characters of a string. `str()` would return the name of an enum member instead."""
     if type(argument) is str:
         return argument
-    argument = argument.data if isinstance(argument, UserString) else argument
+
+    if isinstance(argument, UserString):
+        argument = argument.data
     if not isinstance(argument, str):
         raise TypeError(f"{name} must be a string, not {type(argument).__name__}")
     return str.__str__(argument)
@@ -66,9 +68,10 @@ def to_key(argument: object) -> str:
     Raises:
         InvalidKeyError: the key is empty.
     """
-    if key := to_str("key", argument):
-        return key
-    raise InvalidKeyError("a key must not be empty")
+    key = to_str("key", argument)
+    if not key:
+        raise InvalidKeyError("a key must not be empty")
+    return key
 
 
 def to_float(name: str, argument: Any) -> float:
@@ -79,12 +82,14 @@ def to_float(name: str, argument: Any) -> float:
     """
     if isinstance(argument, bool) or not isinstance(argument, Real | Decimal):
         raise TypeError(f"{name} must be a number, not {type(argument).__name__}")
+
     try:
         number = float(argument)
     except OverflowError:
         return -math.inf if argument < 0 else math.inf
     except ValueError:  # a signaling NaN
         number = math.nan
+
     if math.isnan(number):
         raise RequestError(f"{name} must not be NaN")
     return number
@@ -115,9 +120,11 @@ def to_whole_seconds(name: str, argument: float | timedelta | None) -> int | Non
     """
     if argument is None or type(argument) is int:
         return argument
+
     if isinstance(argument, timedelta):
         argument = argument.total_seconds()
-    if math.isinf(seconds := to_float(name, argument)):
+    seconds = to_float(name, argument)
+    if math.isinf(seconds):
         raise RequestError(f"{name} must be finite")
     return math.ceil(seconds)
 
@@ -172,17 +179,23 @@ def _check_json(value: Any, *, is_typed: bool) -> None:
     """
     if type(value) in _ALWAYS_JSON_TYPES or (type(value) is float and math.isfinite(value)):
         return
+
     if isinstance(value, (dict, Mapping)):
-        if not is_typed and (others := [key for key in value if not isinstance(key, (str, UserString))]):
-            raise TypeError(f"the keys of a dict must be str, not {type(others[0]).__name__}")
+        if not is_typed:
+            invalid_keys = [key for key in value if not isinstance(key, (str, UserString))]
+            if invalid_keys:
+                raise TypeError(f"the keys of a dict must be str, not {type(invalid_keys[0]).__name__}")
         members: Any = value.values()
     elif isinstance(value, (list, tuple)) or (is_typed and isinstance(value, (set, frozenset))):
         members = value
-    elif (fields := get_fields(value)) is not None:
-        members, is_typed = fields.values(), True
     else:
-        _check_scalar(value, is_typed=is_typed)
-        return
+        fields = get_fields(value)
+        if fields is None:
+            _check_scalar(value, is_typed=is_typed)
+            return
+        members = fields.values()
+        is_typed = True
+
     for member in members:
         _check_json(member, is_typed=is_typed)
 
@@ -225,7 +238,9 @@ def build_embedded_value(key: str, value: bytes, media_type: str) -> dict[str, A
                 value.decode()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RequestError(f"the value of {key!r} is not valid JSON: {error}") from None
-    return embed_value(value, as_json=media_type == JSON and value.strip(b" \t\r\n") == value)
+
+    is_trimmed_json = media_type == JSON and value.strip(b" \t\r\n") == value
+    return embed_value(value, as_json=is_trimmed_json)
 
 
 _skip_json: Final = json_decoder(msgspec.Raw).decode

@@ -154,9 +154,9 @@ def encode_operation(operation: Operation) -> bytes:
         RequestError, TypeError: the operation is invalid.
     """
     key = to_str("key", operation.key)
-    return encode_json(
-        key, wire.GetOperation(key=key) if isinstance(operation, Get) else _build_operation(key, operation)
-    )
+    if isinstance(operation, Get):
+        return encode_json(key, wire.GetOperation(key=key))
+    return encode_json(key, _build_operation(key, operation))
 
 
 def encode_json(key: str, document: object) -> bytes:
@@ -176,9 +176,11 @@ def build_patch(patch: Patch) -> dict[str, Any]:
     ttl_s = to_whole_seconds("ttl_s", patch.ttl_s)
     if isinstance(patch, Expire):
         return {"ttl": ttl_s}
+
     members: dict[str, Any] = {} if ttl_s is None else {"ttl": ttl_s}
     if isinstance(patch, Increment):
         return members | {"increment": to_int("by", patch.by)}
+
     body, media_type = encode_body(patch.patch, None)
     if media_type != JSON:
         raise RequestError("a merge patch must be a JSON value, not bytes")
@@ -189,13 +191,16 @@ def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.
     members: dict[str, Any] = {"key": key, "if_match": to_optional_str("if_match", operation.if_match)}
     if not isinstance(operation, (Delete, Expire)) and operation.if_absent:
         members["if_none_match"] = "*"
+
     if isinstance(operation, Check):
         if operation.value is not UNSET:
             members |= build_embedded_value(key, *encode_body(operation.value, None))
         return wire.CheckOperation(**members)
+
     members["idempotency_key"] = to_optional_str("idempotency_key", operation.idempotency_key)
     if isinstance(operation, Delete):
         return wire.DeleteOperation(**members)
+
     if isinstance(operation, Put):
         body, media_type = encode_body(operation.value, operation.media_type)
         members |= build_embedded_value(key, body, media_type)
@@ -205,13 +210,15 @@ def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.
             expires_at=to_expiry(operation.expires_at),
             **members,
         )
+
     return wire.PatchOperation(**members, **build_patch(operation))
 
 
 def build_batch_body(payloads: Iterable[bytes], *, is_atomic: bool = False) -> bytes:
     """Return the body for encoded operations. It copies each operation only once."""
+    opening = b'{"atomic":true,"operations":[' if is_atomic else b'{"operations":['
     parts = [part for payload in payloads for part in (b",", payload)]
-    parts[:1] = [b'{"atomic":true,"operations":[' if is_atomic else b'{"operations":[']
+    parts[:1] = [opening]  # replaces the comma before the first operation
     return b"".join([*parts, b"]}"])
 
 
@@ -240,6 +247,7 @@ def parse_results(
     items = parse_json(response, wire.BatchResults).data
     if len(items) != len(operations):
         raise unexpected_response_error(response)
+
     return [
         ResponseTooLargeError() if exact_values and item.size else _parse_result(operation, item)
         for operation, item in zip(operations, items, strict=True)
@@ -262,11 +270,13 @@ def value_gone_error(version: str) -> ValueGoneError:
 def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
     if isinstance(operation, Check):
         return None
+
     if item.problem:
         problem = json_decoder(Problem).decode(item.problem)
         if problem.type == "/problems/key-not-found" and isinstance(operation, Get):
             return None
         return build_error(problem)
+
     version = item.version or ""
     if item.value_gone:
         return value_gone_error(version)

@@ -46,7 +46,7 @@ class _Item(msgspec.Struct):
         return isinstance(self.result, UnavailableError) and is_safe
 
     def cover(self, result: Result) -> Result:
-        """Return what to report if this result is the last one."""
+        """Return what to report for a final result, given that an earlier attempt may have been applied."""
         is_write = not isinstance(self.operation, Get)
         return cover_attempts(result, is_write=is_write, may_have_applied=self.may_have_applied)
 
@@ -64,7 +64,8 @@ class BatchSender(msgspec.Struct):
         """Return the result of each operation. See `Operations.batch`."""
         results: list[Result] = []
         chunks = deque(_split_into_chunks(operations, max_operations, max_bytes))
-        is_single = sum(map(len, chunks)) == 1
+        is_single_operation = sum(map(len, chunks)) == 1
+
         while chunks:
             chunk = chunks.popleft()
             try:
@@ -73,7 +74,7 @@ class BatchSender(msgspec.Struct):
                     [item.operation for item in chunk], steps, from_store=self.from_store
                 )
             except ValueTooLargeError as error:
-                if is_single:
+                if is_single_operation:
                     raise
                 if len(chunk) == 1:
                     results.append(error)
@@ -87,16 +88,20 @@ class BatchSender(msgspec.Struct):
                 not_sent = UnavailableError("not sent, because an earlier request failed", outcome="not-applied")
                 results += [not_sent for remaining in chunks for _ in remaining]
                 break
+
         return results
 
     def _run_chunk(self, chunk: list[_Item]) -> Steps[list[Result]]:
+        """Send a chunk, retry its failed operations, and repeat alone each read whose result is not usable."""
         window = RetryWindow()
         call = self._build_call(chunk, window)
         rounds = self.retrier.begin(call)
         yield from self._send(chunk, call)
+
         while failed := [item for item in chunk if item.should_retry()]:
             if any(item.may_have_applied for item in failed):
                 window.open()
+
             try:
                 yield rounds.next_delay_s(UnavailableError("some operations failed", outcome="not-applied"))
                 yield from self._send(failed, self._build_call(failed, window))
@@ -104,6 +109,7 @@ class BatchSender(msgspec.Struct):
                 for item in failed:
                     item.may_have_applied |= error.outcome == "unknown"
                 break
+
         for item in chunk:
             key = item.operation.key
             if isinstance(item.operation, Get) and needs_single_read(item.result, self.tracker.get_newest_version(key)):
@@ -111,12 +117,15 @@ class BatchSender(msgspec.Struct):
                     item.result = yield from self.read(key)
                 except KvcoreError as error:
                     item.result = error
+
         return [item.cover(item.result) for item in chunk]
 
     def _send(self, items: list[_Item], call: Call[list[Result]]) -> Steps[None]:
         """Send a request until a response arrives, and give each item its result."""
         attempts = self.retrier.begin(call)
-        for item, result in zip(items, (yield from self.retrier.run(call, attempts)), strict=True):
+        results = yield from self.retrier.run(call, attempts)
+
+        for item, result in zip(items, results, strict=True):
             item.result = result
             if attempts.may_have_applied or (isinstance(result, UnavailableError) and result.outcome == "unknown"):
                 item.may_have_applied = True
@@ -138,11 +147,15 @@ def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max
     size = 0
     for operation in map(_prepare, operations):
         payload = encode_operation(operation)
-        if chunk and (len(chunk) == max_operations or size + len(payload) > max_bytes or operation.key in chunk):
+        needs_new_chunk = len(chunk) == max_operations or size + len(payload) > max_bytes or operation.key in chunk
+        if chunk and needs_new_chunk:
             yield list(chunk.values())
-            chunk, size = {}, 0
+            chunk = {}
+            size = 0
+
         chunk[operation.key] = _Item(operation, payload)
-        size += len(payload) + 1
+        size += len(payload) + 1  # with the comma between operations
+
     if chunk:
         yield list(chunk.values())
 
@@ -151,6 +164,7 @@ def _prepare(operation: Operation) -> Operation:
     """Give a patch an idempotency key, so that its retries count once."""
     if isinstance(operation, Check):
         raise RequestError("a check works only in a transaction")
+
     if type(operation.key) is not str:
         operation = replace(operation, key=to_str("key", operation.key))
     if isinstance(operation, Patch) and not operation.idempotency_key:
@@ -165,4 +179,6 @@ def _has_short_lived_key(operation: Operation) -> bool:
 def _is_idempotent(operation: Operation) -> bool:
     if isinstance(operation, Get | Check) or operation.idempotency_key:
         return True
-    return operation.if_match is None and not (isinstance(operation, Put) and operation.if_absent)
+
+    is_conditional = operation.if_match is not None or (isinstance(operation, Put) and operation.if_absent)
+    return not is_conditional

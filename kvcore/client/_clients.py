@@ -97,16 +97,21 @@ class _BaseClient(Generic[Pool]):
         _check_type("headers", headers, Mapping, "a mapping, such as {'X-Tenant': 'shop'}")
         for name, function in (("transport", transport), ("sleep", sleep), ("clock", clock)):
             _check_type(name, function, Callable, "a function")
-        if (max_connections := to_int("max_connections", max_connections)) < 1:
+
+        max_connections = to_int("max_connections", max_connections)
+        if max_connections < 1:
             raise SettingsError("max_connections must be at least 1")
+
         self._endpoint = Endpoint(url, token, headers or {}, ssl_context)
         self._retries = retries or Retries()
         self._retrier = Retrier(self._retries, clock, _build_url_check(self._endpoint))
+
         self._near_cache = self._build_near_cache(cache_prefixes, cache_max_bytes, clock)
         self._tracker = Tracker(self._near_cache)
         self._operations = Operations(self._retrier, self._tracker)
         self._updater = Updater(self._retrier, self._retries, clock)
         self._memoizer = Memoizer(self._retrier, self._retries, clock)
+
         self._connections: Pool = self._connections_class(self._endpoint, max_connections, transport)
         self._is_session = False
         self._sleep = sleep
@@ -119,8 +124,10 @@ class _BaseClient(Generic[Pool]):
         It remembers the newest versions of the `max_keys` keys that it used last. This does not apply to listings. The
         session uses the connections of this client, so close only this client.
         """
+        # A shallow copy by hand, because `__reduce__` refuses `copy.copy`.
         session = object.__new__(type(self))
         vars(session).update(vars(self))
+
         session._tracker = Tracker(self._near_cache, to_int("max_keys", max_keys))
         session._operations = Operations(self._retrier, session._tracker)
         session._is_session = True
@@ -135,11 +142,15 @@ class _BaseClient(Generic[Pool]):
     ) -> NearCache | None:
         if isinstance(prefixes, str | bytes) or not isinstance(prefixes, Iterable):
             raise TypeError(f"cache_prefixes must be a list, such as ['config/'], not {type(prefixes).__name__}")
+
         max_bytes = _DEFAULT_CACHE_BYTES if max_bytes is None else to_int("cache_max_bytes", max_bytes)
         if max_bytes < 1:
             raise SettingsError("cache_max_bytes must be at least 1")
-        if not (prefixes := [to_str("each of cache_prefixes", prefix) for prefix in prefixes]):
+
+        prefixes = [to_str("each of cache_prefixes", prefix) for prefix in prefixes]
+        if not prefixes:
             return None
+
         # A fill gets one attempt. If that fails, the near cache makes an ordinary read, which has all its retries.
         timeout_s = min(self._retries.try_timeout_s, self._retries.deadline_s / 2, MAX_ATTEMPT_S)
         once = self._retrier.with_retries(replace(self._retries, tries=1, deadline_s=timeout_s))
@@ -211,8 +222,10 @@ def _sync_method_with_hits(operation: Callable[Concatenate[Any, P], Steps[T]]) -
 
     @wraps(get)
     def method(self: Any, /, key: Any, **options: Any) -> Any:
-        if (near := self._near_cache) and not (options or self._is_session) and (entry := near.find(key)):
-            return entry.value
+        if self._near_cache and not options and not self._is_session:
+            entry = self._near_cache.find(key)
+            if entry:
+                return entry.value
         return get(self, key, **options)
 
     return cast("Callable[..., Any]", method)
@@ -226,8 +239,10 @@ def _async_method_with_hits(
 
     @wraps(get)
     async def method(self: Any, /, key: Any, **options: Any) -> Any:
-        if (near := self._near_cache) and not (options or self._is_session) and (entry := near.find(key)):
-            return entry.value
+        if self._near_cache and not options and not self._is_session:
+            entry = self._near_cache.find(key)
+            if entry:
+                return entry.value
         return await get(self, key, **options)
 
     return cast("Callable[..., Any]", method)
@@ -421,6 +436,7 @@ class Client(_BaseClient[Connections]):
                 prefix, start=start, end=end, reverse=reverse, values=values, limit=page_size, cursor=cursor
             )
             yield from page.items
+
             cursor = page.cursor
             if cursor is None:
                 return
@@ -511,6 +527,7 @@ class Client(_BaseClient[Connections]):
         return (self._sleep or time.sleep)(step)
 
     def _run_steps(self, steps: Steps[T]) -> T:
+        """Carry out each step of an operation, and pass the reply or the error back to it. Return its result."""
         try:
             step = next(steps)
             while True:
@@ -648,6 +665,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
             )
             for entry in page.items:
                 yield entry
+
             cursor = page.cursor
             if cursor is None:
                 return
@@ -717,6 +735,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
             await (self._sleep or asyncio.sleep)(step)
 
     async def _run_steps(self, steps: Steps[T]) -> T:
+        """Carry out each step of an operation, and pass the reply or the error back to it. Return its result."""
         try:
             step = next(steps)
             while True:

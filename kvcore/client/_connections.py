@@ -36,7 +36,8 @@ class Connections:
     def close(self) -> None:
         """Close the connections of this process."""
         self.is_closed = True
-        if dispatcher := self._dispatcher.pop():
+        dispatcher = self._dispatcher.pop()
+        if dispatcher:
             dispatcher.transport.close()
 
 
@@ -59,8 +60,11 @@ class AsyncConnections:
         """Return the dispatcher of the running event loop, or raise RuntimeError if the client is closed."""
         if self.is_closed:
             raise RuntimeError(_CLOSED)
-        dispatchers, loop = self._dispatchers.get(), asyncio.get_running_loop()
-        if (dispatcher := dispatchers.get(loop)) is None:
+
+        dispatchers = self._dispatchers.get()
+        loop = asyncio.get_running_loop()
+        dispatcher = dispatchers.get(loop)
+        if dispatcher is None:
             for closed_loop in [other for other in list(dispatchers) if other.is_closed()]:
                 dispatchers.pop(closed_loop, None)
             dispatcher = dispatchers[loop] = self._create_dispatcher()
@@ -69,5 +73,7 @@ class AsyncConnections:
     async def close(self) -> None:
         """Close the connections of the running event loop. Other loops close theirs after their last request."""
         self.is_closed = True
-        if dispatcher := (self._dispatchers.pop() or {}).get(asyncio.get_running_loop()):
+
+        dispatcher = (self._dispatchers.pop() or {}).get(asyncio.get_running_loop())
+        if dispatcher:
             await dispatcher.close()

@@ -64,7 +64,8 @@ class _ThreadFuture:
         return self._is_done
 
     def set_result(self, result: object) -> None:
-        self.result, self._is_done = result, True
+        self.result = result
+        self._is_done = True
         self.lock.release()
 
 
@@ -86,31 +87,40 @@ class Dispatcher:
         """
         if attempt.call.is_long_poll:
             return self.transport.send(attempt.call, attempt.timeout_s, attempt.deadline_s)
-        thread, future = threading.get_ident(), _ThreadFuture()
+
+        thread = threading.get_ident()
+        future = _ThreadFuture()
         if thread in self._waiters:  # an exception from a signal handler has interrupted an earlier `_leave`
             self._leave(thread)
+
         try:
             with self._lock:
                 waiter = self._waiters[thread] = Waiter(attempt, monotonic() + attempt.deadline_s, future)
                 self._queue.add(waiter)
                 self._start_requests()
-            if not future.done() and not future.lock.acquire(timeout=attempt.deadline_s):
+
+            is_woken = future.done() or future.lock.acquire(timeout=attempt.deadline_s)
+            if not is_woken:
                 with self._lock:
                     _expire(waiter, self._endpoint)
+
             return unwrap(self._send_group(waiter) if future.result is _SEND else future.result)
         finally:
             self._leave(thread)
 
     def _send_group(self, sender: Waiter) -> object:
+        """Send the request of the sender's group, wake the other threads, and return the sender's own reply."""
         group = sender.group
         if group is None or len(group.waiters) == 1:
             return self.transport.send(sender.attempt.call, *sender.get_limits(monotonic()))
+
         reply: ReceivedResponse | KvcoreError | None
         try:
             batch = group.build_batch()
             reply = None if batch is None else self.transport.send(batch, *sender.get_limits(monotonic()))
         except KvcoreError as error:
             reply = error
+
         replies = group.split_reply(reply)
         with self._lock:
             self._queue.adapt(group, reply)
@@ -120,21 +130,26 @@ class Dispatcher:
     def _start_requests(self) -> None:
         while self._queue and (group := self._queue.take()):
             # The sending thread cannot return before the response arrives, so choose the one with the last deadline.
-            max(group.waiters, key=_get_deadline).future.set_result(_SEND)
+            sender = max(group.waiters, key=_get_deadline)
+            sender.future.set_result(_SEND)
             group.has_sender = True
 
     def _leave(self, thread: int) -> None:
+        """Remove the waiter of a thread, however its call has ended, and start the requests that can now be sent."""
         with self._lock:
-            if (waiter := self._waiters.get(thread)) is None:
+            waiter = self._waiters.get(thread)
+            if waiter is None:
                 return
             if not waiter.future.done():
                 waiter.future.set_result(self._endpoint.response_error(_INTERRUPTED))
+
             # A group has no sender if an exception from a signal handler has interrupted `_start_requests`.
             if waiter.group and (waiter.future.result is _SEND or not waiter.group.has_sender):
                 _fail(waiter.group, self._endpoint)
                 self._queue.release(waiter.group)
             elif waiter.group and not waiter.group.has_reply:
                 self._queue.abandon(waiter, waiter.group)
+
             self._start_requests()
             del self._waiters[thread]
             waiter.group = None  # a cycle would keep the request until the garbage collector runs
@@ -154,8 +169,9 @@ class AsyncDispatcher:
 
     async def close(self) -> None:
         """End the background tasks, and close the transport."""
-        if tasks := [task for task in self._tasks if task.cancel()]:
-            await asyncio.wait(tasks)
+        cancelled_tasks = [task for task in self._tasks if task.cancel()]
+        if cancelled_tasks:
+            await asyncio.wait(cancelled_tasks)
         await self.transport.close()
 
     def start_task(self, work: Callable[[], Awaitable[None]], *, name: str) -> None:
@@ -165,18 +181,21 @@ class AsyncDispatcher:
             with suppress(RuntimeError):  # another event loop has closed the client
                 await work()
 
-        self._tasks.add(task := self._loop.create_task(run(), name=name))
+        task = self._loop.create_task(run(), name=name)
+        self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def send(self, attempt: Attempt) -> object:
         """Return the reply to an attempt. See `Dispatcher.send`."""
         if attempt.call.is_long_poll:
             return await self.transport.send(attempt.call, attempt.timeout_s, attempt.deadline_s)
+
         waiter = Waiter(attempt, monotonic() + attempt.deadline_s, self._loop.create_future())
         self._queue.add(waiter)
         self._new_waiters.append(waiter)
         if not self._is_start_scheduled:
             self._schedule_start()
+
         try:
             reply = await waiter.future
             if reply is _SEND:
@@ -185,7 +204,9 @@ class AsyncDispatcher:
         finally:
             if waiter.timer is not None:
                 waiter.timer.cancel()
-            if group := waiter.group:
+
+            group = waiter.group
+            if group:
                 waiter.group = None  # a cycle would keep the value until the garbage collector runs
                 group.remaining -= 1
                 if not group.remaining:
@@ -207,6 +228,7 @@ class AsyncDispatcher:
                 group.deadline_at = last.deadline_at
                 group.task = self._loop.create_task(self._send_batch(group, last), name="kvcore-batch")
                 group.task.add_done_callback(partial(self._fail_remaining, group))
+
         new_waiters, self._new_waiters = self._new_waiters, []
         for waiter in new_waiters:
             # A timer would take a third of the CPU time of a joined call. Most calls need none, because their request
@@ -227,12 +249,15 @@ class AsyncDispatcher:
             reply = None if batch is None else await self.transport.send(batch, *last.get_limits(monotonic()))
         except KvcoreError as error:
             reply = error
+
         self._queue.adapt(group, reply)
         _wake(group, group.split_reply(reply))
 
     def _fail_remaining(self, group: Group, task: asyncio.Task[None]) -> None:
-        if task.cancelled() or task.exception():
-            _fail(group, self._endpoint, "" if task.cancelled() else f" by {task.exception()!r}")
+        if task.cancelled():
+            _fail(group, self._endpoint)
+        elif task.exception():
+            _fail(group, self._endpoint, f" by {task.exception()!r}")
 
     def _end_request(self, group: Group) -> None:
         if group.task is not None:
@@ -252,11 +277,13 @@ def _fail(group: Group, endpoint: Endpoint, cause: str = "") -> None:
     """Wake the callers of an interrupted request. A read is sent again alone, and a write has an unknown outcome."""
     for waiter in group.waiters:
         if not waiter.future.done():
-            is_joined_read = (join := waiter.attempt.call.join) is not None and join.kind == "read"
+            join = waiter.attempt.call.join
+            is_joined_read = join is not None and join.kind == "read"
             waiter.future.set_result(SEND_ALONE if is_joined_read else endpoint.response_error(_INTERRUPTED + cause))
 
 
 def _expire(waiter: Waiter, endpoint: Endpoint) -> None:
+    """Wake a caller whose deadline has passed. If the caller has no group yet, nothing was sent."""
     if waiter.future.done():
         return
     if waiter.group is None:

@@ -59,21 +59,24 @@ class Url(msgspec.Struct, frozen=True):
         """Return a URL, or None if the text is not an HTTP URL without a query."""
         try:
             parts = urlsplit(text)
-            host, port = (parts.hostname or "").encode("idna").decode(), parts.port
+            host = (parts.hostname or "").encode("idna").decode()
+            port = parts.port
             path = quote(parts.path.rstrip("/"), safe="/%:@!$&'()*+,;=")
         except ValueError:
             return None
         if parts.scheme not in _DEFAULT_PORTS or not _HOST.fullmatch(host) or parts.query or parts.fragment:
             return None
-        origin = f"{parts.scheme}://{f'[{host}]' if ':' in host else host}{'' if port is None else f':{port}'}"
+
+        host_in_url = f"[{host}]" if ":" in host else host  # an IPv6 address needs brackets
+        port_suffix = "" if port is None else f":{port}"
         return cls(
-            parts.scheme,
-            host,
-            _DEFAULT_PORTS[parts.scheme] if port is None else port,
-            origin,
-            path,
-            None if parts.username is None else unquote(parts.username),
-            None if parts.password is None else Secret(unquote(parts.password)),
+            scheme=parts.scheme,
+            host=host,
+            port=_DEFAULT_PORTS[parts.scheme] if port is None else port,
+            origin=f"{parts.scheme}://{host_in_url}{port_suffix}",
+            path=path,
+            username=None if parts.username is None else unquote(parts.username),
+            password=None if parts.password is None else Secret(unquote(parts.password)),
         )
 
     def host_header(self) -> str:
@@ -111,8 +114,10 @@ class Endpoint:
             token = variables.get(TOKEN_VARIABLE) if token is None else token
             if Url.parse(url) is None:
                 raise SettingsError(f"{URL_VARIABLE} is not the URL of a node, such as {LOCAL_URL}")
+
         self.base = _parse_node_url(to_str("url", url))
         self.url = self.base.origin + self.base.path
+
         self.headers = {"User-Agent": f"kvcore/{__version__}", "Accept-Encoding": "gzip"}
         self.headers |= build_headers({to_str("a header name", name).title(): text for name, text in headers.items()})
         if token is not None:
@@ -120,16 +125,19 @@ class Endpoint:
             if not _TOKEN.fullmatch(token):
                 raise RequestError("the token must be visible ASCII without spaces and line breaks")
             self.headers["Authorization"] = f"Bearer {token}"
+
         self.proxy = _get_proxy(self.base)
         # A proxy reads and forwards a plain request. For HTTPS it opens a tunnel, and sees no header of the request.
         self.is_forwarded = self.proxy is not None and self.base.scheme == "http"
         self.proxy_hint = ""
         if self.proxy is not None:
-            self.headers |= self.proxy.proxy_headers() if self.is_forwarded else {}
+            if self.is_forwarded:
+                self.headers |= self.proxy.proxy_headers()
             self.proxy_hint = (
                 f"the request went through the proxy {self.proxy.origin}, which the environment names;"
                 f" to reach the node directly, add {self.base.host} to NO_PROXY"
             )
+
         uses_tls = self.base.scheme == "https" or (self.proxy is not None and self.proxy.scheme == "https")
         self.ssl_context = (ssl_context or get_default_context()) if uses_tls else None
 
@@ -154,6 +162,7 @@ class Endpoint:
             message = f"no node responds at {self.url} (the server speaks http, not https: begin the URL with http://)"
         else:
             message = f"no node responds at {self.url} ({reason})"
+
         return UnavailableError(message, outcome="not-applied", retry_after_s=0)
 
     def response_error(self, reason: str) -> UnavailableError:
@@ -196,7 +205,8 @@ def reset_connection(fileno: int) -> None:
     """
     # This uses a duplicate, because uvloop's sockets have no `shutdown`. OSError means that the connection has ended.
     with suppress(OSError), socket.socket(fileno=socket.dup(fileno)) as sock:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        linger_for_zero_seconds = struct.pack("ii", 1, 0)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger_for_zero_seconds)
         sock.shutdown(socket.SHUT_RDWR)
 
 
@@ -226,6 +236,7 @@ def _get_proxy(url: Url) -> Url | None:
     text = (proxies.get(url.scheme) or proxies.get("all", "")).strip()
     if not text or is_loopback(url.host) or _bypasses_proxy(url, proxies.get("no", "")):
         return None
+
     variable = f"{url.scheme if url.scheme in proxies else 'all'}_proxy".upper()
     proxy = Url.parse(text if "://" in text else f"http://{text}")
     if proxy is None:
@@ -239,8 +250,10 @@ def _get_proxy(url: Url) -> Url | None:
 def _bypasses_proxy(url: Url, no_proxy: str) -> bool:
     """Return True if NO_PROXY has `*`, the host or a domain above it, or its address or network. A port must match."""
     for entry in no_proxy.lower().replace(",", " ").split():
-        name = entry.removesuffix(f":{url.port}") if entry.count(":") == 1 or "]:" in entry else entry
+        has_port = entry.count(":") == 1 or "]:" in entry  # as in `host:80` and `[::1]:80`, but not in `::1`
+        name = entry.removesuffix(f":{url.port}") if has_port else entry
         name = name.replace("[", "").replace("]", "").removeprefix("*").removeprefix(".")
+
         if entry == "*" or url.host == name or url.host.endswith(f".{name}") or _is_in_network(url.host, name):
             return True
     return False

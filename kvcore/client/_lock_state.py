@@ -62,16 +62,19 @@ class LockState:
         self._timeout_s = math.inf if timeout_s is None else to_float("timeout_s", timeout_s)
         if not (ttl_s >= 1 and self._timeout_s >= 0):
             raise RequestError("ttl_s must be at least 1, and timeout_s at least 0")
+
         self.name = to_key(name)
         self.holder = ""
         self.fencing_token = ""
         self.loss_reason = ""
+
         self._ttl_s = ttl_s
         self._retrier = retrier
         self._tracker = tracker
         self._retries = retries
         self._clock = clock
         self._watch_permits = watch_permits
+
         self._has_feed = True
         self._has_warned = False
         self._may_own_key = False
@@ -89,11 +92,14 @@ class LockState:
         deadline_at = self._clock() + self._timeout_s
         outages = 0
         is_first = True
+
         while True:
             try:
                 is_free = is_first or (yield from self._wait_until_free(deadline_at))
-                if is_free and (yield from self._try_acquire(deadline_at)):
-                    return
+                if is_free:
+                    is_acquired = yield from self._try_acquire(deadline_at)
+                    if is_acquired:
+                        return
                 outages = 0
             except UnavailableError as error:
                 if is_first or self._clock() >= deadline_at:  # a wrong URL must not look like a busy lock
@@ -101,13 +107,17 @@ class LockState:
                 yield from self.release()
                 outages += 1
                 yield min(backoff_s(self._retries, outages, error.retry_after_s), self._time_left_s(deadline_at))
+
             is_first = False
             if self._clock() >= deadline_at:
                 raise LockTimeoutError(f"the lock {self.name!r} was not acquired within {self._timeout_s:g} s")
 
     def _try_acquire(self, deadline_at: float) -> Steps[bool]:
         # Each try has its own id, so a delayed release of an earlier try cannot delete this lock.
-        self.holder, self.fencing_token, self._may_own_key = uuid4().hex, "", True
+        self.holder = uuid4().hex
+        self.fencing_token = ""
+        self._may_own_key = True
+
         first_sent_at = self._clock()
         try:
             yield from self._create(deadline_at)
@@ -116,10 +126,16 @@ class LockState:
             if isinstance(error, ConditionFailedError):
                 return False
             raise
+
         self._extend(first_sent_at)
-        # If the request took so long that a renewal is already due, renew first, so that the block has enough time.
-        if self.renewal_delay_s() or (yield from self._renew_late_lock()):
+        if self.renewal_delay_s() > 0:
             return True
+
+        # The request took so long that a renewal is already due. Renew first, so that the block has enough time.
+        is_renewed = yield from self._renew_late_lock()
+        if is_renewed:
+            return True
+
         yield from self.release()  # the response came too late to be trusted
         return False
 
@@ -132,6 +148,7 @@ class LockState:
             return False
         except UnavailableError:
             return bool(self.remaining_s())
+
         self._extend(sent_at)
         return bool(self.remaining_s())
 
@@ -160,12 +177,14 @@ class LockState:
             if expires_in_s <= 0:  # our clock is ahead of the node's
                 expires_in_s = delay_s
                 polls += 1
+
             wake_at = min(self._clock() + expires_in_s, deadline_at)
             if cursor:
                 cursor = yield from self._wait_for_change(cursor, wake_at)
-            if not cursor:
+            if not cursor:  # the feed is not available, or has just failed, so poll the key
                 polls += 1
                 yield min(delay_s, self._time_left_s(wake_at))
+
         return False
 
     def _warn_of_lasting_key(self) -> None:
@@ -181,6 +200,7 @@ class LockState:
         """Return the end of the change feed, or None if the feed is not available."""
         if not self._has_feed:
             return None
+
         try:
             return (yield from self._operations_until(deadline_at, tries=1).changes(self.name)).cursor
         except KvcoreError as error:
@@ -194,12 +214,15 @@ class LockState:
         """
         if not self._watch_permits.acquire(blocking=False):
             return None
+
         try:
             while remaining_s := self._time_left_s(wake_at):
                 wait_s = math.ceil(min(remaining_s, _MAX_POLL_S))
                 call = build_changes_call(self.name, cursor, values=False, wait_s=wait_s)
                 timeout_s = min(remaining_s, wait_s + self._retries.try_timeout_s, MAX_ATTEMPT_S)
-                page = call.parse((yield Attempt(call, timeout_s, timeout_s)))
+                response = yield Attempt(call, timeout_s, timeout_s)
+                page = call.parse(response)
+
                 cursor = page.cursor
                 if any(change.key == self.name for change in page.changes):
                     break
@@ -234,6 +257,7 @@ class LockState:
         """Try once to renew the lock."""
         if not self.is_active():
             return
+
         sent_at = self._clock()
         timeout_s = min(max(self._ttl_s / 5, 1.0), self.remaining_s())  # leaves time to try another connection
         try:
@@ -270,12 +294,14 @@ class LockState:
         if not self._may_own_key:
             return
         self._may_own_key = False
+
         if not self.fencing_token:
             # The request that creates the key may still be on its way, and could arrive after the delete below. So
             # repeat that request first: once the store knows its idempotency key, the late original has no effect.
             # At worst the repeat takes a free lock, which the delete then releases.
             with suppress(KvcoreError):
                 yield from self._create(self._clock())
+
         try:
             yield from self._operations_until(self._lost_at).transaction([self.check(), Delete(self.name)])
         except KvcoreError as error:

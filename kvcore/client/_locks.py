@@ -77,6 +77,7 @@ class Lock(_BaseLock[threading.Event]):
 
     def __enter__(self) -> Self:
         self._enter_once()
+
         try:
             self._run_steps(self._state.acquire())
             for target in (self._watch_clock, self._renew):  # two threads, because a renewal can hang
@@ -86,6 +87,7 @@ class Lock(_BaseLock[threading.Event]):
         except BaseException:  # release the lock after Ctrl-C too; raised again
             self._close()
             raise
+
         return self
 
     def __exit__(
@@ -109,11 +111,13 @@ class Lock(_BaseLock[threading.Event]):
                 self._run_steps(self._state.renew())
         except Exception as error:  # noqa: BLE001 - for example, the client was closed
             self._state.lose(f"its renewal failed: {error!r}")
+
         self._signal_loss()
 
     def _close(self) -> None:
         self._state.stop()
         self._stopped.set()
+
         try:
             self._run_steps(self._state.release())
         finally:
@@ -131,11 +135,13 @@ class AsyncLock(_BaseLock[asyncio.Event]):
 
     async def __aenter__(self) -> Self:
         self._enter_once()
+
         try:
             await self._run_steps(self._state.acquire())
         except BaseException:  # release the lock after a cancellation too; raised again
             await _finish_despite_cancellation(self._close())
             raise
+
         self._tasks = [asyncio.create_task(run(), name="kvcore-lock") for run in (self._watch_clock, self._renew)]
         return self
 
@@ -158,6 +164,7 @@ class AsyncLock(_BaseLock[asyncio.Event]):
                 await self._run_steps(self._state.renew())
         except Exception as error:  # noqa: BLE001 - for example, the client was closed
             self._state.lose(f"its renewal failed: {error!r}")
+
         self._signal_loss()
 
     async def _close(self) -> None:
@@ -165,6 +172,7 @@ class AsyncLock(_BaseLock[asyncio.Event]):
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
         await self._run_steps(self._state.release())
 
 
@@ -177,6 +185,7 @@ async def _finish_despite_cancellation(cleanup: Coroutine[Any, Any, None]) -> No
             await asyncio.wait([task])
         except asyncio.CancelledError as error:
             cancellation = error
+
     task.result()
     if cancellation:
         raise cancellation

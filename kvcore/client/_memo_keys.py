@@ -53,12 +53,16 @@ def _describe_content(value: Any) -> object:
         items = [(name, get_list(value, name)) for name in value] if get_list else value.items()
         pairs = [[describe(name), describe(member)] for name, member in items]
         return pairs if isinstance(value, OrderedDict) else sorted(pairs, key=lambda pair: json.dumps(pair[0]))
+
     if isinstance(value, set | frozenset):
         return sorted(map(describe, value), key=json.dumps)
     if isinstance(value, list | tuple | deque):
         return list(map(describe, value))
-    if (fields := get_fields(value)) is not None:
-        return _describe_content(fields | (getattr(value, "__pydantic_private__", None) or {}))
+
+    fields = get_fields(value)
+    if fields is not None:
+        private_fields = getattr(value, "__pydantic_private__", None) or {}
+        return _describe_content(fields | private_fields)
     return _describe_scalar(value)
 
 
@@ -94,7 +98,8 @@ def get_captured_variables(function: Callable[..., object]) -> dict[str, Any]:
     variables: dict[str, Any] = {"self": function.__self__} if inspect.ismethod(function) else {}
 
     original = inspect.unwrap(function)
-    if cells := getattr(original, "__closure__", None):
+    cells = getattr(original, "__closure__", None)
+    if cells:
         for name, cell in zip(original.__code__.co_freevars, cells, strict=True):
             with suppress(ValueError):  # not assigned yet, like the name of a recursive function
                 variables[name] = cell.cell_contents

@@ -120,7 +120,8 @@ class _Breaker:
 
     def run(self, steps: Steps[T]) -> Steps[T]:
         started_at = self._clock()
-        if (retry_at := self._retry_at) is not None:
+        retry_at = self._retry_at
+        if retry_at is not None:
             if started_at < retry_at:
                 raise UnavailableError("kvcore has failed a moment ago")
             self._retry_at = started_at + _TIMEOUT_S  # only this caller finds out whether kvcore is back
@@ -134,6 +135,7 @@ class _Breaker:
             if was_working:
                 _logger.warning("Memoized functions cannot %s results until kvcore is back: %s", self._action, error)
             raise
+
         self._retry_at = None
         return result
 
@@ -147,9 +149,11 @@ class Memoizer:
         # These bypass the near cache, because its reads retry for a long time.
         self.quick_operations = Operations(retrier.with_retries(once), Tracker())
         self.operations = Operations(retrier, Tracker())
+
         # While only the store is down, cached results can still be read.
         self.reads = _Breaker("read", clock)
         self.writes = _Breaker("save", clock)
+
         self.flights: PerProcess[dict[str, Future[_Outcome | None]]] = PerProcess(dict)
         self._get_captured_objects: Callable[[str], list[object]] = lru_cache(maxsize=256)(lambda _: [])
 
@@ -162,7 +166,8 @@ class Memoizer:
         if getattr(function, "__name__", "<lambda>") == "<lambda>":
             raise TypeError("this function has no name: pass a unique `name` to memoize")
 
-        contents, objects = {}, []
+        contents = {}
+        objects = []  # the captured values that have no digest
         for variable, value in get_captured_variables(function).items():
             try:
                 contents[variable] = digest(value)
@@ -205,6 +210,7 @@ class Memo:
             raise TypeError("a generator cannot be memoized: return a list instead")
         if key is not None and not callable(key):
             raise TypeError("key must be a function of the same arguments, such as `lambda self, user_id: user_id`")
+
         self.ttl_s = to_whole_seconds("ttl_s", ttl_s)
         if not 1 <= (self.ttl_s or 0) <= MAX_TTL_S:
             raise RequestError("ttl_s must be between 1 second and 100 years")
@@ -261,8 +267,9 @@ class Memo:
         if not (is_method and args):
             return
 
-        classes = (args[0] if isinstance(args[0], type) else type(args[0])).__mro__
-        if all(class_.__qualname__ != class_name for class_ in classes):
+        receiver = args[0]
+        receiver_class = receiver if isinstance(receiver, type) else type(receiver)
+        if all(class_.__qualname__ != class_name for class_ in receiver_class.__mro__):
             raise TypeError(f"to invalidate a method of {class_name}, pass its `{receiver_name}` as the first argument")
 
     def _invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[None]:
@@ -370,6 +377,7 @@ class _MemoCall:
     def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
         if self._flight is None:
             return
+
         flights = self._memoizer.flights.get()
         if flights.get(self._key) is self._flight:
             flights.pop(self._key, None)
@@ -388,7 +396,7 @@ class _MemoCall:
         result = _MISSING if value is None else self._memo.decode(value.data)
         if result is _MISSING:
             result = yield from self._lead_or_wait()
-        if self._flight is None:
+        if self._flight is None:  # only the leader of a flight takes a lease
             return result
 
         try:

@@ -46,6 +46,7 @@ _MAX_READS_AT_ONCE: Final = 1000
 """After this many reads, one read lets other tasks or greenlets run. A loop of hits would starve them otherwise."""
 _MAX_SILENCE_S: Final = 30.0
 """A follower that has not polled for this long is replaced. It may never have started, or its loop may be stopped."""
+_MAX_VERSION_DIGITS: Final = 48
 
 _logger: Final = logging.getLogger("kvcore.client")
 
@@ -95,9 +96,11 @@ class NearCache:
         clock: Callable[[], float],
     ) -> None:
         names = set(prefixes)
+        # Leave out a prefix that a shorter prefix covers, so that each key belongs to one feed.
         self.prefixes = tuple(sorted(name for name in names if not name.startswith(tuple(names - {name}))))
         # A forked process lacks the follower, and may have inherited a lock that is held. So it starts empty.
         self._memory = PerProcess(lambda: NearMemory(self.prefixes, max_bytes, clock))
+
         self._operations = operations
         self._fills = fills
         self._fill_timeout_s = fill_timeout_s
@@ -132,7 +135,9 @@ class NearCache:
     def find(self, key: object) -> NearEntry | None:
         """Return the entry of a key if it may be served. Return None if `read` is due to let other tasks run."""
         self._reads += 1
-        return self._memory.get().find(key) if type(key) is str and self._reads < _MAX_READS_AT_ONCE else None
+        if type(key) is str and self._reads < _MAX_READS_AT_ONCE:
+            return self._memory.get().find(key)
+        return None
 
     def read(self, keys: Sequence[str], wait_s: float) -> Steps[dict[str, Value | None]]:
         """Return the values of distinct keys that have one of the prefixes: from memory, the store, or the node."""
@@ -141,16 +146,22 @@ class NearCache:
         if self._reads >= _MAX_READS_AT_ONCE:
             self._reads = 0
             yield 0.0
+
         for feed in dict.fromkeys(map(memory.get_feed, keys)):
             yield from self._ensure_follower(memory, feed)
+
         values = yield from self._find_or_fill(memory, keys)
         last_seen = {key: memory.get_last_seen(key) for key in keys if key not in values}
+
         if len(last_seen) > 1:  # try one batch first: it has no `min_version`, but its values are usually new enough
             found = yield from self._operations.get_many(last_seen)
             for key, seen in last_seen.items():
                 value = found.get(key)
-                if seen.admits(value, from_store=False) and memory.record_read(key, value, seen, from_store=False):
-                    values[key] = value
+                if seen.admits(value, from_store=False):
+                    is_usable = memory.record_read(key, value, seen, from_store=False)
+                    if is_usable:
+                        values[key] = value
+
         for key in last_seen:
             while key not in values:
                 values |= yield from self._ask_node(memory, key, wait_s)
@@ -165,6 +176,7 @@ class NearCache:
         own = Fill()
         own.result.set_running_or_notify_cancel()  # so that no waiter can cancel it
         stored: dict[str, Value | None] = {}
+
         try:
             with memory.lock:  # so that no fill ends between the lookup and `begin_fills`
                 values = {key: entry.value for key in keys if (entry := memory.find(key))}
@@ -174,11 +186,13 @@ class NearCache:
                 stored = yield from self._read_store(list(own.last_seen))
         finally:
             memory.end_fill(own, stored)
+
         for key, fill in fills.items():
             if not fill.result.done():
                 yield Wait(fill.result, self._fill_timeout_s)
                 if not fill.result.done():
                     break
+
             result = fill.result.result()
             # Another caller's fill may have read the value before this call began, and it may have expired since.
             if key in result and (fill is own or time.time() < get_expiry_unix_s(result[key])):
@@ -187,7 +201,9 @@ class NearCache:
 
     def _read_store(self, keys: Sequence[str]) -> Steps[dict[str, Value | None]]:
         if len(keys) == 1:
-            return {keys[0]: (yield from self._fills.get(keys[0], from_store=True))}
+            value = yield from self._fills.get(keys[0], from_store=True)
+            return {keys[0]: value}
+
         results = yield from self._fills.batch(map(Get, keys), from_store=True)
         return {key: result for key, result in zip(keys, results, strict=True) if isinstance(result, Value | None)}
 
@@ -195,6 +211,7 @@ class NearCache:
         """Read a key from the node, no older than its last seen state. Return {} if the read must be repeated."""
         seen = memory.get_last_seen(key)
         wait_s = 0 if seen.is_stored else wait_s
+
         try:
             value = yield from self._operations.get(key, min_version=seen.version or None, wait_s=wait_s)
             if value is not None and not seen.admits(value, from_store=False):
@@ -205,17 +222,24 @@ class NearCache:
             if not seen.is_stored:
                 raise
             return {}
-        return {key: value} if memory.record_read(key, value, seen, from_store=False) else {}
+
+        is_usable = memory.record_read(key, value, seen, from_store=False)
+        return {key: value} if is_usable else {}
 
     def _confirm(self, key: str, value: Value, seen: LastSeen, wait_s: float) -> Steps[Value | None]:
         """Check a value for a key that was last seen missing, because the node's cache may have lost the delete."""
         if value.version != seen.version:
             with suppress(UnavailableError):  # if the store is down, trust the value: it may be an accepted write
-                return (yield from self._operations.get(key, from_store=True)) and value
+                stored = yield from self._operations.get(key, from_store=True)
+                return None if stored is None else value
             return value
+
         if get_expiry_unix_s(value) < time.time() + FRESH_S:  # the key was missing because a node saw it as expired
             return None
-        next_version = f"{int(value.version.ljust(48, '0'), 16) + 1:048x}"
+
+        # This very version was deleted, so ask for the smallest version that sorts after it.
+        version_number = int(value.version.ljust(_MAX_VERSION_DIGITS, "0"), 16)
+        next_version = f"{version_number + 1:0{_MAX_VERSION_DIGITS}x}"
         return (yield from self._operations.get(key, min_version=next_version, wait_s=wait_s))
 
     # --- the other operations of the client ---------------------------------------------------------------------------
@@ -225,11 +249,11 @@ class NearCache:
         memory = self._memory.get()
         with memory.lock:
             if isinstance(result, Written):
-                memory.advance_last_seen(key, LastSeen(result.version, isinstance(operation, Delete), result.stored))
+                seen = LastSeen(result.version, is_missing=isinstance(operation, Delete), is_stored=result.stored)
+                memory.advance_last_seen(key, seen)
             elif isinstance(result, Value | ListedKey):
-                memory.advance_last_seen(
-                    key, LastSeen(result.version, is_stored=from_store or not isinstance(operation, Get))
-                )
+                is_stored = from_store or not isinstance(operation, Get)
+                memory.advance_last_seen(key, LastSeen(result.version, is_stored=is_stored))
             else:  # a miss, a failed condition, or a write that may have happened
                 memory.invalidate(key)
 
@@ -254,10 +278,12 @@ class NearCache:
         """
         memory = self._memory.get()
         last_seen = {} if prefix is None else memory.list_last_seen(prefix)
+
         try:
             result = yield from steps
         finally:
             memory.invalidate_prefix(prefix or "")
+
         for key, seen in last_seen.items():  # after the deletion, no earlier write is still waiting for the store
             memory.replace_last_seen(key, seen, replace(seen, is_stored=True))
         return result
@@ -265,42 +291,32 @@ class NearCache:
     # --- the feed -----------------------------------------------------------------------------------------------------
 
     def _ensure_follower(self, memory: NearMemory, feed: PrefixFeed) -> Steps[None]:
+        """Start a follower if the feed has none that works, and wait briefly for its first poll."""
         with memory.lock:
             now = feed.read_at = self._clock()
-            if not self.is_closed and (feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S):
+            needs_follower = feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S
+            if needs_follower and not self.is_closed:
                 first_poll: Future[None] = Future()
                 feed.follower = feed.first_poll = first_poll
                 first_poll.set_running_or_notify_cancel()
                 feed.started_at = feed.polled_at = now
                 with suppress(RuntimeError):  # no thread can start, for example at exit; reads then go to the node
                     self._start(self._follow(memory, feed, first_poll))
-        if (wait_s := feed.started_at + _FIRST_POLL_WAIT_S - now) > 0 and feed.follower and not feed.first_poll.done():
+
+        wait_s = feed.started_at + _FIRST_POLL_WAIT_S - now
+        if wait_s > 0 and feed.follower and not feed.first_poll.done():
             yield Wait(feed.first_poll, wait_s)
 
     def _follow(self, memory: NearMemory, feed: PrefixFeed, first_poll: Future[None]) -> Steps[None]:
-        """Poll a feed until another follower takes over, or nobody has read its prefix for `MAX_AGE_S`."""
-        failures, wait_s, has_warned = 0, 0, False
+        """Poll a feed until another follower takes over, or nobody has read its prefix for `MAX_AGE_S`.
+
+        The future `first_poll` also identifies this follower in `feed.follower`.
+        """
         try:
-            while feed.follower is first_poll and self._clock() - feed.read_at < MAX_AGE_S:
-                if self._memory.get() is not memory:  # this is a greenlet that a forked process has inherited
-                    return
-                delay_s = 0.0
-                try:
-                    page = yield from self._poll(memory, feed, first_poll, wait_s, reconnect=failures > 0)
-                    failures, wait_s, has_warned = 0, 0 if page.more else _POLL_WAIT_S, False
-                except UnavailableError as error:
-                    failures, wait_s = failures + 1, 0
-                    delay_s = backoff_s(_POLL, failures, error.retry_after_s)
-                    has_warned = has_warned or (not feed.is_fresh() and self._warn(feed, error))
-                except KvcoreError as error:
-                    is_gap, wait_s = isinstance(error, CursorExpiredError) and feed.cursor != NOW, 0
-                    memory.reset(feed)  # after a refusal too: the token may no longer read these keys
-                    if not is_gap:
-                        delay_s, has_warned = _REFUSED_DELAY_S, has_warned or self._warn(feed, error)
-                if not first_poll.done():
-                    first_poll.set_result(None)
-                if delay_s:
-                    yield delay_s
+            is_own_process = yield from self._poll_while_needed(memory, feed, first_poll)
+            if not is_own_process:
+                return
+
             with memory.lock:
                 if feed.follower is first_poll:
                     memory.reset(feed)
@@ -309,22 +325,66 @@ class NearCache:
                 if feed.follower is first_poll:
                     feed.follower = None
 
+    def _poll_while_needed(self, memory: NearMemory, feed: PrefixFeed, first_poll: Future[None]) -> Steps[bool]:
+        """Run the polls of a follower, and pause after failures. Return False if a fork has ended the polls."""
+        failures = 0
+        wait_s = 0
+        has_warned = False
+
+        while feed.follower is first_poll and self._clock() - feed.read_at < MAX_AGE_S:
+            if self._memory.get() is not memory:  # this is a greenlet that a forked process has inherited
+                return False
+
+            delay_s = 0.0
+            try:
+                page = yield from self._poll(memory, feed, first_poll, wait_s, reconnect=failures > 0)
+                failures = 0
+                wait_s = 0 if page.more else _POLL_WAIT_S
+                has_warned = False
+            except UnavailableError as error:
+                failures += 1
+                wait_s = 0
+                delay_s = backoff_s(_POLL, failures, error.retry_after_s)
+                if not has_warned and not feed.is_fresh():
+                    self._warn(feed, error)
+                    has_warned = True
+            except KvcoreError as error:
+                wait_s = 0
+                is_gap = isinstance(error, CursorExpiredError) and feed.cursor != NOW
+                memory.reset(feed)  # after a refusal too: the token may no longer read these keys
+                if not is_gap:
+                    delay_s = _REFUSED_DELAY_S
+                    if not has_warned:
+                        self._warn(feed, error)
+                        has_warned = True
+
+            if not first_poll.done():
+                first_poll.set_result(None)
+            if delay_s:
+                yield delay_s
+
+        return True
+
     def _poll(
         self, memory: NearMemory, feed: PrefixFeed, follower: object, wait_s: int, *, reconnect: bool
     ) -> Steps[ChangePage]:
-        sent_at, sent_at_unix_s, cursor = self._clock(), time.time(), feed.cursor
+        sent_at = self._clock()
+        sent_at_unix_s = time.time()
+        cursor = feed.cursor
         feed.polled_at = sent_at
+
         call = build_changes_call(feed.prefix, cursor, values=False, wait_s=wait_s)
         # A new connection can lead to another node. A poll never waits behind the other calls of the client.
         headers = {"Cache-Control": "no-cache"} | ({"Connection": "close"} if reconnect else {})
         attempt = Attempt(replace(call, headers=headers, is_long_poll=True), _POLL.try_timeout_s, _POLL.deadline_s)
-        page = call.parse((yield attempt))
+        response = yield attempt
+        page = call.parse(response)
+
         with memory.lock:
             if feed.follower is follower and feed.cursor == cursor:
                 memory.apply_page(feed, page, sent_at, sent_at_unix_s)
         return page
 
-    def _warn(self, feed: PrefixFeed, error: KvcoreError) -> bool:
+    def _warn(self, feed: PrefixFeed, error: KvcoreError) -> None:
         if not self.is_closed:  # a poll that outlasts its client often fails because the node is stopped too
             _logger.warning("The near cache of %r is off until the change feed works again: %s", feed.prefix, error)
-        return True

@@ -54,10 +54,13 @@ class LastSeen(msgspec.Struct, frozen=True):
             return self.is_missing or not self.version or (from_store and self.is_stored)
         if not self.is_missing:
             return value.version >= self.version
+
         # The store lacks accepted deletes, and the node's cache may lack stored deletes. So only the tier that has
         # shown the key as missing can show that it exists again. That needs a newer version, except in the store,
         # where an import can bring the same version back.
-        return from_store == self.is_stored and (value.version, from_store) > (self.version, False)
+        if from_store != self.is_stored:
+            return False
+        return value.version >= self.version if from_store else value.version > self.version
 
 
 _NEVER_SEEN: Final = LastSeen()
@@ -81,7 +84,8 @@ class PrefixFeed:
 
     def confirm(self, sent_at: float, sent_at_unix_s: float) -> None:
         """Note that all changes up to this time have been handled."""
-        self._fresh_until, self._fresh_until_unix_s = sent_at + FRESH_S, sent_at_unix_s + FRESH_S
+        self._fresh_until = sent_at + FRESH_S
+        self._fresh_until_unix_s = sent_at_unix_s + FRESH_S
 
 
 class NearEntry(msgspec.Struct):
@@ -130,6 +134,7 @@ class NearMemory:
         # entry sets its expiry to 0, so the last check notices that.
         if entry is None or not entry.feed.is_fresh() or time.time() >= entry.expires_at_unix_s:
             return None
+
         entry.was_read = True
         self.hits += 1
         return entry
@@ -153,14 +158,19 @@ class NearMemory:
         admitted = {}
         try:
             with self.lock:
-                valid = {key for key in fill.last_seen if self._fills.get(key) is fill}
-                for key in valid:
+                unchanged_keys = {key for key in fill.last_seen if self._fills.get(key) is fill}
+                for key in unchanged_keys:
                     del self._fills[key]
+
                 for key, value in values.items():
                     seen = fill.last_seen[key]
-                    if seen.admits(value, from_store=True) and self.record_read(key, value, seen, from_store=True):
+                    if not seen.admits(value, from_store=True):
+                        continue
+
+                    is_usable = self.record_read(key, value, seen, from_store=True)
+                    if is_usable:
                         admitted[key] = value
-                        if key in valid:
+                        if key in unchanged_keys:
                             self._keep(key, value)
         finally:
             fill.result.set_result(admitted)
@@ -169,15 +179,18 @@ class NearMemory:
         size_bytes = _measure(key) + (len(value.data) if value else 0)
         if size_bytes > self._max_bytes:
             return
+
         # The clock algorithm: an entry that was read gets a second chance. Unlike LRU, a hit changes no order.
-        chances = len(self.entries)
+        chances = len(self.entries) - 1  # limited, because hits in other threads keep setting `was_read`
         while self.entries and self.size_bytes + size_bytes > self._max_bytes:
             oldest, entry = next(iter(self.entries.items()))
-            if entry.was_read and (chances := chances - 1) > 0:
+            if entry.was_read and chances > 0:
+                chances -= 1
                 entry.was_read = False
                 self.entries.move_to_end(oldest)
             else:
                 self._drop(oldest)
+
         expires_at_unix_s = min(get_expiry_unix_s(value), time.time() + MAX_AGE_S)
         self.entries[key] = NearEntry(value, self.get_feed(key), expires_at_unix_s, size_bytes)
         self.size_bytes += size_bytes
@@ -195,7 +208,8 @@ class NearMemory:
                 self.invalidate(key)
 
     def _drop(self, key: str) -> None:
-        if (entry := self.entries.get(key)) is not None:
+        entry = self.entries.get(key)
+        if entry is not None:
             self._set_last_seen(key, self.get_last_seen(key))  # the state may have been evicted; keep it
             entry.expires_at_unix_s = 0.0
             self.size_bytes -= self.entries.pop(key).size_bytes
@@ -205,9 +219,15 @@ class NearMemory:
     def get_last_seen(self, key: str) -> LastSeen:
         """Return the last seen state of a key."""
         with self.lock:
-            if (seen := self._last_seen.get(key)) is None and (entry := self.entries.get(key)) is not None:
-                return LastSeen(entry.value.version) if entry.value else LastSeen(is_missing=True)
-            return seen or _NEVER_SEEN
+            seen = self._last_seen.get(key)
+            if seen is not None:
+                return seen
+
+            # The state may have been evicted while the entry of the key has stayed.
+            entry = self.entries.get(key)
+            if entry is None:
+                return _NEVER_SEEN
+            return LastSeen(entry.value.version) if entry.value else LastSeen(is_missing=True)
 
     def list_last_seen(self, prefix: str) -> dict[str, LastSeen]:
         """Return the last seen states of the keys that begin with a prefix."""
@@ -232,6 +252,7 @@ class NearMemory:
         with self.lock:
             if value is None:
                 return self._record_miss(key, seen, from_store=from_store)
+
             if value.version == seen.version:
                 if seen.is_missing:
                     self.invalidate(key)
@@ -241,21 +262,27 @@ class NearMemory:
             return True
 
     def _record_miss(self, key: str, seen: LastSeen, *, from_store: bool) -> bool:
-        if (current := self.get_last_seen(key)).is_missing:
+        current = self.get_last_seen(key)
+        if current.is_missing:
             return True
+
         # A 404 has no version, so it cannot be ordered with a value that the client has seen meanwhile.
         if seen.is_missing or current.version != seen.version:
             return False
+
         self.invalidate(key)
         self._set_last_seen(key, LastSeen(seen.version, is_missing=True, is_stored=from_store))
         return True
 
     def _set_last_seen(self, key: str, seen: LastSeen) -> None:
-        if self._last_seen.pop(key, None) is None:
+        previous = self._last_seen.pop(key, None)  # so that the key moves to the end, and is evicted last
+        if previous is None:
             self._last_seen_bytes += _measure(key)
         self._last_seen[key] = seen
+
         while self._last_seen and self._last_seen_bytes > _MAX_LAST_SEEN_BYTES:
-            self._last_seen_bytes -= _measure(self._last_seen.popitem(last=False)[0])
+            oldest_key, _ = self._last_seen.popitem(last=False)
+            self._last_seen_bytes -= _measure(oldest_key)
 
     # --- the feed -----------------------------------------------------------------------------------------------------
 
@@ -274,14 +301,20 @@ class NearMemory:
                 self._apply_change(change)
 
     def _apply_change(self, change: Change | ListedKey) -> None:
-        key, is_deleted = change.key, isinstance(change, Change) and change.deleted
-        seen, entry = self.get_last_seen(key), self.entries.get(key)
+        key = change.key
+        is_deleted = isinstance(change, Change) and change.deleted
+        seen = self.get_last_seen(key)
+        entry = self.entries.get(key)
         if entry is None and seen is _NEVER_SEEN and key not in self._fills:
             return
+
         # Keep an entry that already shows this change, because the fill after a write is often faster than the feed.
         # The version alone does not decide that: an expiry is reported as a delete with the version of the value.
-        if entry is None or (entry.value and entry.value.version) != (None if is_deleted else change.version):
+        cached_version = entry.value.version if entry and entry.value else None
+        new_version = None if is_deleted else change.version
+        if entry is None or cached_version != new_version:
             self.invalidate(key)
+
         # A key that was last seen missing stays missing, because this write may be older than that 404.
         if change.version >= seen.version and (is_deleted or not seen.is_missing):
             self._set_last_seen(key, LastSeen(change.version, is_missing=is_deleted))

@@ -86,6 +86,7 @@ MAX_BATCH_BYTES: Final = (8 << 20) - 1024
 _MAX_JOINED_BODY_BYTES: Final = 16 << 10
 """A larger write gains nothing from a batch."""
 _NO_CACHE: Final = {"Cache-Control": "no-cache"}
+_LONGEST_SENT_WAIT_S: Final = 1e9
 
 
 class Operations:
@@ -141,6 +142,7 @@ class Operations:
         key = to_key(key)
         steps = self._retrier.run(self._build_get_call(key, min_version, wait_s, if_none_match, from_store))
         steps = self._tracker.track((Get(key),), steps, from_store=from_store)
+
         if from_store or self._near_cache is None or not key.startswith(self._near_cache.prefixes):
             return steps
         return self._get_near(key, min_version, wait_s, if_none_match, steps)
@@ -160,24 +162,30 @@ class Operations:
         def parse(response: ReceivedResponse) -> ListedKey | None:
             if response.status == 429 or response.status >= 500:
                 raise UnavailableError(f"responded with {response.status}", retry_after_s=parse_retry_after(response))
-            version, size = get_version(response), response.headers.get("content-length", "")
+
+            version = get_version(response)
+            size = response.headers.get("content-length", "")
             if response.status != 200 or version is None or not size.isdecimal():
                 return None
+
             media_type = response.headers.get("content-type", "application/octet-stream")
             return ListedKey(key, version, int(size), media_type, parse_expiry(response))
 
         get = self._build_get_call(key, min_version, wait_s, None, from_store)
         headers = {**get.headers, "Accept-Encoding": "identity"}  # a compressed response has another size
         call = Call(method="HEAD", target=get.target, headers=headers, parse=parse, wait_s=get.wait_s)
+
         attempts = self._retrier.begin(call)
         metadata = None
         try:
             yield from self._retrier.check_url(attempts)
-            metadata = call.parse((yield attempts.next_attempt(call)))
+            response = yield attempts.next_attempt(call)
+            metadata = call.parse(response)
         except UnavailableError as error:
             yield attempts.next_delay_s(error)
         if metadata is not None:
             return metadata
+
         # A response to HEAD has no body that could tell a missing key from another problem, so ask again with GET.
         remaining_s = max(wait_s - attempts.elapsed_s(), 0.0)
         get = self._build_get_call(key, min_version, remaining_s, None, from_store)
@@ -214,13 +222,16 @@ class Operations:
             ConditionFailedError: the key has another version, which is in `version`.
             IdempotencyKeyReusedError: another request has used `idempotency_key`. Nothing was changed.
         """
-        key, ttl_s = to_key(key), to_whole_seconds("ttl_s", ttl_s)
+        key = to_key(key)
+        ttl_s = to_whole_seconds("ttl_s", ttl_s)
         expires_at = to_expiry(expires_at)
         body, media_type = encode_body(value, media_type)
         if if_absent and if_match is not None:
             raise RequestError("a write can have either if_match or if_absent")
+
         effective_key = _resolve_idempotency_key(idempotency_key, is_needed=if_absent or if_match is not None)
         operation = Put(key, body, media_type, ttl_s, if_match, if_absent, effective_key, expires_at)
+
         expiry_text = expires_at.isoformat() if expires_at else None
         target = f"/raw{build_query(key=key, ttl=ttl_s, expires_at=expiry_text, ack=ack)}"
         return self._put_or_delete("PUT", target, operation, ack)
@@ -304,7 +315,10 @@ class Operations:
         This is not a snapshot. If a read fails, its error is raised. `batch` returns the result of each read instead.
         """
         names = dict.fromkeys(_to_keys(keys))
-        results = {} if from_store else (yield from self._read_near(names, "", MAX_WAIT_S))
+        results: dict[str, Value | None] = {}
+        if not from_store:
+            results = yield from self._read_near(names, "", MAX_WAIT_S)
+
         others = {key: Get(key) for key in names if key not in results}
         results |= yield from self._run_many(others, None, from_store=from_store)
         return {key: value for key in names if (value := results[key]) is not None}
@@ -387,9 +401,8 @@ class Operations:
             return [unwrap(result) for result in results]
 
         body = build_batch_body(map(encode_operation, operation_list), is_atomic=True)
-        call = _build_write(
-            "POST", "/batch", parse, body, _resolve_idempotency_key(idempotency_key, is_needed=is_write)
-        )
+        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=is_write)
+        call = _build_write("POST", "/batch", parse, body, effective_key)
         if not is_write:
             call = replace(call, is_write=False, idempotent=True)
         return (yield from self._tracker.track(operation_list, self._retrier.run(call)))
@@ -425,6 +438,7 @@ class Operations:
             cursor=cursor,
             values="true" if values else None,
         )
+
         steps = self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=json_parser(KeyPage)))
         return steps if self._near_cache is None else self._near_cache.track_page(steps)
 
@@ -449,6 +463,7 @@ class Operations:
         prefix = to_str("prefix", prefix)
         if self._near_cache is None or not self._near_cache.overlaps(prefix):
             return self._delete_prefix(prefix, undo, ack, progress)
+
         # Wait for the store. The response names no versions, so the near cache could not tell whether a value that it
         # reads from the store is older than the deletion.
         return self._near_cache.track_prefix(prefix, self._delete_prefix(prefix, undo, "stored", progress))
@@ -456,20 +471,24 @@ class Operations:
     def _delete_prefix(
         self, prefix: str, undo: bool, ack: Ack | None, progress: Callable[[DeletedCount], object] | None
     ) -> Steps[DeletedCount]:
-        deleted, cursor = 0, None
+        deleted = 0
+        cursor = None
         while True:
             query = build_query(prefix=prefix, limit=1000, cursor=cursor, ack=ack, undo=None if undo else "false")
             # Without an idempotency key, a retry of the first request would start a second deletion, with another id.
             key = generate_idempotency_key() if undo and cursor is None else None
             call = _build_write("DELETE", f"/keys{query}", json_parser(DeletedPage), None, key, needs_key=False)
+
             try:
                 page = yield from self._retrier.run_part(call, is_first=cursor is None)
             except HistoryFullError as error:
                 raise error.with_advice("pass undo=False") from None
+
             deleted += page.data.deleted
             result = DeletedCount(deleted, page.data.deletion_id)
             if progress:
                 progress(result)
+
             cursor = page.cursor
             if cursor is None:
                 return result
@@ -493,14 +512,19 @@ class Operations:
 
     def deletions(self, limit: int = 100) -> Steps[list[Deletion]]:
         """Return up to `limit` deletions by prefix that can be undone and that the token may read, newest first."""
-        limit, cursor = to_int("limit", limit), None
+        limit = to_int("limit", limit)
+
+        cursor = None
         found: list[Deletion] = []
         while len(found) < limit:
             call = Call(method="GET", target=f"/deletions{build_query(cursor=cursor)}", parse=json_parser(DeletionPage))
             page = yield from self._retrier.run(call)
             found += page.items
-            if (cursor := page.cursor) is None:
+
+            cursor = page.cursor
+            if cursor is None:
                 break
+
         return found[:limit]
 
     def keeps_deletions(self) -> Steps[bool]:
@@ -515,7 +539,8 @@ class Operations:
             NotInHistoryError: the deletion does not exist, has expired, or was erased.
         """
         target = f"/deletions/{_check_deletion_id(deletion_id)}"
-        return (yield from self._retrier.run(Call(method="GET", target=target, parse=json_parser(Data[Deletion])))).data
+        call = Call(method="GET", target=target, parse=json_parser(Data[Deletion]))
+        return (yield from self._retrier.run(call)).data
 
     def undo(
         self, deletion_id: str, *, dry_run: bool = False, progress: Callable[[int], object] | None = None
@@ -536,6 +561,7 @@ class Operations:
         cursor = None
         restored = already_restored = skipped = refused = 0
         skipped_keys: list[SkippedKey] = []
+
         while True:
             call = Call(
                 method="POST",
@@ -546,14 +572,18 @@ class Operations:
                 parse=json_parser(UndoPage),
             )
             page = yield from self._retrier.run_part(call, is_first=cursor is None)
+
             restored += page.data.restored
             already_restored += page.data.already_restored
             skipped += page.data.skipped
             refused += page.data.refused
             skipped_keys += page.data.skipped_keys
+
             if progress:
                 progress(restored + already_restored + skipped)
-            if (cursor := page.cursor) is None:
+
+            cursor = page.cursor
+            if cursor is None:
                 return UndoCounts(
                     restored=restored,
                     already_restored=already_restored,
@@ -599,6 +629,7 @@ class Operations:
         """
         key = to_key(key)
         body = encode_json(key, {"key": key, "version": to_str("version", version)})
+
         # A revert needs an idempotency key, because its first attempt can push `version` out of the history.
         effective_key = _resolve_idempotency_key(idempotency_key, is_needed=True)
         call = _build_write("POST", "/history/revert", _parse_written, body, effective_key, if_match, if_absent)
@@ -651,8 +682,12 @@ class Operations:
     def _read_near(self, keys: Iterable[str], min_version: str, wait_s: float) -> Steps[dict[str, Value | None]]:
         """Return the values of the keys that the near cache covers, unless they are too old for the caller."""
         near = self._near_cache
-        if near is None or not (covered := [key for key in keys if key.startswith(near.prefixes)]):
+        if near is None:
             return {}
+        covered = [key for key in keys if key.startswith(near.prefixes)]
+        if not covered:
+            return {}
+
         values = yield from near.read(covered, wait_s)
         for key, value in list(values.items()):
             if needs_single_read(value, max(min_version, self._tracker.get_newest_version(key))):
@@ -664,17 +699,23 @@ class Operations:
     def _get_near(
         self, key: str, min_version: str | None, wait_s: float, if_none_match: Value | str | None, otherwise: Steps[Any]
     ) -> Steps[Any]:
+        """Read a key through the near cache. If that value is too old for the caller, run the steps `otherwise`."""
         values = yield from self._read_near([key], to_optional_str("min_version", min_version) or "", wait_s)
         if key not in values:
             return (yield from otherwise)
-        value, known = values[key], if_none_match.version if isinstance(if_none_match, Value) else if_none_match
-        return if_none_match if value is not None and value.version == known else value
+
+        value = values[key]
+        known_version = if_none_match.version if isinstance(if_none_match, Value) else if_none_match
+        is_unchanged = value is not None and value.version == known_version
+        return if_none_match if is_unchanged else value
 
     def _run_many(
         self, operations: Mapping[str, Get | Put | Delete], ack: Ack | None, *, from_store: bool = False
     ) -> Steps[dict[str, Any]]:
         results = yield from self.batch(operations.values(), ack=ack, from_store=from_store)
-        if errors := [result for result in results if isinstance(result, KvcoreError)]:
+
+        errors = [result for result in results if isinstance(result, KvcoreError)]
+        if errors:
             raise errors[0].after(may_have_applied=any(map(_may_have_applied, results)))
         return dict(zip(operations, results, strict=True))
 
@@ -683,18 +724,22 @@ class Operations:
     ) -> Call[Any]:
         # The key is in the query, because proxies change paths: they merge slashes and resolve dots.
         target = f"/raw?key={percent_encode('key', key)}"
+
         newest = self._tracker.get_newest_version(key)
         if min_version is not None:
             newest = max(to_str("min_version", min_version), newest)
         if newest:
-            wait_s = min(max(to_float("wait_s", wait_s), -1.0), 1e9)
+            # Only make the number finite, because `round` refuses infinity. The node checks the range.
+            wait_s = min(max(to_float("wait_s", wait_s), -1.0), _LONGEST_SENT_WAIT_S)
             target += f"&min_version={percent_encode('min_version', newest)}&wait={round(wait_s * 1000)}"
         else:
             wait_s = 0.0
+
         headers = _NO_CACHE if from_store else {}
         if if_none_match is None:
             join = Join(Get(key), "read", None, bool(from_store), newest)
             return Call(method="GET", target=target, headers=headers, parse=_parse_value, wait_s=wait_s, join=join)
+
         version = if_none_match.version if isinstance(if_none_match, Value) else to_str("if_none_match", if_none_match)
         return Call(
             method="GET",
@@ -705,9 +750,13 @@ class Operations:
         )
 
     def _put_or_delete(self, method: str, target: str, operation: Put | Delete, ack: Ack | None) -> Steps[Written]:
-        body, media_type, if_absent = None, None, False
+        body = media_type = None
+        if_absent = False
         if isinstance(operation, Put):
-            body, media_type, if_absent = operation.value, operation.media_type, operation.if_absent
+            body = operation.value
+            media_type = operation.media_type
+            if_absent = operation.if_absent
+
         is_conditional = if_absent or operation.if_match is not None
         join = Join(operation, "conditional" if is_conditional else "write", to_optional_str("ack", ack))
         call = _build_write(
@@ -728,9 +777,11 @@ class Operations:
         key = _resolve_idempotency_key(idempotency_key, is_needed=True)
         members = build_patch(patch)
         body = encode_json(patch.key, {"data": {"key": patch.key, **members}})
+
         patch = replace(patch, idempotency_key=key)
         if isinstance(patch, Merge):  # keep the encoded patch, because the caller may change its object meanwhile
             patch = replace(patch, patch=members["merge"])
+
         if_absent = not isinstance(patch, Expire) and patch.if_absent
         join = Join(patch, "conditional")
         call = _build_write("PATCH", "/kv", _parse_patched_value, body, key, patch.if_match, if_absent, join=join)
@@ -758,6 +809,7 @@ def _build_write(
         headers["If-None-Match"] = "*"
     if idempotency_key is not None:
         headers["Idempotency-Key"] = idempotency_key
+
     return Call(
         method=method,
         target=target,
@@ -776,9 +828,11 @@ def _parse_value(response: ReceivedResponse) -> Value | None:
         if has_problem(response, "key-not-found"):
             return None
         raise_for_status(response)
+
     version = get_version(response)
     if version is None or response.status != 200:
         raise unexpected_response_error(response)
+
     media_type = response.headers.get("content-type", "application/octet-stream")
     return Value(data=response.body, media_type=media_type, version=version, expires_at=parse_expiry(response))
 
@@ -799,6 +853,7 @@ def _parse_patched_value(response: ReceivedResponse) -> Value:
     data = parse_json(response, PatchResponse).data
     if data.value_gone:
         raise value_gone_error(data.version)
+
     value = data.to_value(data.media_type or "", data.version, data.expires_at or None)
     if value is None or not data.media_type:
         raise unexpected_response_error(response)
@@ -823,6 +878,7 @@ def _may_have_applied(result: Result) -> bool:
 
 
 def _resolve_idempotency_key(idempotency_key: str | bool, *, is_needed: bool) -> str | None:
+    """Return the caller's own key. For True, return a new key if the request needs one. Otherwise return None."""
     if idempotency_key is not True and not isinstance(idempotency_key, bool | None):
         return to_str("idempotency_key", idempotency_key)
     return generate_idempotency_key() if idempotency_key and is_needed else None

@@ -68,6 +68,7 @@ class Group(msgspec.Struct, eq=False):
         self._operations = [join.operation for join in joins]
         if joins[0].kind == "read":
             self._operations = list({operation.key: operation for operation in self._operations}.values())
+
         try:
             payloads = list(map(encode_operation, self._operations))
         except RequestError:
@@ -80,24 +81,28 @@ class Group(msgspec.Struct, eq=False):
         None stands for an invalid batch.
         """
         self.has_reply = True
+
         if isinstance(reply, ReceivedResponse) and reply.status == 200:
             try:
                 results = parse_results(self._operations, reply, exact_values=True)
             except KvcoreError as error:
                 reply = error
             else:
-                if len(results) < len(self._joins):
+                if len(results) < len(self._joins):  # some reads have shared an operation
                     by_key = dict(zip((operation.key for operation in self._operations), results, strict=True))
                     results = [by_key[join.operation.key] for join in self._joins]
                 return list(map(_get_reply, self._joins, results))
+
         if isinstance(reply, KvcoreError):
             return [copy_error(reply) for _ in self.waiters]
+
         # A refused batch has changed nothing. The cause may be one call or a limit on batches, so send each call alone.
         is_refused = reply is None or (400 <= reply.status < 500 and reply.status not in _SHARED_REFUSALS)
         return [SEND_ALONE if is_refused else reply] * len(self.waiters)
 
 
 def _get_reply(join: Join, result: object) -> object:
+    """Return the reply to a joined call: its result in the batch, or `SEND_ALONE` if that result is not usable."""
     if type(result) is Value and not join.min_version:
         return result
     if isinstance(join.operation, Get) and needs_single_read(result, join.min_version):
@@ -130,10 +135,14 @@ class RequestQueue:
         if self._abandoned_keys and self._could_be_undone(waiter.attempt):
             self._held.append(waiter)
             return
+
         join = waiter.attempt.call.join
-        queue_key: Hashable = join and (join.kind, join.ack, join.from_store, waiter.attempt.call.wait_s)
-        if join is None and waiter.attempt.is_urgent:
+        queue_key: Hashable = None
+        if join is not None:
+            queue_key = (join.kind, join.ack, join.from_store, waiter.attempt.call.wait_s)
+        elif waiter.attempt.is_urgent:
             queue_key = "urgent"
+
         try:
             self._waiting[queue_key].append(waiter)
         except KeyError:
@@ -143,12 +152,14 @@ class RequestQueue:
         """Return the next calls to send, or None if no request may start. The kinds take turns."""
         if len(self._active) >= self._max_requests:
             return None
+
         for queue_key in list(self._waiting):
             if queue_key is None or not self._is_full(queue_key):
                 waiters = self._waiting.pop(queue_key)
                 group = self._take_group(queue_key, waiters)
-                if waiters:
+                if waiters:  # the remaining calls of this kind go behind the other kinds
                     self._waiting[queue_key] = waiters
+
                 if group.waiters:
                     self._active.add(group)
                     return group
@@ -157,7 +168,9 @@ class RequestQueue:
     def release(self, group: Group) -> None:
         """Note that the request of a group has ended."""
         self._active.discard(group)
-        if self._abandoned_keys.pop(group, None):
+
+        abandoned_keys = self._abandoned_keys.pop(group, None)
+        if abandoned_keys:
             held, self._held = self._held, []
             for waiter in held:
                 self.add(waiter)
@@ -191,28 +204,35 @@ class RequestQueue:
         )
 
     def _take_group(self, queue_key: Hashable, waiters: deque[Waiter]) -> Group:
+        """Remove as many calls from the front of `waiters` as can share one request, and return them as a group."""
         group = Group(queue_key)
         first_by_key: dict[str, object] = {}
         count = size = 0
+
         while waiters and count < self._max_operations and size < _MAX_BYTES:
             waiter = waiters[0]
             call = waiter.attempt.call
-            if not waiter.future.done():
-                if call.join is not None:
-                    operation = call.join.operation
-                    first = first_by_key.get(operation.key)
-                    if first is None:
-                        first_by_key[operation.key] = operation
-                        count += 1
-                    elif isinstance(first, Increment) and isinstance(operation, Increment):
-                        count += 1
-                    elif call.is_write:  # in a batch, only increments can share a key
-                        break
-                    size += len(operation.key) + len(call.body or b"")
-                elif group.waiters:
+            if waiter.future.done():  # the caller has left
+                waiters.popleft()
+                continue
+
+            if call.join is not None:
+                operation = call.join.operation
+                first = first_by_key.get(operation.key)
+                if first is None:
+                    first_by_key[operation.key] = operation
+                    count += 1
+                elif isinstance(first, Increment) and isinstance(operation, Increment):
+                    count += 1
+                elif call.is_write:  # in a batch, only increments can share a key
                     break
-                waiter.group = group
-                group.waiters.append(waiter)
+                size += len(operation.key) + len(call.body or b"")
+            elif group.waiters:  # a call that cannot be joined is sent alone
+                break
+
+            waiter.group = group
+            group.waiters.append(waiter)
             waiters.popleft()
+
         group.remaining = len(group.waiters)
         return group

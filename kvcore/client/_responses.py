@@ -80,9 +80,11 @@ def _explain(problem: Problem, endpoint: Endpoint) -> str | None:
         if "Authorization" in endpoint.headers:
             return f"{endpoint.url} does not accept the token: it is wrong, expired or revoked"
         return f"{endpoint.url} requires a token: pass `token` to the client"
+
     if name in ("no-such-resource", "method-not-allowed"):
         hint = f"; if the node is not mounted at {endpoint.base.path}, remove that from the URL"
         return f"{endpoint.url}: {problem.detail}{hint if endpoint.base.path else ''}"
+
     # A wrong path in the URL can cause these problems too: a node treats any path below /kv as a key, and responds
     # with 403 instead of 404 to a token that is limited to prefixes.
     if name in ("invalid-request", "forbidden") and endpoint.base.path:
@@ -111,6 +113,7 @@ def unexpected_response_error(response: ReceivedResponse) -> KvcoreError:
     message = f"{response.endpoint.url} responded with {response.status}, but not as kvcore does; {hint}"
     if response.status >= 500:
         return UnavailableError(message, retry_after_s=parse_retry_after(response))
+
     error = RequestError(message)
     return error.with_outcome("unknown") if response.status < 300 else error  # it may be a damaged success
 
@@ -123,7 +126,7 @@ def get_media_type(response: ReceivedResponse) -> str:
 def get_version(response: ReceivedResponse) -> str | None:
     """Return the version in the ETag, or None."""
     match = _ETAG.fullmatch(response.headers.get("etag", ""))
-    return match and match[1]
+    return match[1] if match else None
 
 
 def parse_expiry(response: ReceivedResponse) -> datetime | None:

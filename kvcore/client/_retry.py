@@ -82,7 +82,9 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     def __post_init__(self) -> None:
         for name, number in msgspec.structs.asdict(self).items():
-            msgspec.structs.force_setattr(self, name, (to_int if name == "tries" else to_float)(name, number))
+            convert = to_int if name == "tries" else to_float
+            msgspec.structs.force_setattr(self, name, convert(name, number))
+
         if self.tries < 1 or min(self.deadline_s, self.try_timeout_s, self.initial_delay_s, self.max_delay_s) <= 0:
             raise SettingsError("tries must be at least 1, and every time must be greater than 0")
 
@@ -206,15 +208,21 @@ class RetryState:
         """
         now = self._clock()
         remaining_s = self._deadline_at - now
-        if (window := self._call.window) is not None:
-            if (window_s := window.remaining_s(now)) <= 0:
+
+        window = self._call.window
+        if window is not None:
+            window_s = window.remaining_s(now)
+            if window_s <= 0:
                 raise UnavailableError("an attempt failed, and it is too late for a safe retry", outcome="unknown")
             window.record_attempt(now)
             remaining_s = min(remaining_s, window_s)
+
         timeout_s = self._retries.try_timeout_s + self._call.wait_s
         if call.body is not None and len(call.body) > LARGE_VALUE_BYTES:
             timeout_s += len(call.body) / _NODE_BYTES_PER_S
-        if not timeout_s < remaining_s < MAX_ATTEMPT_S:
+
+        are_limits_in_range = timeout_s < remaining_s < MAX_ATTEMPT_S
+        if not are_limits_in_range:
             remaining_s = min(max(remaining_s, 0.001), MAX_ATTEMPT_S)
             timeout_s = min(timeout_s, remaining_s)
         return Attempt(call, timeout_s, remaining_s, self._is_urgent)
@@ -230,16 +238,18 @@ class RetryState:
         window = self._call.window
         if window is not None and self.may_have_applied:
             window.open()
+
         self._failures += 1
         delay_s = backoff_s(self._retries, self._failures, error.retry_after_s)
-        if (
+        must_give_up = (
             self._failures >= self._retries.tries
             or self._call.no_retry
             or (self.may_have_applied and not self._call.idempotent)
             or isinstance(error, VersionNotReachedError)  # the node has already waited
             or self._clock() + delay_s >= self._deadline_at
             or (window is not None and delay_s >= window.remaining_s(self._clock()))
-        ):
+        )
+        if must_give_up:
             raise error
         return delay_s
 
@@ -253,11 +263,13 @@ def cover_attempts(result: T, *, is_write: bool, may_have_applied: bool) -> T | 
         return result
     if not is_write:
         return result.with_outcome("not-applied") if result.outcome == "unknown" else result
+
     # The store gives these two errors to all attempts with the same idempotency key, so they are final.
     if not may_have_applied or isinstance(result, ConditionFailedError | ValueGoneError):
         return result
     if isinstance(result, UnavailableError):
         return result.with_outcome("unknown")
+
     unknown = UnavailableError(f"an attempt failed, and its retry was refused: {result}", outcome="unknown")
     unknown.__cause__ = result
     return unknown
@@ -300,6 +312,7 @@ class Retrier:
             try:
                 if self._url_check is not None:
                     yield from self.check_url(attempts)
+
                 reply = yield attempts.next_attempt(call)
                 if reply is SEND_ALONE:
                     reply = yield attempts.next_attempt(msgspec.structs.replace(call, join=None))
@@ -309,6 +322,7 @@ class Retrier:
             except KvcoreError as error:
                 covered = cover_attempts(error, is_write=call.is_write, may_have_applied=attempts.may_have_applied)
                 raise covered from covered.__cause__
+
             yield delay_s
 
     def run_part(self, call: Call[T], *, is_first: bool) -> Steps[T]:
@@ -324,12 +338,16 @@ class Retrier:
 
     def check_url(self, attempts: RetryState) -> Steps[None]:
         """Raise RequestError if the URL wrongly ends in /kv, or UnavailableError if the node cannot be asked now."""
-        if (check := self._url_check) is not None:
-            try:
-                check.parse((yield attempts.next_attempt(check)))
-            except UnavailableError as error:
-                raise error.with_outcome("not-applied") from None
-            self._url_check = None
+        check = self._url_check
+        if check is None:
+            return
+
+        try:
+            response = yield attempts.next_attempt(check)
+            check.parse(response)
+        except UnavailableError as error:
+            raise error.with_outcome("not-applied") from None
+        self._url_check = None
 
 
 def sync_method(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:

@@ -43,6 +43,7 @@ class TlsContext(ssl.SSLContext):
     ) -> None:
         if key_file and not cert_file:
             raise SettingsError("a client key needs its certificate: name that file too")
+
         files = [os.fspath(file) if file else None for file in (ca_file, cert_file, key_file)]
         # Each change creates a new context, because OpenSSL cannot remove a CA, and a failed load breaks a context.
         self._current = ReloadedFiles(filter(None, files), partial(_create_context, *files))
@@ -71,14 +72,19 @@ def _create_context(ca_file: str | None, cert_file: str | None, key_file: str | 
     else:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         load_authorities(context, ca_file)
+
     if cert_file is not None:
         load_certificate(context, cert_file, key_file)
     return context
 
 
 def _find_default_authorities() -> tuple[str | None, str | None]:
-    file, folder = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
-    return (None, folder) if folder and not file else (file or certifi.where(), None)
+    """Return the file and the folder of the authorities to trust. One of the two is None."""
+    file = os.environ.get("SSL_CERT_FILE")
+    folder = os.environ.get("SSL_CERT_DIR")
+    if folder and not file:
+        return None, folder
+    return file or certifi.where(), None
 
 
 def _trust(file: str | None, folder: str | None) -> ssl.SSLContext:

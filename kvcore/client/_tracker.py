@@ -83,4 +83,6 @@ class Tracker:
 def _get_version(result: object) -> str | None:
     if isinstance(result, Written | Value | ListedKey | ConditionFailedError | ValueGoneError):
         return result.version
+
+    # If the key is unchanged, `get` returns the version that the caller has passed as `if_none_match`.
     return to_str("if_none_match", result) if isinstance(result, str | UserString) else None

@@ -84,6 +84,7 @@ class Updater:
         """Return the new value. See `Client.update`."""
         if inspect.iscoroutinefunction(function):
             raise TypeError("the function of an update must not be async: await what it needs before the update")
+
         key = to_key(key)
         update = _Update(key, function, _choose_type(type_, default), default, to_whole_seconds("ttl_s", ttl_s))
         operations = Operations(self._retrier, tracker)

@@ -128,6 +128,7 @@ class Urllib3Transport:
                 connection = self._idle.pop()
             except IndexError:
                 return None
+
             if connection.is_reusable():
                 return connection
             connection.close()
@@ -135,6 +136,7 @@ class Urllib3Transport:
     def _connect(self, timeout_s: float) -> _Connection:
         connection = _build_connection(self._endpoint)
         connection.timeout = get_connect_timeout_s(timeout_s)
+
         try:
             connection.connect()
         except (*_NETWORK_ERRORS, ValueError) as error:
@@ -187,17 +189,20 @@ class _ContextFromBeforeGevent:
 
 
 def _build_connection(endpoint: Endpoint) -> HTTPConnection:
-    node, proxy = endpoint.base, endpoint.proxy
+    node = endpoint.base
+    proxy = endpoint.proxy
     peer = proxy or node
     context: Any = endpoint.ssl_context
     if context is None:
         return HTTPConnection(peer.host, peer.port)
+
     if not isinstance(context, ssl.SSLContext):  # gevent has replaced the class
         context = _ContextFromBeforeGevent(context)
     assert_hostname: Any = None if context.check_hostname else False
     options = {"ssl_context": context, "assert_hostname": assert_hostname}
     if proxy is None or endpoint.is_forwarded:
         return HTTPSConnection(peer.host, peer.port, **options)
+
     config = ProxyConfig(context, False, assert_hostname, None)
     connection = HTTPSConnection(peer.host, peer.port, proxy=parse_url(proxy.origin), proxy_config=config, **options)
     connection.set_tunnel(parse_url(node.origin).host or "", node.port, proxy.proxy_headers(), proxy.scheme)
@@ -212,6 +217,9 @@ def _close_all(idle: list[_Connection]) -> None:
 
 def _describe_error(error: BaseException) -> str:
     """Return the message of an error, or of the error that urllib3 has wrapped in it. Return "" for a timeout."""
-    cause = error.args[-1] if error.args and isinstance(error.args[-1], Exception) else error.__cause__ or error
-    is_timeout = any(isinstance(each, TimeoutError) for each in (error, cause))
-    return "" if is_timeout else str(cause) or type(cause).__name__
+    wraps_error = error.args and isinstance(error.args[-1], Exception)
+    cause = error.args[-1] if wraps_error else (error.__cause__ or error)
+
+    if isinstance(error, TimeoutError) or isinstance(cause, TimeoutError):
+        return ""
+    return str(cause) or type(cause).__name__

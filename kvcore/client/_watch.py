@@ -30,6 +30,7 @@ def build_changes_call(
         wait=wait_s,
         limit=None if limit is None else to_int("limit", limit),
     )
+
     return Call(
         method="GET",
         target=f"/changes{query}",
@@ -48,12 +49,14 @@ class Watch:
         wait_s = to_whole_seconds("wait_s", wait_s)
         if wait_s < 1:
             raise RequestError("wait_s must be at least 1")
+
         self._retries = retries
         self._prefix = prefix
         self._after = after
         self._values = values
         self._wait_s = wait_s
         self._on_retry = on_retry
+
         self._started = False
         # The first request does not wait, so that it quickly turns "now" into a cursor. If a long poll for "now"
         # failed, its retry would start at a later "now", and miss the changes in between.
@@ -66,6 +69,7 @@ class Watch:
         while True:
             wait_s = self._wait_s if self._caught_up else 0
             call = build_changes_call(self._prefix, self._after, values=self._values, wait_s=wait_s)
+
             try:
                 timeout_s = min(self._retries.try_timeout_s + wait_s, MAX_ATTEMPT_S)
                 response = yield Attempt(replace(call, headers=headers), timeout_s)
@@ -77,7 +81,9 @@ class Watch:
                     self._on_retry(error.with_outcome("not-applied"))
                 yield backoff_s(self._retries, next(failures), error.retry_after_s)
             else:
-                self._after, self._caught_up, self._started = page.cursor, not page.more, True
+                self._after = page.cursor
+                self._caught_up = not page.more
+                self._started = True
                 return page
 
     def _parse(self, call: Call[ChangePage], response: ReceivedResponse) -> ChangePage:
