@@ -57,18 +57,26 @@ class KvcoreCache(BaseCache):
         super().__init__(params)
         if isinstance(params.get("TIMEOUT"), timedelta):  # Django has silently replaced it with 300 seconds
             self.default_timeout = to_ttl_s(params["TIMEOUT"])
+
         options = {name: value for name, value in params.get("OPTIONS", {}).items() if name not in _IGNORED_OPTIONS}
         if not location or not isinstance(location, str):
             raise ImproperlyConfigured("set the LOCATION of the cache to one URL, such as http://127.0.0.1:8000")
-        if unknown := sorted(options.keys() - _OPTIONS):
+        unknown = sorted(options.keys() - _OPTIONS)
+        if unknown:
             raise ImproperlyConfigured(f"remove {', '.join(unknown)} from OPTIONS: kvcore takes {', '.join(_OPTIONS)}")
+
         self._prefix = f"django/{escape(str(self.key_prefix))}/"
-        options["cache_prefixes"] = map_prefixes(
-            options.get("cache_prefixes", ()), lambda prefix: [self._prefix + escape(prefix and self.make_key(prefix))]
-        )
-        # The cache would refuse a dict as "unhashable", before the client can say what to pass.
+
+        def to_key_prefixes(prefix: str) -> list[str]:
+            django_prefix = self.make_key(prefix) if prefix else ""  # an empty prefix covers the keys of all versions
+            return [self._prefix + escape(django_prefix)]
+
+        options["cache_prefixes"] = map_prefixes(options.get("cache_prefixes", ()), to_key_prefixes)
+
+        # `functools.cache` would refuse a dict as "unhashable", before the client can say what to pass.
         is_hashable = all(isinstance(argument, Hashable) for argument in options.values())
-        self._client = (_get_shared_client if is_hashable else _get_shared_client.__wrapped__)(location, **options)
+        get_client = _get_shared_client if is_hashable else _get_shared_client.__wrapped__
+        self._client = get_client(location, **options)
 
     def near_cache_stats(self) -> NearCacheStats:
         """Return the hits, misses and size of the near cache in this process."""
@@ -106,10 +114,12 @@ class KvcoreCache(BaseCache):
         Raises:
             ValueTooLargeError: the value exceeds `limits.max_value_bytes`.
         """
-        full_key, ttl_s = self._build_key(key, version), self.get_backend_timeout(timeout)
+        full_key = self._build_key(key, version)
+        ttl_s = self.get_backend_timeout(timeout)
         if ttl_s == 0:
             self._client.delete(full_key)
             return
+
         with self._delete_on_error([full_key]):
             data, media_type = _encode(value)
             self._client.put(full_key, data, media_type=media_type, ttl_s=ttl_s)
@@ -125,6 +135,7 @@ class KvcoreCache(BaseCache):
         if ttl_s == 0:
             self.delete_many(data, version)
             return []
+
         full_keys = {key: self._build_key(key, version) for key in data}
         with self._delete_on_error(full_keys.values()):
             puts = [Put(full_keys[key], *_encode(value), ttl_s=ttl_s) for key, value in data.items()]
@@ -132,11 +143,13 @@ class KvcoreCache(BaseCache):
                 results = self._client.batch(puts)
             except ValueTooLargeError as error:  # a single value that exceeds the limit of a whole batch
                 results = [error]
+
         errors = {key: result for key, result in zip(data, results, strict=True) if isinstance(result, KvcoreError)}
         for failure in errors.values():
             if not isinstance(failure, ValueTooLargeError):
                 with self._delete_on_error(full_keys[key] for key in errors):
                     raise failure
+
         self.delete_many(errors, version)
         return list(errors)
 
@@ -148,10 +161,12 @@ class KvcoreCache(BaseCache):
         Raises:
             ValueTooLargeError: the value exceeds `limits.max_value_bytes`.
         """
-        full_key, ttl_s = self._build_key(key, version), self.get_backend_timeout(timeout)
+        full_key = self._build_key(key, version)
+        ttl_s = self.get_backend_timeout(timeout)
         data, media_type = _encode(value)
         if ttl_s == 0:
             return self._client.get(full_key) is None
+
         try:
             self._client.put(full_key, data, media_type=media_type, ttl_s=ttl_s, if_absent=True)
         except ConditionFailedError:
@@ -163,6 +178,7 @@ class KvcoreCache(BaseCache):
         ttl_s = self.get_backend_timeout(timeout)
         if ttl_s == 0:
             return self.delete(key, version)
+
         try:
             with suppress(ValueGoneError):
                 self._client.expire(self._build_key(key, version), ttl_s)
@@ -261,6 +277,7 @@ class SessionStore(SessionBase):
             raise ImproperlyConfigured(
                 "set SESSION_CACHE_ALIAS to a cache whose BACKEND is kvcore.contrib.django.KvcoreCache"
             )
+
         self._client = backend._client  # noqa: SLF001 - a class of this module
         # Outside the prefix of the cache, so that clearing it logs nobody out.
         self._prefix = f"django-sessions/{escape(str(backend.key_prefix))}/"
@@ -317,7 +334,9 @@ class SessionStore(SessionBase):
         return self._client.get(self._prefix + escape(session_key)) if session_key else None
 
     def _write(self, session_key: str, data: bytes, *, must_create: bool) -> None:
-        full_key, ttl_s = self._prefix + escape(session_key), to_ttl_s(self.get_expiry_age())
+        full_key = self._prefix + escape(session_key)
+        ttl_s = to_ttl_s(self.get_expiry_age())
+
         # The node checks the condition. After a check by a read, a logout could come before the write, and be undone.
         if_match = None if must_create else "*"
         try:

@@ -35,6 +35,7 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
     def __init__(self, client: AsyncClient, *, namespace: str, default_collection: str | None = None) -> None:
         if not namespace or "/" in namespace:
             raise ValueError("namespace must be a name without a slash, so that it cannot overlap another namespace")
+
         super().__init__(default_collection=default_collection, stable_api=True)
         self._client = client
         self._prefix = f"{namespace}/"
@@ -90,7 +91,8 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
         return await self._list_names("collection", self._prefix, limit)
 
     async def _delete_collection(self, *, collection: str) -> bool:
-        return (await self._client.delete_prefix(self._build_key(collection, ""), undo=False, ack="stored")).deleted > 0
+        result = await self._client.delete_prefix(self._build_key(collection, ""), undo=False, ack="stored")
+        return result.deleted > 0
 
     async def _delete_store(self) -> bool:
         await self._client.delete_prefix(self._prefix, undo=False, ack="stored")
@@ -112,18 +114,23 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
         cursor = None
         while limit is None or len(names) < limit:
             page = await self._client.page(prefix, delimiter="/", cursor=cursor)
-            for path in page.prefixes if kind == "collection" else [item.key for item in page.items]:
+            paths = page.prefixes if kind == "collection" else [item.key for item in page.items]
+            for path in paths:
                 segment = path.removeprefix(prefix).removesuffix("/")
                 if not segment.startswith("#"):
                     names.append(unquote(segment, errors="surrogatepass"))
                     continue
+
                 # The segment is the digest of a long name, so only a stored document has the name.
                 async for item in self._client.keys(path, values=True, page_size=1):
                     if item.value is not None:
                         names.append(item.value.json()[kind])
                         break
-            if (cursor := page.cursor) is None:
+
+            cursor = page.cursor
+            if cursor is None:
                 break
+
         return names[:limit]
 
 

@@ -53,10 +53,13 @@ class KvcoreStore(NamespacedStore):
         if not namespace:
             raise ValueError("namespace must not be empty: it keeps delete_all from deleting other keys")
         self.namespace = namespace
-        prefixes = map_prefixes(
-            cache_prefixes,
-            lambda prefix: [self._build_key(prefix), "/".join([namespace, *map(escape, prefix.split("/"))])],
-        )
+
+        def to_key_prefixes(prefix: str) -> list[str]:
+            in_this_namespace = self._build_key(prefix)
+            in_child_namespace = "/".join([namespace, *map(escape, prefix.split("/"))])
+            return [in_this_namespace, in_child_namespace]
+
+        prefixes = map_prefixes(cache_prefixes, to_key_prefixes)
         create = partial(AsyncClient, url, token=token, retries=retries, ssl_context=ssl_context)
         self._get_client = cache(partial(create, cache_prefixes=prefixes, cache_max_bytes=cache_max_bytes))
         self._get_client()  # report an invalid URL when the application starts
@@ -83,6 +86,7 @@ class KvcoreStore(NamespacedStore):
         if ttl_s == 0:
             await self.delete(key)
             return
+
         try:
             data = value.encode() if isinstance(value, str) else value
             await self._get_client().put(self._build_key(key), data, ttl_s=ttl_s)
@@ -97,6 +101,7 @@ class KvcoreStore(NamespacedStore):
         value = await self._get_client().get(full_key)
         if value is None:
             return None
+
         if renew_for and value.expires_at is not None:
             # A later write, renewal or delete decides the expiry.
             with suppress(ConditionFailedError, ValueGoneError):
