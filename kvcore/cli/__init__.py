@@ -17,9 +17,12 @@ __all__ = ("main",)
 
 def main() -> None:
     """Run `kvctl`. pip installs this command even without the extra that has its libraries."""
-    libraries = ("pluggy", "rich", "typer", *(("backports", "backports.zstd") if sys.version_info < (3, 14) else ()))
+    libraries = ["pluggy", "rich", "typer"]
+    if sys.version_info < (3, 14):
+        libraries += ["backports", "backports.zstd"]
     if not all(map(find_spec, libraries)):
         sys.exit(f"kvctl: the libraries of the command line are not installed: {install_hint('cli')}")
+
     from kvcore.cli._app import app
 
     try:

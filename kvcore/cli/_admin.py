@@ -48,13 +48,16 @@ def health(connection: Connection, as_json: AsJson = False) -> None:
     """Show the health of a node and its tiers. If it is unhealthy, the exit code is 1."""
     with connection.open() as client:
         state = client.health()
+
     heading = escape_line(f"{state.status}: node {state.node}, profile {state.profile}, kvcore {state.version}")
     rows = [
         (kind, tier.status, tier.backend, format_duration(tier.ping_ms / 1000), tier.detail)
         for kind, tier in state.components.items()
     ]
     remarks = [f"warning: {kind}: {text}" for kind, tier in state.components.items() for text in tier.warnings]
-    remarks += [state.detail] if state.detail else []
+    if state.detail:
+        remarks.append(state.detail)
+
     show(state, "\n".join([heading, format_table(rows), *map(escape_line, remarks)]), as_json=as_json)
     if state.status == "unhealthy":
         raise typer.Exit(ExitCode.FAILED)
@@ -65,6 +68,7 @@ def whoami(connection: Connection, as_json: AsJson = False) -> None:
     """Show the name, scopes and key prefixes of your token."""
     with connection.open() as client:
         caller = client.whoami()
+
     prefixes = "(all keys)" if "" in caller.prefixes else " ".join(map(format_key, caller.prefixes))
     rows = [("name", caller.name), ("scopes", " ".join(caller.scopes) or "(none)"), ("prefixes", prefixes or "(none)")]
     show(caller, format_table(rows), as_json=as_json)
@@ -88,6 +92,7 @@ def cache_stats(connection: Connection, as_json: AsJson = False) -> None:
     """Show the size and the hit rate of the cache."""
     with connection.open() as client:
         stats = client.cache_stats()
+
     rows = [
         ("keys", _format_usage(stats.keys_count, stats.max_keys_limit)),
         ("bytes", _format_usage(stats.memory_used_bytes, stats.max_memory_bytes)),
@@ -128,13 +133,15 @@ def queue_stats(connection: Connection, as_json: AsJson = False) -> None:
     The lag is the time that an accepted write takes from the node to the store. If it cannot be measured within 5
     seconds, the exit code is 1: no worker is running, or the store is down. The token needs the scope admin.
     """
-    lag_s, failure = None, ""
+    lag_s = None
+    failure = ""
     with connection.open() as client:
         stats = client.admin.queue()
         try:
             lag_s = client.admin.lag()
         except UnavailableError as error:
             failure = format_error(error)
+
     rows = [("CHANNEL", "WAITING", "UNACKED", "CONSUMERS")]
     rows += [
         (name, _format_count(channel.waiting), _format_count(channel.unacked), _format_count(channel.consumers))
@@ -144,6 +151,7 @@ def queue_stats(connection: Connection, as_json: AsJson = False) -> None:
     text = f"{format_table(rows)}\ndead letters: {_format_count(stats.dead_letters)}\nlag: {lag}"
     members = {"channels": stats.channels, "dead_letters": stats.dead_letters, "lag_s": lag_s}
     show(members, text, as_json=as_json)
+
     if failure:
         print_message(f"cannot measure the lag: {failure}")
         raise typer.Exit(ExitCode.FAILED)
@@ -171,6 +179,7 @@ def list_dead_letters(
     """List the dead letters with the reasons, the oldest first. The token needs the scope admin."""
     with connection.open() as client:
         letters = client.admin.dead_letters(limit)
+
     rows = [("ID", "KEY", "OP", "BYTES", "VERSION", "REASON")]
     rows += [
         (
@@ -200,6 +209,7 @@ def show_dead_letter(
     if letter is None:
         print_message(f"the dead letter {id!r} does not exist; it may have been replayed or discarded")
         raise typer.Exit(ExitCode.NOT_FOUND)
+
     if output is None:
         show(letter, _format_dead_letter(letter), as_json=as_json)
     elif letter.value is None:
@@ -243,6 +253,7 @@ def discard(
     _require_ids_or_all(ids, select_all=select_all)
     description = "ALL dead letters" if select_all else f"{len(ids or ())} dead letters"
     confirm(f"Delete {description} at {connection.url}? Their values will be lost.", yes=yes)
+
     with connection.open() as client:
         _settle(client, client.admin.discard, "discarded", ids, as_json=as_json)
 
@@ -265,8 +276,11 @@ def _settle(
                 update_progress(count)
         except UnavailableError as error:
             raise error.after(may_have_applied=count > 0) from None
+
     show({label: count}, f"{label} {count}", as_json=as_json)
-    if ids and (missing := len(set(ids)) - count) > 0:
+
+    missing = len(set(ids)) - count if ids else 0
+    if missing > 0:
         print_message(f"{missing} of these do not exist; they may have been replayed or discarded before")
         raise typer.Exit(ExitCode.NOT_FOUND)
 
@@ -277,9 +291,12 @@ def _all_ids(client: Client) -> Iterator[Sequence[str]]:
     If the store rejects a replayed write again, its new dead letter is skipped, because the loop would never end.
     """
     seen: set[tuple[str, str]] = set()
-    while letters := [
-        letter for letter in client.admin.dead_letters(_MAX_DEAD_LETTERS) if (letter.key, letter.version) not in seen
-    ]:
+    while True:
+        page = client.admin.dead_letters(_MAX_DEAD_LETTERS)
+        letters = [letter for letter in page if (letter.key, letter.version) not in seen]
+        if not letters:
+            return
+
         seen.update((letter.key, letter.version) for letter in letters)
         yield [letter.id for letter in letters]
 
@@ -294,6 +311,7 @@ def _format_dead_letter(letter: DeadLetter) -> str:
     ]
     if letter.value is None:
         return format_table(rows)
+
     rows += [("media type", letter.media_type or ""), ("bytes", f"{letter.size_bytes:,}")]
     try:
         text = escape_controls(letter.value.text())

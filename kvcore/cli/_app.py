@@ -94,6 +94,7 @@ class RootGroup(TyperGroup):
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command. Errors of kvcore are printed as one line."""
         os.environ.update(get_kvcore_variables(os.environ))  # for options with a variable, such as KVCORE_URL
+
         try:
             return super().main(*args, **kwargs)
         except KvcoreError as error:
@@ -108,17 +109,21 @@ class RootGroup(TyperGroup):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Register the passwords in the arguments, so that no message shows them. Refuse invalid UTF-8."""
         register_secrets(get_kvcore_variables(os.environ))
+
         if args and _ALIASES.get(args[0], args[0]) not in _KEY_COMMANDS:  # a key may look like user:name@host
             for previous, text in pairwise(["", *args]):
                 # If a password has a space and no quotes, the shell splits it, and its end is the next argument.
                 follows_password = "password" in previous or ("://" in previous and "@" in text and "://" not in text)
                 register_secrets(Secret(text) if follows_password and not text.startswith("--") else text)
+
         for index, (option, name) in enumerate(pairwise(args[:-1])):
             # In `--set store.postgres.password secret`, the "=" is missing, and the usage error would quote the secret.
             if option == "--set" and "password" in name and "=" not in name:
                 args[index + 2] = HIDDEN
+
         for text in args:
-            text.encode()
+            text.encode()  # raises UnicodeEncodeError, which `main` reports
+
         with _hide_passwords():
             return super().parse_args(ctx, args)
 

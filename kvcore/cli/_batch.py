@@ -66,8 +66,10 @@ def batch(
         with Source(file) as source:
             _run_transaction(list(read_lines(source.text)), idempotency_key, connection)
         return
+
     if idempotency_key is not None:
         raise typer.BadParameter("it needs --atomic", param_hint="--idempotency-key")
+
     failures = total = last_line = 0
     with (
         Source(file) as source,
@@ -79,14 +81,18 @@ def batch(
             while chunk := list(islice(records, _BATCH_SIZE)):
                 operations = [_parse_operation(record) for record in chunk]
                 results = client.batch(operations, ack=ack, from_store=no_cache)
-                total, last_line = total + len(operations), chunk[-1].number
+                total += len(operations)
+                last_line = chunk[-1].number
+
                 for operation, result in zip(operations, results, strict=True):
                     show(_result_to_dict(operation, result), "", as_json=True)
-                    failures += isinstance(result, KvcoreError) and not isinstance(result, ValueGoneError)
+                    if isinstance(result, KvcoreError) and not isinstance(result, ValueGoneError):
+                        failures += 1
                 update_progress(total)
         except BaseException:  # includes a pipe that `head` has closed, for which nothing else is printed
             print_message(f"stopped after {total:,} operations; continue with line {last_line + 1}")
             raise
+
     if failures:
         print_message(f"{failures:,} of {total:,} operations failed")
         raise typer.Exit(ExitCode.FAILED)
@@ -98,6 +104,7 @@ def _run_transaction(records: list[Record], idempotency_key: str | None, connect
     operations = [_parse_operation(record) for record in records]
     is_write = any(not isinstance(operation, Get | Check) for operation in operations)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=is_write)
+
     with connection.open(unknown_outcome_hint=hint) as client:
         try:
             results: Sequence[Any] = client.transaction(operations, idempotency_key=effective_key)
@@ -108,6 +115,7 @@ def _run_transaction(records: list[Record], idempotency_key: str | None, connect
                 state = f"has version {failure.version}" if failure.version else "does not exist"
                 print_message(f"line {records[failure.index].number}: the key {failure.key!r} {state}")
             raise
+
     for operation, result in zip(operations, results, strict=True):
         show(_result_to_dict(operation, result), "", as_json=True)
 
@@ -131,12 +139,14 @@ def _parse_operation(record: Record) -> Operation:
             return client.Delete(operation.key, operation.if_match, operation.idempotency_key)
         if isinstance(operation, wire.PatchOperation):
             return _parse_patch(operation)
+
         has_json = operation.json_value is not UNSET
         value = operation.json_value if has_json else operation.binary_value
         if isinstance(operation, wire.CheckOperation):
             if has_json and operation.binary_value is not UNSET:
                 raise RequestError("a check cannot have both value and value_base64")
             return client.Check(operation.key, operation.if_match, operation.if_none_match is not None, value)
+
         if has_json == (operation.binary_value is not UNSET):
             raise RequestError("a put needs either value or value_base64")
         return client.Put(
@@ -159,12 +169,14 @@ def _parse_patch(patch: PatchOperation) -> Operation:
 
     if_absent = patch.if_none_match is not None
     options = (None if patch.ttl is UNSET else patch.ttl, patch.if_match, if_absent, patch.idempotency_key)
+
     if patch.increment is not UNSET:
         if patch.merge is not UNSET:
             raise RequestError("a patch cannot have both increment and merge")
         return Increment(patch.key, patch.increment, *options)
     if patch.merge is not UNSET:
         return Merge(patch.key, patch.merge, *options)
+
     if patch.ttl is UNSET or if_absent:
         raise RequestError("a patch needs increment, merge, or ttl without if_none_match")
     return Expire(patch.key, patch.ttl, patch.if_match, patch.idempotency_key)
@@ -176,14 +188,17 @@ def _result_to_dict(operation: Operation, result: Result) -> dict[str, Any]:
 
     is_patch = isinstance(operation, Increment | Merge | Expire)
     members: dict[str, Any] = {"op": "patch" if is_patch else type(operation).__name__.lower(), "key": operation.key}
+
     if isinstance(result, Written):
-        return members | describe_write(result, "stored")[0]
+        write_members, _ = describe_write(result, "stored")
+        return members | write_members
     if isinstance(result, Value):
         return members | value_to_dict(result)
     if isinstance(result, ValueGoneError):
         return members | {"version": result.version, "value_gone": True}
     if result is None:
         return members | {"detail": "passed" if isinstance(operation, Check) else "the key does not exist"}
+
     is_conditional = getattr(operation, "if_match", None) is not None or getattr(operation, "if_absent", False)
     is_idempotent = not (is_conditional or is_patch) or getattr(operation, "idempotency_key", None)
     members["error"] = format_error(result, unknown_outcome_hint=RETRY_HINT if is_idempotent else READ_FIRST_HINT)

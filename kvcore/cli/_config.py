@@ -53,6 +53,7 @@ def show_settings(
         path: {"value": value, "source": resolved.sources.get(path, "default")}
         for path, value in resolved.flatten().items()
     }
+
     lines = (
         f"# {path} is not set"
         if setting["value"] is None
@@ -82,11 +83,13 @@ def check(
     check_exposure(resolved)
     plugins.collect("kvcore_check_write", resolved)
     asyncio.run(_open_authenticator(resolved, plugins))
+
     settings = resolved.settings
     if settings.http.tls_cert_file is not None:
         from kvcore.http.server.tls import load_tls
 
         load_tls(settings.http)
+
     tiers = {"cache": settings.cache.backend, "queue": settings.queue.backend, "store": settings.store.backend}
     text = f"valid: profile {settings.profile}, {', '.join(f'{kind} {name}' for kind, name in tiers.items())}"
     show({"valid": True, "profile": settings.profile, **tiers}, text, as_json=as_json)
@@ -116,6 +119,7 @@ def init(
     if is_stdout(file):
         write(text.encode())
         return
+
     try:
         with file.open("w" if force or is_stream(file) else "x", encoding="utf-8") as out:
             out.write(text)
@@ -123,6 +127,7 @@ def init(
         raise SettingsError(f"{file} exists already. Overwrite it with --force, or choose another name") from None
     except OSError as error:
         raise SettingsError(f"cannot write {file}: {error.strerror}") from None
+
     show({"file": str(file), "profile": profile}, str(file), as_json=as_json)
 
 
@@ -140,13 +145,16 @@ def _build_template(profile: str) -> str:
 
     plugins = load_plugins()
     values = resolve(plugins, file=Path(os.devnull), environment={}, flags={"profile": profile}).flatten()
+
     lines = [_HEADER, f"profile = {format_toml(profile)}"]
-    for section, settings in groupby(describe(plugins)[1:], lambda setting: setting.path.rpartition(".")[0]):
+    in_sections = describe(plugins)[1:]  # the first setting is the profile
+    for section, settings in groupby(in_sections, lambda setting: setting.path.rpartition(".")[0]):
         # Even an empty table would turn its plugin on, so the table is commented out.
         lines += ["", f"# [{section}]" if section.startswith("plugins.") else f"[{section}]"]
         for setting in settings:
             lines += textwrap.wrap(setting.description, 110, initial_indent="# ", subsequent_indent="# ")
             lines.append(f"# {_format_assignment(setting, values.get(setting.path, setting.default))}")
+
     return "\n".join([*lines, ""])
 
 
@@ -180,11 +188,13 @@ def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) ->
         groups = registry.collect("kvcore_commands")
     except PluginError:  # the registry lists the plugin as broken, and kvctl's own commands must still work
         return commands
+
     for plugin, group in groups:
         name = group.info.name
         if name in reserved or name in commands:
             registry.add_broken(plugin, f"the command {name!r} exists already")
             continue
+
         try:
             commands[name] = get_group(group)
         except Exception as error:  # noqa: BLE001 - Typer evaluates the plugin's annotations
@@ -204,6 +214,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
 
     registry = PluginRegistry()
     build_plugin_commands(registry, cast("TyperGroup", ctx.find_root().command).commands)
+
     try:
         registry.collect_declarations()
         resolved = resolve(registry)
@@ -216,6 +227,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
             build_routes(registry, resolved)
     except KvcoreError as error:
         print_message(f"not all hooks were checked: {error}")
+
     installed = registry.listing()
     rows = [("PLUGIN", "DISTRIBUTION", "PROVIDES", "CAPABILITIES")]
     for plugin in installed:
@@ -226,6 +238,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
             if hook not in ("kvcore_caches", "kvcore_queues", "kvcore_stores")
         ]
         rows += [(plugin.name, plugin.distribution, *item) for item in features or [("-", "-")]]
+
     show(msgspec.to_builtins({"plugins": installed, "broken": registry.broken}), format_table(rows), as_json=as_json)
     for broken in registry.broken:
         print_message(str(broken))

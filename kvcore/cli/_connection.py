@@ -88,6 +88,7 @@ class Connection:
         """The token. Raises SettingsError if its file cannot be read, or does not contain text."""
         if self.token_file is None:
             return os.environ.get(TOKEN_VARIABLE) or None
+
         try:
             return decode_text(self.token_file.read_bytes()).encode("ascii").decode().strip()
         except OSError as error:
@@ -125,7 +126,8 @@ def connected(command: Callable[..., None]) -> Callable[..., None]:
     If the command has its own parameter with the name of such an option, that parameter replaces the option.
     """
     own = dict(inspect.signature(command, eval_str=True).parameters)
-    if own.pop("connection", None) is None:
+    connection_parameter = own.pop("connection", None)
+    if connection_parameter is None:
         raise TypeError(f"the command {command.__name__} has @connected, so it needs a parameter named `connection`")
     added = {name: option for name, option in _OPTIONS.items() if name not in own}
 
@@ -154,6 +156,7 @@ def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) 
     text = "the node requires a valid token" if isinstance(error, UnauthenticatedError) else str(error)
     if error.outcome == "unknown":
         text += f". The write may have been applied; {unknown_outcome_hint}"
+
     if text.startswith("no node responds"):
         return f"{text}. Start a node with `kvctl serve`, or set --url or {URL_VARIABLE}"
     if isinstance(error, AccessError):

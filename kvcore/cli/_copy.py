@@ -87,6 +87,7 @@ def _copy_key(
         outcome = Copier(client, source, target, is_move, overwrite).copy_key()
         if isinstance(outcome, KvcoreError):
             raise outcome
+
     if outcome == "missing":
         print_message(f"the key {source!r} does not exist")
         hint_at_prefix(source)
@@ -119,6 +120,7 @@ def _copy_prefix(
             if counts[verb]:
                 print_message(f"at least {counts[verb]:,} keys were {verb}. For the rest, run the same command again")
             raise
+
         has_keys_left = is_move and _has_keys(client, source)
 
     _show_counts(counts, as_json=as_json)
@@ -148,8 +150,10 @@ def _check_prefixes(client: Client, source: str, target: str, *, is_move: bool) 
         may_have_moved = is_move and _has_keys(client, target)
         if not may_have_moved:
             raise typer.Exit(ExitCode.NOT_FOUND)
-    elif warning := build_prefix_warning(client, source):
-        print_message(warning)
+    else:
+        warning = build_prefix_warning(client, source)
+        if warning:
+            print_message(warning)
 
 
 def _has_keys(client: Client, prefix: str) -> bool:

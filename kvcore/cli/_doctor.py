@@ -56,7 +56,8 @@ def doctor(
     kvctl doctor --url http://10.0.0.1:8000 --url http://10.0.0.2:8000 --url http://10.0.0.3:8001
     """
     sections: list[TierFindings | NodeFindings] = []
-    if not url or profile or config or overrides or store or cache or queue:
+    has_server_options = profile or config or overrides or store or cache or queue
+    if not url or has_server_options:
         from kvcore.node.admin.doctor import examine
 
         resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
@@ -64,14 +65,17 @@ def doctor(
         sections += asyncio.run(examine(resolved, plugins))
     else:
         print_message("to check the servers of cache, queue and store too, add --config or --profile")
+
     if url:
         from kvcore.cli._findings import diagnose
         from kvcore.cli._snapshots import take_snapshots
 
         print_message("checking nodes and workers")
         sections += diagnose(asyncio.run(take_snapshots(url, connection)))
+
     sections = redact_all(sections)
     show(sections, escape_controls("\n".join(map(_format_section, sections))), as_json=as_json)
+
     errors = sum(finding.level == "error" for section in sections for finding in section.findings)
     if errors:
         print_message(f"{errors} {'error' if errors == 1 else 'errors'} found")
@@ -85,8 +89,11 @@ def _format_section(section: TierFindings | NodeFindings) -> str:
         lines = [f"{section.tier} ({section.backend})" if section.tier else "this machine"]
     else:
         lines = [section.url or "all nodes and workers"]
+
     for finding in section.findings:
         lines.append(f"  {finding.level:8} {finding.subject}: {finding.summary}")
-        lines += [f"           because: {finding.evidence}"] if finding.evidence else []
-        lines += [f"           to do:   {finding.remedy}"] if finding.remedy else []
+        if finding.evidence:
+            lines.append(f"           because: {finding.evidence}")
+        if finding.remedy:
+            lines.append(f"           to do:   {finding.remedy}")
     return "\n".join(lines)

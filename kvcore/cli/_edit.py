@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 
 __all__ = ("edit",)
 
+_MAX_FILE_STEM_CHARS: Final = 60
+_MIN_EDIT_S: Final = 2
+"""An editor that returns sooner has probably only opened a window."""
 _SECTION_HEADER: Final = re.compile(rb"\s*\[+[A-Za-z][^,\n]*\]")
 """The start of an INI or TOML file, such as `[db]`."""
 
@@ -56,7 +59,9 @@ def edit(connection: Connection, key: Key, as_json: AsJson = False) -> None:
         print_message(f"the key {key!r} does not exist yet")
     original = _to_text(key, value)
 
-    name = re.sub(r"[^A-Za-z0-9_.]+", "-", key)[-60:] + (".json" if _is_edited_as_json(value) else ".txt")
+    stem = re.sub(r"[^A-Za-z0-9_.]+", "-", key)[-_MAX_FILE_STEM_CHARS:]
+    name = stem + (".json" if _is_edited_as_json(value) else ".txt")
+
     written = None
     started_at = time.monotonic()
     with _draft_file(name, original) as path:
@@ -77,7 +82,7 @@ def edit(connection: Connection, key: Key, as_json: AsJson = False) -> None:
     if written is None:
         result = {"key": key, "version": value.version if value else None, "detail": "unchanged"}
         show(result, "unchanged", as_json=as_json)
-        if time.monotonic() - started_at < 2:
+        if time.monotonic() - started_at < _MIN_EDIT_S:
             print_message("if the editor is still open, it needs an option to wait, as in VISUAL='code --wait'")
     else:
         show(*describe_write(written, "stored"), as_json=as_json)
@@ -85,7 +90,8 @@ def edit(connection: Connection, key: Key, as_json: AsJson = False) -> None:
 
 def _choose_editor() -> str:
     for variable in ("VISUAL", "EDITOR"):
-        if editor := os.environ.get(variable, "").strip():
+        editor = os.environ.get(variable, "").strip()
+        if editor:
             return editor
 
     if has_terminal():
@@ -100,6 +106,7 @@ def _run_editor(editor: str, path: Path) -> None:
     # Some editors use Ctrl-C as a command. It must end neither the shell nor kvctl, which would kill the editor.
     is_windows = sys.platform == "win32"
     command = f'{editor} "{path}"' if is_windows else f"trap : INT; {editor} {shlex.quote(str(path))}"
+
     with signal_handler("SIGINT", lambda _: None):
         exit_code = subprocess.call(command, shell=True)  # noqa: S602 - the user has chosen this command
     if exit_code:

@@ -37,14 +37,17 @@ def diagnose(snapshots: Sequence[NodeSnapshot]) -> list[NodeFindings]:
     asked = {snapshot.health.node for snapshot in snapshots if isinstance(snapshot.health, Health)}
     urls = {snapshot.url for snapshot in snapshots}
     processes = find_processes(snapshot.cluster for snapshot in snapshots)
-    others = {
-        url: process
-        for process in processes.values()
-        if process.id not in asked and (url := f"{process.scheme}://{process.address}") not in urls
-    }
+
+    others: dict[str, ClusterProcess] = {}
+    for process in processes.values():
+        url = f"{process.scheme}://{process.address}"
+        if process.id not in asked and url not in urls:
+            others[url] = process
+
     sections = [NodeFindings(snapshot.url, list(_check_node(snapshot, processes))) for snapshot in snapshots]
     max_ahead_s = min(snapshot.max_ahead_s for snapshot in snapshots)
     sections += [NodeFindings(url, list(_check_report(process, max_ahead_s))) for url, process in others.items()]
+
     running = {url: process for url, process in others.items() if process.metrics is not None}
     cluster_findings = list(_check_cluster(snapshots, running))
     return [*sections, NodeFindings(None, cluster_findings)] if cluster_findings else sections
@@ -64,13 +67,16 @@ def _check_node(snapshot: NodeSnapshot, processes: Mapping[str, ClusterProcess])
             remedy="start the node or correct the address; check firewalls and proxies",
         )
         return
+
     yield from _check_health(snapshot)
+
     process = processes.get(snapshot.health.node) if isinstance(snapshot.health, Health) else None
-    metrics = (process and process.metrics) or ProcessMetrics(duration_s=0.0)
+    metrics = process.metrics if process and process.metrics else ProcessMetrics(duration_s=0.0)
     tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
     open_tiers = {tier for tier, component in tiers.items() if component.breaker not in ("", "closed")}
     yield from _check_breakers({*open_tiers, *metrics.open_breakers})
     yield from _check_metrics(metrics, snapshot.max_ahead_s)
+
     yield from _check_lag(snapshot)
     yield from _list_skipped_checks(snapshot)
 
@@ -88,6 +94,7 @@ def _check_report(process: ClusterProcess, max_ahead_s: float) -> Iterator[Findi
             evidence=process.detail or "its last report says so",
             remedy="check that it runs, read its log, and add its URL with --url for more checks",
         )
+
     if process.metrics is not None:
         yield from _check_breakers(set(process.metrics.open_breakers))
         yield from _check_metrics(process.metrics, max_ahead_s)
@@ -97,10 +104,12 @@ def _check_health(snapshot: NodeSnapshot) -> Iterator[Finding]:
     health = snapshot.health
     if isinstance(health, KvcoreError):
         return
+
     name = f"{'worker' if snapshot.is_worker else 'node'} {health.node}, kvcore {health.version}"
     if health.status == "healthy":
         yield Finding(level="ok", subject="health", summary=f"{name}, is healthy")
         return
+
     problems = [
         f"{tier} ({component.backend}): {component.detail}"
         for tier, component in health.components.items()
@@ -109,7 +118,9 @@ def _check_health(snapshot: NodeSnapshot) -> Iterator[Finding]:
     problems += [
         f"{kind} ({tier.backend}): {text}" for kind, tier in health.components.items() for text in tier.warnings
     ]
-    problems += [health.detail] if health.detail else []
+    if health.detail:
+        problems.append(health.detail)
+
     yield Finding(
         level="error" if health.status == "unhealthy" else "warning",
         subject="health",
@@ -141,6 +152,7 @@ def _check_metrics(metrics: ProcessMetrics, max_ahead_s: float) -> Iterator[Find
             remedy="synchronize the clocks of all machines with NTP; above clock.max_ahead_s"
             f" ({max_ahead_s:g} s) writes are refused",
         )
+
     oldest_s = metrics.oldest_write_s
     if oldest_s >= _HIGH_LAG_S:
         yield Finding(
@@ -175,6 +187,7 @@ def _list_skipped_checks(snapshot: NodeSnapshot) -> Iterator[Finding]:
             "/admin/config": snapshot.settings,
             "/admin/queue": snapshot.queue,
         }
+
     for path, response in responses.items():
         if isinstance(response, KvcoreError) and not isinstance(response, UnsupportedError):
             yield Finding(
@@ -219,11 +232,13 @@ def _check_settings(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     nodes = {snapshot.url: snapshot.settings for snapshot in snapshots if isinstance(snapshot.settings, list)}
     levels = {entry.setting: _LEVELS[entry.agreement] for entry in chain(*nodes.values()) if entry.agreement in _LEVELS}
     values = {url: {entry.setting: json.dumps(entry.value) for entry in settings} for url, settings in nodes.items()}
+
     for setting, level in levels.items():
         urls = _group_by_value({url: by_setting.get(setting, "not set") for url, by_setting in values.items()})
         # A node lacks the settings of the backends that it does not use. A different backend is a finding of its own.
         if not setting.startswith("plugins."):
             urls.pop("not set", None)
+
         if len(urls) > 1:
             yield Finding(
                 level=level,
@@ -245,6 +260,7 @@ def _check_backends(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
                 name = snapshot.get_setting(f"{kind}.backend")
                 if name not in (None, "none") and (kind, name) not in shared:
                     unshared[f"{kind} {name}"].append(snapshot.url)
+
     conflicts = {f"{label} is not shared": urls for label, urls in unshared.items() if len(urls) > 1}
     if conflicts:
         yield Finding(
@@ -257,15 +273,14 @@ def _check_backends(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
 
 
 def _check_caches(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
-    urls = _group_by_value(
-        {
-            snapshot.url: cache.server
-            for snapshot in snapshots
-            if isinstance(snapshot.health, Health)
-            and (cache := snapshot.health.components.get("cache"))
-            and cache.status == "up"
-        }
-    )
+    servers = {}
+    for snapshot in snapshots:
+        cache = snapshot.health.components.get("cache") if isinstance(snapshot.health, Health) else None
+        if cache and cache.status == "up":
+            servers[snapshot.url] = cache.server
+
+    urls = _group_by_value(servers)
+
     if len(urls) > 1:
         yield Finding(
             level="error",
@@ -281,7 +296,8 @@ def _check_workers(snapshots: Sequence[NodeSnapshot], others: Mapping[str, Clust
     consumers = [channel.consumers for channel in channels.values() if channel.consumers is not None]
     workers = [snapshot.url for snapshot in snapshots if _has_worker(snapshot)]
     sees_worker = bool(workers) or any(process.role == "worker" for process in others.values())
-    if consumers and not min(consumers):
+
+    if consumers and min(consumers) == 0:
         waiting = _format_groups(
             _group_by_value({url: f"{channel.waiting} messages waiting" for url, channel in channels.items()})
         )

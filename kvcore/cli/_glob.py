@@ -22,7 +22,8 @@ def compile_glob(glob: str) -> re.Pattern[str]:
 
 def _translate_token(token: re.Match[str]) -> str:
     if token["members"] is None:
-        return _WILDCARDS.get(token[0]) or re.escape(token[0][-1])
+        character = token[0][-1]  # without the backslash that may escape it
+        return _WILDCARDS.get(token[0]) or re.escape(character)
 
     ranges = ""
     for first, last in _CHARACTER_OR_RANGE.findall(token["members"]):

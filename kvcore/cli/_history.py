@@ -68,15 +68,18 @@ def undo(
         raise typer.BadParameter("give either ID or --last", param_hint="ID")
     if deletion_id is None and not last and (dry_run or yes):
         raise typer.BadParameter("say which deletion to undo: give ID or --last", param_hint="ID")
+
     # The hint names the id, because --last may mean another deletion when the user repeats the command.
     with connection.open(unknown_outcome_hint="undo the same id again to restore the rest") as client:
         if deletion_id is None and not last:
             deletions = client.deletions(limit=sys.maxsize)
             show(deletions, _format_deletions(deletions), as_json=as_json)
             return
+
         deletion = _find_last(client) if deletion_id is None else client.deletion(deletion_id)
         print_message(_describe_deletion(deletion))
         confirm(f"Restore these keys at {connection.url}?", yes=yes or dry_run)
+
         try:
             with progress_bar(f"of {deletion.keys:,} keys", deletion.keys) as update_progress:
                 counts = client.undo(deletion.id, dry_run=dry_run, progress=lambda done: update_progress(done, done))
@@ -84,6 +87,7 @@ def undo(
             if not dry_run:
                 print_message(f"interrupted: undo {deletion.id} again to restore the rest")
             raise
+
     show(counts, _format_counts(counts, dry_run=dry_run), as_json=as_json)
     if counts.refused:
         print_message(f"{counts.refused:,} of the skipped keys are damaged, or refused by a plugin or a limit")
@@ -102,9 +106,11 @@ def history(connection: Connection, key: Key, as_json: AsJson = False) -> None:
     """
     with connection.open() as client:
         result = client.history(key)
+
     if result.versions or as_json:
         rows = [("VERSION", "TIME", "AUTHOR", "BYTES", "MEDIA TYPE", ""), *map(_format_version, result.versions)]
         show(result.versions, format_table(rows), as_json=as_json)
+
     if not result.enabled:
         print_message(f"the key {key!r} keeps no versions: add its prefix to the node's setting history.prefixes")
     elif not result.versions:
@@ -132,6 +138,7 @@ def revert(
     kvctl revert config/limits 0198f3a7c2d10000a1b2c3d4
     """
     check_conditions(if_match, if_none_match)
+
     # A revert can push the version that it restores out of the history. Without an idempotency key, a retry would fail.
     effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with connection.open(unknown_outcome_hint=unknown_outcome_hint) as client:
@@ -160,14 +167,17 @@ def erase_history(
     """
     if (key is None) == (prefix is None):
         raise typer.BadParameter("give either KEY or --prefix", param_hint="KEY")
+
     with connection.open() as client:
         if prefix is None:
             confirm(f"Erase the history of {key!r} at {connection.url}? You cannot undo this.", yes=yes)
         else:
             remark = "Deleted keys are not counted, but they lose their history too. You cannot undo this."
             confirm_prefix(client, prefix, "Erase the history of", connection.url, lambda: remark, yes=yes)
+
         with progress_bar("values erased") as update_progress:
             erased = client.admin.erase_history(key=key, prefix=prefix, progress=update_progress)
+
     show({"erased": erased}, f"erased {erased}", as_json=as_json)
 
 
@@ -181,7 +191,8 @@ def _find_last(client: Client) -> Deletion:
 def _describe_deletion(deletion: Deletion) -> str:
     keys = f"{deletion.keys:,} {'key' if deletion.keys == 1 else 'keys'} with the prefix {deletion.prefix!r}"
     text = f"deletion {deletion.id}: {escape_line(deletion.author)} deleted {keys} at {_format_time(deletion.time)}"
-    return f"{text} ({state})" if (state := _format_state(deletion)) else text
+    state = _format_state(deletion)
+    return f"{text} ({state})" if state else text
 
 
 def _format_deletions(deletions: list[Deletion]) -> str:

@@ -121,6 +121,7 @@ def get(
             else:
                 _get_prefix(client, prefix, as_json=as_json)
         return
+
     (key,) = keys
     if version is not None:
         refuse_options(
@@ -128,17 +129,22 @@ def get(
         )
     if head and (output or if_none_match):
         raise typer.BadParameter("it cannot be combined with --output or --if-none-match", param_hint="--head")
+
     with connection.open() as client:
         if head:
             entry = _exit_if_missing(key, client.head(key, min_version=min_version, wait_s=wait, from_store=no_cache))
             show(entry, _format_metadata(entry), as_json=as_json)
             return
+
         if version is None:
             result = client.get(
                 key, min_version=min_version, wait_s=wait, from_store=no_cache, if_none_match=if_none_match
             )
-        elif (result := client.get_version(key, version)) is None:
-            raise KeyNotFoundError(f"version {version} of the key {key!r} is a delete")
+        else:
+            result = client.get_version(key, version)
+            if result is None:
+                raise KeyNotFoundError(f"version {version} of the key {key!r} is a delete")
+
     if isinstance(result, str):
         print_message(f"the key {key!r} still has version {result}")
         raise typer.Exit(ExitCode.CONDITION_FAILED)
@@ -199,6 +205,7 @@ def put(
     if file is not None and json_value:
         raise typer.BadParameter("use --media-type application/json with --file", param_hint="--json-value")
     check_conditions(if_match, if_none_match)
+
     data = _read_file(file) if file is not None else _parse_value(value or "", json_value=json_value)
     if file is not None and media_type is None:
         media_type = _guess_media_type(file, data)
@@ -217,6 +224,7 @@ def put(
             if_absent=if_none_match,
             idempotency_key=effective_key,
         )
+
     show(*describe_write(result, "stored"), as_json=as_json)
     if isinstance(data, str) and not as_json:
         _hint_at_json_value(data)
@@ -257,15 +265,18 @@ def delete(
         refuse_options("it needs exactly one KEY", if_match=if_match, idempotency_key=idempotency_key)
     if keys:
         refuse_options("it needs --prefix", no_undo=no_undo)
+
     absent = _find_absent_keys(connection, keys) if keys and if_match is None else set()
     if len(keys) > 1:
         with connection.open() as client:
             _delete_several(client, keys, absent, ack, as_json=as_json)
         return
+
     if prefix is not None:
         with connection.open() as client:
             delete_prefix(client, connection.url, prefix, undo=not no_undo, ack=ack, yes=yes, as_json=as_json)
         return
+
     effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=if_match is not None)
     with connection.open(unknown_outcome_hint=unknown_outcome_hint) as client:
         result = client.delete(keys[0], ack=ack, if_match=if_match, idempotency_key=effective_key)
@@ -296,10 +307,12 @@ def _get_several(client: Client, keys: list[str], *, from_store: bool, as_json: 
     values = {key: result for key, result in results.items() if isinstance(result, Value)}
     missing = [key for key, result in results.items() if result is None]
     failed = _list_failures(results)
+
     if as_json:
         _show_values_as_json(values.items(), missing, failed)
     else:
         _show_values(values.items())
+
     for key in missing:
         _print_missing(key)
     _exit_if_failed(failed)
@@ -309,7 +322,8 @@ def _get_several(client: Client, keys: list[str], *, from_store: bool, as_json: 
 
 def _get_prefix(client: Client, prefix: str, *, as_json: bool) -> None:
     values = ((item.key, value) for item in client.keys(prefix, values=True) if (value := item.value) is not None)
-    if not (_show_values_as_json(values, [], []) if as_json else _show_values(values)):
+    total = _show_values_as_json(values, [], []) if as_json else _show_values(values)
+    if not total:
         hint_at_pattern(prefix)
 
 
@@ -362,9 +376,11 @@ def _delete_several(client: Client, keys: list[str], absent: set[str], ack: Ack,
     results = dict(zip(keys, client.batch(map(Delete, keys), ack=ack), strict=True))
     deleted = {key: _describe_delete(result, absent) for key, result in results.items() if isinstance(result, Written)}
     failed = _list_failures(results)
+
     if as_json or deleted:
         lines = "\n".join(f"{format_key(key)}\t{text}" for key, (_, text) in deleted.items())
         show({"keys": [members for members, _ in deleted.values()], "failed": failed}, lines, as_json=as_json)
+
     _print_absent(absent & deleted.keys())
     _exit_if_failed(failed)
 
@@ -386,7 +402,9 @@ def _exit_if_failed(failed: list[dict[str, str]]) -> None:
 
 def _describe_delete(result: Written, absent: set[str]) -> tuple[dict[str, object], str]:
     members, text = describe_write(result, "deleted")
-    return (members | {"existed": False}, f"absent {result.version}") if result.key in absent else (members, text)
+    if result.key in absent:
+        return members | {"existed": False}, f"absent {result.version}"
+    return members, text
 
 
 def _print_missing(key: str) -> None:
@@ -478,6 +496,7 @@ def _guess_media_type(file: str, data: bytes) -> str | None:
     # A new instance has only Python's own table, so the result does not depend on the files of this machine.
     _, standard_types = MimeTypes().types_map
     media_type = standard_types.get(Path(file).suffix.lower())
+
     if media_type == JSON:
         try:
             check_json(data)

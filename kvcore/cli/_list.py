@@ -96,6 +96,7 @@ def list_keys(
             needs_header = long and not as_json and not total
             if lines and needs_header:
                 show(None, _LONG_LINE.format("BYTES", "AGE", "EXPIRES", "KEY"), as_json=False)
+
             total += len(lines)
             if not count:
                 _show_lines(lines, cursor if total == limit else None, long=long, as_json=as_json)
@@ -139,7 +140,9 @@ def _read_pages(
         yield [lines[index] for index in positions[:limit]], page.cursor
         if page.cursor is None:
             return
-        cursor, page_size = page.cursor, _PAGE_SIZE
+
+        cursor = page.cursor
+        page_size = _PAGE_SIZE
         limit -= len(positions)
 
 

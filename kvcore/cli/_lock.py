@@ -29,6 +29,11 @@ _POLL_S: Final = 0.02
 _GUARD_SCRIPT: Final = Path(__file__).with_name("_lock_guard.py")
 _FORWARDED_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGWINCH")
 
+# The exit codes of a shell. After a signal, the code is the base plus the number of the signal.
+_EXIT_CANNOT_RUN: Final = 126
+_EXIT_NOT_FOUND: Final = 127
+_EXIT_SIGNAL_BASE: Final = 128
+
 
 @connected
 def lock(
@@ -72,7 +77,8 @@ def lock(
     """
     try:
         with (
-            _handle_signals(("SIGTERM", "SIGHUP"), lambda signum: sys.exit(128 + signum)),  # lets the lock clean up
+            # Exiting with an exception lets the lock clean up.
+            _handle_signals(("SIGTERM", "SIGHUP"), lambda signum: sys.exit(_EXIT_SIGNAL_BASE + signum)),
             connection.open() as client,
             client.lock(name, ttl_s=ttl, timeout_s=timeout) as acquired_lock,
         ):
@@ -80,6 +86,7 @@ def lock(
     except (LockLostError, LockTimeoutError) as error:
         print_message(str(error))
         code = ExitCode.LOCK_LOST if isinstance(error, LockLostError) else ExitCode.CONDITION_FAILED
+
     raise typer.Exit(code)
 
 
@@ -88,6 +95,7 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
     # Not KVCORE_…, because a kvctl in the command would read these as settings.
     variables = {"KV_LOCK_FENCING_TOKEN": acquired_lock.fencing_token, "KV_LOCK_HOLDER": acquired_lock.holder}
     signals: list[int] = []
+
     # Ignore Ctrl-Z, because it would suspend the renewals of the lock while the command keeps running.
     with (
         _handle_signals(_FORWARDED_SIGNALS, signals.append),
@@ -99,21 +107,28 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
             process = subprocess.Popen(command, env=os.environ | variables, start_new_session=True)  # noqa: S603 - the user's own
         except OSError as error:
             print_message(f"cannot run {command[0]}: {error.strerror}")
-            return 127 if isinstance(error, FileNotFoundError) else 126
-        sent_kill_at, is_interrupted = 0.0, False
+            return _EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else _EXIT_CANNOT_RUN
+
+        sent_kill_at = 0.0
+        is_interrupted = False
         while process.poll() is None and not acquired_lock.lost.is_set():
             kill_at = time.monotonic() + acquired_lock.remaining_s() + kill_after_s
             if kill_at > sent_kill_at + _POLL_S:  # the lock was renewed
-                set_deadline(process.pid, sent_kill_at := kill_at)
+                set_deadline(process.pid, kill_at)
+                sent_kill_at = kill_at
+
             while signals:
-                is_interrupted |= signals[0] in (signal.SIGINT, signal.SIGTERM)
-                _signal_group(process, signals.pop(0))
+                signum = signals.pop(0)
+                is_interrupted |= signum in (signal.SIGINT, signal.SIGTERM)
+                _signal_group(process, signum)
             acquired_lock.lost.wait(_POLL_S)
+
         # A signal can end a shell and leave its children running. They must stop before another process gets the lock.
         if acquired_lock.lost.is_set() or is_interrupted or process.returncode < 0:
             _stop(process, kill_after_s)
         code = process.wait()
-    return 128 - code if code < 0 else code
+
+    return _EXIT_SIGNAL_BASE - code if code < 0 else code  # `Popen` reports signal N as the code -N
 
 
 @contextmanager
@@ -121,7 +136,8 @@ def _handle_signals(names: Sequence[str], handler: Callable[[int], None]) -> Ite
     """Handle the signals that this system has. Ignored signals stay ignored, as `nohup` expects."""
     with ExitStack() as stack:
         for name in names:
-            if (signum := getattr(signal, name, None)) and signal.getsignal(signum) != signal.SIG_IGN:
+            signum = getattr(signal, name, None)
+            if signum and signal.getsignal(signum) != signal.SIG_IGN:
                 stack.enter_context(signal_handler(name, handler))
         yield
 
@@ -132,10 +148,16 @@ def _start_guard() -> Iterator[Callable[[int, float], object]]:
     if sys.platform == "win32":
         yield lambda *_: None
         return
+
     with subprocess.Popen(  # noqa: S603 - a fixed command
         [sys.executable, "-IS", _GUARD_SCRIPT], stdin=subprocess.PIPE, bufsize=0, start_new_session=True
     ) as guard:
-        yield lambda group, kill_at: guard.stdin and guard.stdin.write(b"%d %f\n" % (group, kill_at))
+
+        def set_deadline(group: int, kill_at: float) -> None:
+            if guard.stdin:
+                guard.stdin.write(b"%d %f\n" % (group, kill_at))
+
+        yield set_deadline
         guard.kill()
 
 
@@ -152,9 +174,10 @@ def _stop(process: subprocess.Popen[bytes], kill_after_s: float) -> None:
     if sys.platform == "win32":
         subprocess.run(["taskkill", "/T", "/F", "/PID", str(process.pid)], capture_output=True, check=False)  # noqa: S603, S607 - part of Windows
         return
+
     _signal_group(process, signal.SIGTERM)
     kill_at = time.monotonic() + kill_after_s
-    while process.poll() is None or _signal_group(process, 0):
+    while process.poll() is None or _signal_group(process, 0):  # signal 0 only checks whether a process is left
         if time.monotonic() >= kill_at:
             _signal_group(process, signal.SIGKILL)
             return

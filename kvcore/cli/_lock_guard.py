@@ -18,10 +18,20 @@ from contextlib import suppress
 def main() -> None:
     """Kill the process group at the deadline, or when stdin closes."""
     stdin = sys.stdin.fileno()
-    group, timeout_s = 0, None
+    group = 0
+    timeout_s = None
+
     with os.fdopen(stdin, "rb", buffering=0) as lines:  # select would not see what a buffer holds
-        while select.select([stdin], [], [], timeout_s)[0] and (fields := lines.readline().split()):
-            group, timeout_s = int(fields[0]), max(float(fields[1]) - time.monotonic(), 0)
+        while True:
+            readable, _, _ = select.select([stdin], [], [], timeout_s)
+            fields = lines.readline().split() if readable else []
+            if not fields:  # the deadline has passed, or kvctl has died
+                break
+
+            group = int(fields[0])
+            kill_at = float(fields[1])
+            timeout_s = max(kill_at - time.monotonic(), 0)
+
         if group:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, signal.SIGKILL)

@@ -53,6 +53,7 @@ def serve(
         "queue": queue,
         "worker.in_node": "true" if with_worker else None,
     }
+
     with _handle_early_signals():
         resolved, plugins = load_settings(profile, config, overrides, options)
         with _configure_logging(resolved):
@@ -91,6 +92,7 @@ def worker(
                 "a worker removes rejected writes from the cache of the nodes. Name it with --cache URL or cache.backend,"
                 " or use --cache none if they have none"
             )
+
         with _configure_logging(resolved):
             from kvcore.http.server.run import run_worker
 
@@ -127,6 +129,7 @@ def _configure_logging(resolved: ResolvedSettings) -> Iterator[None]:
     from kvcore.node import logs
 
     logs.configure(resolved.settings.log)
+
     try:
         yield
     except Exception as error:  # a log in JSON must have no plain traceback

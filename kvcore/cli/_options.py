@@ -77,7 +77,9 @@ def confirm(question: str | Callable[[], str], *, yes: bool) -> None:
         return
     if not has_terminal():
         raise typer.BadParameter("there is no terminal to ask for confirmation: add --yes", param_hint="--yes")
-    typer.confirm(redact(escape_controls(question if isinstance(question, str) else question())), abort=True, err=True)
+
+    text = question if isinstance(question, str) else question()
+    typer.confirm(redact(escape_controls(text)), abort=True, err=True)
 
 
 def has_terminal() -> bool:
@@ -186,12 +188,16 @@ def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> 
     """
     if idempotency_key is None and is_needed:
         idempotency_key = f"{generate_idempotency_key()}@{int(time.time())}"
-    if idempotency_key:
-        hint = f"repeat the command with --idempotency-key {shlex.quote(idempotency_key)}"
-        if generated := _GENERATED_KEY.fullmatch(idempotency_key):
-            if not -RETRY_WINDOW_S < time.time() - int(generated[1]) < RETRY_WINDOW_S:
-                message = "it is too old, so the command could be applied twice. Read the key to see whether it was"
-                raise typer.BadParameter(message, param_hint="--idempotency-key")
-            hint = f"within {RETRY_WINDOW_S // 60} minutes, {hint}"
+    if not idempotency_key:
+        return False, READ_FIRST_HINT if is_needed else RETRY_HINT
+
+    hint = f"repeat the command with --idempotency-key {shlex.quote(idempotency_key)}"
+    generated = _GENERATED_KEY.fullmatch(idempotency_key)
+    if not generated:
         return idempotency_key, hint
-    return False, READ_FIRST_HINT if is_needed else RETRY_HINT
+
+    age_s = time.time() - int(generated[1])
+    if abs(age_s) >= RETRY_WINDOW_S:
+        message = "it is too old, so the command could be applied twice. Read the key to see whether it was"
+        raise typer.BadParameter(message, param_hint="--idempotency-key")
+    return idempotency_key, f"within {RETRY_WINDOW_S // 60} minutes, {hint}"

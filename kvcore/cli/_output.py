@@ -151,9 +151,11 @@ def format_key(key: str) -> str:
 
 def parse_key(argument: str) -> str:
     """Return the key that `format_key` prints as this argument, or else the argument."""
-    with suppress(ValueError):
-        if argument.startswith('"') and format_key(key := json.loads(argument)) == argument:
-            return str(key)
+    if argument.startswith('"'):
+        with suppress(ValueError):
+            key = json.loads(argument)
+            if format_key(key) == argument:
+                return str(key)
     return argument
 
 
@@ -173,7 +175,9 @@ def format_number(number: float | None, unit: str = "") -> str:
         return "-"
     if 0 < number < 0.05:
         return f"<0.1{unit}"  # so that a low error rate does not look like no errors
-    return f"{number:,.{1 if number < 10 else 0}f}".removesuffix(".0") + unit
+
+    decimals = 1 if number < 10 else 0
+    return f"{number:,.{decimals}f}".removesuffix(".0") + unit
 
 
 def format_duration(seconds: float | None) -> str:
@@ -216,10 +220,12 @@ def write(data: bytes) -> None:
     """
     if sys.stdout is None:
         raise SettingsError("cannot write to stdout: it is closed")
+
     try:
         rest = memoryview(data)
         while rest:  # an unbuffered stream may write only a part
-            rest = rest[sys.stdout.buffer.write(rest) :]
+            written = sys.stdout.buffer.write(rest)
+            rest = rest[written:]
         sys.stdout.buffer.flush()
     except BrokenPipeError:
         raise  # the reader, such as `head`, wants no more: typer exits without a message
@@ -231,12 +237,16 @@ def write(data: bytes) -> None:
 
 def write_json_lines(lines: bytes) -> None:
     """Write JSON to stdout unchanged, or to a terminal with control characters escaped."""
-    write(_CONTROL.sub(_escape_for_json, lines.decode()).encode() if _stdout_is_terminal() else lines)
+    if _stdout_is_terminal():
+        lines = _CONTROL.sub(_escape_for_json, lines.decode()).encode()
+    write(lines)
 
 
 def write_value(data: bytes) -> None:
     """Write bytes to stdout unchanged, or to a terminal as text with control characters escaped."""
-    write(f"{escape_controls(data.decode(errors='backslashreplace'))}\n".encode() if _stdout_is_terminal() else data)
+    if _stdout_is_terminal():
+        data = f"{escape_controls(data.decode(errors='backslashreplace'))}\n".encode()
+    write(data)
 
 
 def value_to_dict(value: Value) -> dict[str, object]:
@@ -266,6 +276,7 @@ def progress_bar(label: str, total: int | None = None, *, hidden: bool = False) 
     columns: list[ProgressColumn] = [TextColumn("{task.fields[keys]:,} {task.description}")]
     if total is not None:
         columns += [BarColumn(), TimeRemainingColumn()]
+
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task(label, total=total, keys=0)
         yield lambda keys, done=0: bar.update(task, keys=keys, completed=done)

@@ -60,6 +60,7 @@ def increment(
     kvctl increment requests/ada --ttl 60
     """
     check_conditions(if_match, if_none_match)
+
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with connection.open(unknown_outcome_hint=hint) as client:
         value = client.increment(
@@ -95,8 +96,10 @@ def merge(
         raise typer.BadParameter(str(error), param_hint="PATCH") from None
     if not _is_object(bytes(document)):
         raise typer.BadParameter("it must be a JSON object. To replace the value, use `kvctl put`", param_hint="PATCH")
+
     check_conditions(if_match, if_none_match)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
+
     # RFC 7396 replaces a value that is not an object. To prevent that, kvctl checks the value, and makes the merge
     # conditional on the version that it checked. It adds no such condition if the user gives a version, or an
     # idempotency key: a repeat with that key must be the same request, but would find another version.
@@ -107,14 +110,19 @@ def merge(
     ):
         for attempt in range(_MERGE_TRIES):
             current = _read_for_merge(client, key, from_store=attempt > 0)
-            version, if_absent = if_match, if_none_match
+            version = if_match
+            if_absent = if_none_match
             if pins_version:
                 if current is None and if_match:
                     raise ConditionFailedError(f"the key {key!r} does not exist")
-                version, if_absent = (current.version, False) if current else (None, True)
+                version = current.version if current else None
+                if_absent = current is None
+
                 effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
                 if effective_key:
-                    hint += f" and the condition {f'--if-match {version}' if version else '--if-none-match'}"
+                    condition = f"--if-match {version}" if version else "--if-none-match"
+                    hint += f" and the condition {condition}"
+
             try:
                 value = client.merge(
                     key, document, ttl_s=ttl, if_match=version, if_absent=if_absent, idempotency_key=effective_key
@@ -125,6 +133,7 @@ def merge(
             else:
                 _show_patched_value(key, value, ttl, as_json=as_json)
                 return
+
         raise ConditionFailedError(
             f"the key {key!r} has changed during each of {_MERGE_TRIES} tries. `kvctl batch` merges without a check"
         )
@@ -151,6 +160,7 @@ def expire(
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with connection.open(unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
         value = client.expire(key, ttl_s, if_match=if_match, idempotency_key=effective_key)
+
     text = f"expires at {value.expires_at.isoformat()}" if value.expires_at else "never expires"
     show({"key": key, **value_to_dict(value)}, text, as_json=as_json)
 

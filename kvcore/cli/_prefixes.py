@@ -36,6 +36,7 @@ _NO_DELIMITER: Final = (("\x01", "/"), ("0", ":"), (";", None))
 """The ranges of all characters except / and :, each from its start up to, but not including, its end."""
 _COUNT_S: Final = 3.0
 _EXAMPLES: Final = 5
+_MAX_EXAMPLE_CHARS: Final = 200
 _KEEPS_NOTHING: Final = "warning: the node keeps no deletions (history.undo_s), so you cannot undo this"
 
 
@@ -56,6 +57,7 @@ def du(
     kvctl du shop/
     """
     prefix = choose_prefix(prefix, prefix_option)
+
     counts: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
     with connection.open() as client, progress_bar("keys counted") as update_progress:
@@ -65,19 +67,23 @@ def du(
             sizes[folder] += item.size_bytes
             if number % 1000 == 0:
                 update_progress(number)
+
     folders = [(folder, size) for folder, size in sizes.most_common() if folder]
     lines = [(size, counts[folder], format_key(folder)) for folder, size in folders]
     if counts[""]:
         lines.append((sizes[""], counts[""], "(in no folder)"))
     lines.append((sizes.total(), counts.total(), "(total)"))
-    size_width, count_width = len(f"{sizes.total():,}"), len(f"{counts.total():,}")
-    rows = [(f"{size:>{max(size_width, 5)},}", f"{count:>{max(count_width, 4)},}", name) for size, count, name in lines]
+
+    size_width = max(len(f"{sizes.total():,}"), len("BYTES"))
+    count_width = max(len(f"{counts.total():,}"), len("KEYS"))
+    header = ("BYTES".rjust(size_width), "KEYS".rjust(count_width), "FOLDER")
+    rows = [(f"{size:>{size_width},}", f"{count:>{count_width},}", name) for size, count, name in lines]
+
     result = {
         "keys": counts.total(),
         "size": sizes.total(),
         "folders": [{"prefix": folder, "keys": counts[folder], "size": size} for folder, size in folders],
     }
-    header = ("BYTES".rjust(size_width), "KEYS".rjust(count_width), "FOLDER")
     show(result, format_table([header, *rows]), as_json=as_json)
     if not counts:
         hint_at_pattern(prefix)
@@ -94,8 +100,10 @@ def delete_prefix(
 ) -> None:
     """Ask for confirmation, delete the keys with a prefix, and say how to undo that."""
     confirm_prefix(client, prefix, "Delete", url, lambda: _warn_of_no_undo(client, undo=undo), yes=yes)
+
     url_option = "" if url == LOCAL_URL else f" --url {shlex.quote(url)}"
-    is_announced, has_progress_bar = False, sys.stderr.isatty()
+    has_progress_bar = sys.stderr.isatty()
+    is_announced = False
 
     def announce(so_far: DeletedCount) -> None:
         """Print the id as soon as it is known, because a process that is killed prints nothing later."""
@@ -114,11 +122,13 @@ def delete_prefix(
         with progress_bar("keys deleted") as update_progress:
             result = client.delete_prefix(prefix, undo=undo, ack=ack, progress=report)
     except (KeyboardInterrupt, KvcoreError) as error:
-        if undo and not is_announced and getattr(error, "outcome", "unknown") == "unknown":
+        may_have_deleted = getattr(error, "outcome", "unknown") == "unknown"
+        if undo and may_have_deleted and not is_announced:
             print_message(f"if keys were deleted, `kvctl undo{url_option}` lists the deletion")
         if isinstance(error, HistoryFullError):
             raise error.with_advice("add --no-undo") from None
         raise
+
     result = _recount(client, result)
     announce(result)
     _show_deleted(result, prefix, undo=undo, as_json=as_json)
@@ -153,11 +163,14 @@ def confirm_prefix(
         except (ForbiddenError, RequestError) as error:  # a token may change what it cannot read
             lines = [f"Cannot count the keys: {error}"]
         lines += filter(None, [build_prefix_warning(client, prefix), build_remark()])
+
         keys = f"all keys that begin with {prefix!r}" if prefix else "ALL keys"
         return "\n".join([*lines, f"{action} {keys} at {url}?"])
 
     confirm(build_question, yes=yes)
-    if yes and (warning := build_prefix_warning(client, prefix)):
+
+    warning = build_prefix_warning(client, prefix) if yes else None  # otherwise the question has shown it
+    if warning:
         print_message(warning)
 
 
@@ -173,28 +186,39 @@ def _warn_of_no_undo(client: Client, *, undo: bool) -> str | None:
 def _describe_keys(client: Client, prefix: str) -> list[str]:
     """Return lines with the number of keys and a few examples. The counting stops after a few seconds."""
     deadline = time.monotonic() + _COUNT_S
-    count, cursor = 0, None
+    count = 0
+    cursor = None
     examples: list[str] = []
     while True:
         page = client.page(prefix, cursor=cursor)
-        count, cursor = count + len(page.items), page.cursor
-        examples += [f"  {item.key[:200]!r}" for item in page.items[: _EXAMPLES - len(examples)]]
+        count += len(page.items)
+        missing_examples = _EXAMPLES - len(examples)
+        examples += [f"  {item.key[:_MAX_EXAMPLE_CHARS]!r}" for item in page.items[:missing_examples]]
+
+        cursor = page.cursor
         if cursor is None or time.monotonic() > deadline:
             break
+
     amount = f"{'At least ' if cursor else ''}{count:,} {'key matches' if count == 1 else 'keys match'}"
-    return [f"{amount}{':' if examples else '.'}", *examples, *(["  ..."] if count > len(examples) else [])]
+    lines = [f"{amount}{':' if examples else '.'}", *examples]
+    if count > len(examples):
+        lines.append("  ...")
+    return lines
 
 
 def build_prefix_warning(client: Client, prefix: str) -> str | None:
     """Return a warning if the prefix ends inside a name, as `shop` does in `shopping/`."""
     if not prefix or _DELIMITER.match(prefix[-1]):
         return None
+
     names: list[str] = []
     with suppress(ForbiddenError, RequestError):  # the deletion reports its own errors
         for start, end in _NO_DELIMITER:
-            page = client.page(prefix, start=prefix + start, end=end and prefix + end, delimiter="/", limit=_EXAMPLES)
+            end_key = None if end is None else prefix + end
+            page = client.page(prefix, start=prefix + start, end=end_key, delimiter="/", limit=_EXAMPLES)
             names += [*page.prefixes, *(_get_folder(item.key, prefix) or item.key for item in page.items)]
     if not names:
         return None
-    examples = ", ".join(repr(name[:200]) for name in sorted(set(names))[:_EXAMPLES])
+
+    examples = ", ".join(repr(name[:_MAX_EXAMPLE_CHARS]) for name in sorted(set(names))[:_EXAMPLES])
     return f"warning: {prefix!r} ends inside a name, so it also matches names such as {examples}"

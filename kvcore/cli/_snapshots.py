@@ -111,6 +111,7 @@ async def _take_snapshot(url: str, connection: Connection) -> NodeSnapshot:
             _result_or_error(client.admin.queue()),
             _result_or_error(client.admin.lag()),
         )
+
     return NodeSnapshot(
         url=url, health=health, cluster=cluster, settings=settings, plugins=plugins, queue=queue, lag_s=lag_s
     )

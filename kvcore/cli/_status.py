@@ -52,6 +52,7 @@ def status(
         if not watch:
             show(cluster, _format_cluster(cluster), as_json=as_json)
             raise typer.Exit(ExitCode.FAILED if cluster.status == "unhealthy" else 0)
+
         while True:
             if sys.stdout.isatty() and not as_json:
                 write(b"\x1b[H\x1b[2J")  # clears the screen
@@ -82,6 +83,7 @@ def _format_figures(cluster: Cluster) -> str:
         ("errors", format_number(sum(metrics.errors_per_s.values()), "/s")),
         ("latency, p99", format_duration(metrics.latency_p99_s)),
     ]
+
     if "cache" in cluster.tiers:
         rows.append(("hit rate", format_percent(metrics.hit_ratio)))
         rows.append(("cache staleness", format_duration(metrics.cache_staleness_s)))
@@ -89,6 +91,7 @@ def _format_figures(cluster: Cluster) -> str:
         is_stuck = cluster.queue_waiting and not metrics.workers and metrics.queue_lag_s is None
         rows.append(("queue lag", "no worker" if is_stuck else format_duration(metrics.queue_lag_s)))
         rows.append(("waiting messages", format_number(cluster.queue_waiting)))
+
     return format_table(rows)
 
 
@@ -103,10 +106,12 @@ def _format_members(cluster: Cluster) -> str:
         for kind, tier in cluster.tiers.items()
         for server in tier.servers
     ]
+
     remarks = [escape_line(f"{kind}: {tier.detail}") for kind, tier in cluster.tiers.items() if tier.detail]
     return "\n".join([format_table(rows), *remarks])
 
 
 def _describe_process(process: ClusterProcess) -> str:
     rate, unit = (process.requests_per_s, "requests") if process.role == "node" else (process.applied_per_s, "writes")
-    return "; ".join(filter(None, ["" if rate is None else format_number(rate, f" {unit}/s"), process.detail]))
+    traffic = "" if rate is None else format_number(rate, f" {unit}/s")
+    return "; ".join(filter(None, [traffic, process.detail]))

@@ -44,6 +44,7 @@ def migrate(
     name = resolved.settings.store.backend
     migrate = plugins.choose("store", name).migrate
     applied = _retry_until_ready(lambda: asyncio.run(migrate(resolved.backends["store"])), timeout_s) if migrate else []
+
     text = "\n".join(f"applied {migration}" for migration in applied) or "the schema is up to date"
     show({"store": name, "applied": applied}, text, as_json=as_json)
 
@@ -93,18 +94,23 @@ def accept(
     from kvcore.backends import IdentityTracker
 
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
-    steps = {
-        kind: step
-        for kind in ("store", "queue")
-        if kind in resolved.backends and (step := plugins.choose(kind, getattr(resolved.settings, kind).backend).accept)
-    }
+
+    steps = {}
+    for kind in ("store", "queue"):
+        if kind in resolved.backends:
+            backend = plugins.choose(kind, getattr(resolved.settings, kind).backend)
+            if backend.accept:
+                steps[kind] = backend.accept
     if "store" not in steps:
         raise UnsupportedError(f"the store {resolved.settings.store.backend} has no identity, so nothing refuses it")
+
     consequence = "Writes that only a newer database has will be lost."
     if "queue" in steps:
         consequence += " All queued writes will go to this database, even if another service has queued them."
     confirm(f"{consequence} Use this database from now on?", yes=yes)
-    tracker, results = IdentityTracker(), {}
+
+    tracker = IdentityTracker()
+    results = {}
     for kind, step in steps.items():
         results[kind] = asyncio.run(step(resolved.backends[kind], tracker))
     show(results, "\n".join(results.values()), as_json=as_json)

@@ -60,6 +60,7 @@ def create(
     """
     if "" in (prefixes or ()):  # such as a shell variable that is not set
         raise typer.BadParameter("it is empty; leave the option out to allow all keys", param_hint="--prefix")
+
     # This comes before the imports, because it says what to install if the server is missing.
     path, configured = _load_token_sources(file, profile, config, overrides)
 
@@ -73,6 +74,7 @@ def create(
     if expires is not None:
         entry["expires"] = _parse_expiry(expires)
     token = _parse_token(entry)
+
     if path is None:
         check_unique((*configured, token))
     else:
@@ -81,9 +83,11 @@ def create(
             toml_entry = tomlkit.item(entry)
             toml_entry.trivia.indent = "\n"
             document.setdefault("tokens", tomlkit.aot()).append(toml_entry)
+
     lines = tomlkit.dumps({"auth": {"tokens": [entry]}} if path is None else {"tokens": [entry]})
     result = {"name": name, "token": text, "file": None if path is None else str(path), "entry": lines}
     show(result, text, as_json=as_json)
+
     if path is None:
         print_message(f"add this to the configuration file, and restart the nodes:\n\n{lines}")
     else:
@@ -102,15 +106,20 @@ def list_tokens(
     path, configured = _load_token_sources(file, profile, config, overrides)
     sources = [(token, "the configuration") for token in configured]
     sources += [(token, str(path)) for token in (_read_tokens(path) if path else ())]
+
     rows = [("NAME", "SCOPES", "PREFIXES", "EXPIRES", "SOURCE")]
     result = []
     for token, source in sources:
         is_expired = token.expires is not None and token.expires <= datetime.now(UTC)
         members = {"name": token.name, "scopes": token.scopes, "prefixes": token.prefixes, "expires": token.expires}
         result.append(members | {"expired": is_expired, "source": source})
+
         prefixes = "all keys" if "" in token.prefixes else ", ".join(map(repr, token.prefixes))
         expires = token.expires.isoformat() if token.expires else "never"
-        rows.append((token.name, ", ".join(token.scopes), prefixes, expires + " (expired)" * is_expired, source))
+        if is_expired:
+            expires += " (expired)"
+        rows.append((token.name, ", ".join(token.scopes), prefixes, expires, source))
+
     show(result, format_table(rows), as_json=as_json)
     if path is None and not result:
         print_message("the configuration has no tokens and no token file. Choose one with --file, or set auth.file")
@@ -131,11 +140,13 @@ def revoke(
         raise SettingsError(f"the token {name!r} is in the configuration file. Remove it there, and restart the nodes")
     if path is None:
         raise SettingsError("there is no token file. Choose one with --file, or set auth.file")
+
     with _edit_token_file(path) as (document, tokens):
         names = [token.name for token in tokens]
         if name not in names:
             raise SettingsError(f"{path} has no token {name!r}. `kvctl token list` shows all tokens")
         _remove_token(document, names.index(name))
+
     show({"name": name, "file": str(path), "remaining": len(names) - 1}, f"revoked {name}", as_json=as_json)
 
 
@@ -149,7 +160,9 @@ def _load_token_sources(
     if file is not None:
         require_server()
         return file, ()
-    auth = load_settings(profile, config, overrides)[0].settings.auth
+
+    resolved, _ = load_settings(profile, config, overrides)
+    auth = resolved.settings.auth
     if auth.mode not in (None, AUTH_TOKENS):
         print_message(f"nodes with this configuration do not use these tokens, because auth.mode is {auth.mode!r}")
     return None if auth.file is None else Path(auth.file), auth.tokens
@@ -166,6 +179,7 @@ def _parse_token(entry: dict[str, Any]) -> Token:
         if scope not in get_args(Scope):
             message = f"{scope!r} is not a scope: use {', '.join(get_args(Scope))}"
             raise typer.BadParameter(message, param_hint="--scope")
+
     try:
         return convert(entry, Token, dec_hook=as_secret)
     except msgspec.ValidationError as error:
@@ -180,6 +194,7 @@ def _parse_expiry(text: str) -> datetime:
     except (ValueError, OverflowError):
         message = f"{text!r} is not a time, such as 90d or 2030-01-31T00:00:00Z"
         raise typer.BadParameter(message, param_hint="--expires") from None
+
     if time <= now:
         raise typer.BadParameter(f"{text!r} is in the past", param_hint="--expires")
     return time
@@ -213,9 +228,11 @@ def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
 
     if is_stream(path):
         raise SettingsError(f"cannot change {path}: the token file must be a regular file")
+
     path = path.resolve()  # so that all links to the file lock the same folder
     with translate_write_errors(path):
         folder = os.open(path.parent, os.O_RDONLY)
+
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)
         tokens = _read_tokens(path) if path.exists() else ()
@@ -229,14 +246,16 @@ def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
 def _remove_token(document: Any, index: int) -> None:
     """Remove a token. The comments after it are kept, because they describe the next token."""
     tokens = document["tokens"]
-    trailing_comments = [
-        item for _, item in takewhile(lambda pair: pair[0] is None, reversed(tokens[index].value.body))
-    ][::-1]
+
+    # The body of a table has pairs of a key and an item. Comments and blank lines have no key.
+    pairs_from_end = takewhile(lambda pair: pair[0] is None, reversed(tokens[index].value.body))
+    trailing_comments = [item for _, item in pairs_from_end]
+    trailing_comments.reverse()
+
     del tokens[index]
     if index < len(tokens):
-        tokens[index].trivia.indent = (
-            "".join(item.as_string() for item in trailing_comments) + tokens[index].trivia.indent
-        )
+        next_token = tokens[index]
+        next_token.trivia.indent = "".join(item.as_string() for item in trailing_comments) + next_token.trivia.indent
     else:
         for item in trailing_comments:
             document.add(item)

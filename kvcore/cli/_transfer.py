@@ -73,8 +73,10 @@ def export(
         raise typer.BadParameter(
             "it needs --output, because the keys go to stdout", param_hint="--json" if as_json else "--resume"
         )
+
     with connection.open() as client:
         client.page(prefix, limit=1)  # fail early if the URL is wrong
+
     with (
         connection.open(retries=long_retries()) as client,
         progress_bar("keys exported", hidden=output is None and sys.stdout.isatty()) as update_progress,
@@ -83,10 +85,12 @@ def export(
             summary = export_keys(client, prefix, write_json_lines, lambda current: update_progress(current.keys))
         else:
             summary = export_file(client, prefix, output, lambda current: update_progress(current.keys), resume=resume)
+
     if uses_stdout:
         print_message(_format_export_summary(summary))
     else:
         show({"file": str(output), "summary": summary}, _format_export_summary(summary), as_json=as_json)
+
     if summary.unreadable:
         print_message(f"the export is incomplete. Unreadable values: {summary.unreadable:,}")
         raise typer.Exit(ExitCode.FAILED)
@@ -165,6 +169,7 @@ def import_keys(
         )
         _import_redis(connection, file, "*" if match is None else match, prefix, dry_run=dry_run, as_json=as_json)
         return
+
     if _ADDRESS.fullmatch(file) and not Path(file).exists():
         raise typer.BadParameter("there is no such file. For a Redis, use redis://HOST:PORT", param_hint="FILE|URL")
     refuse_options("it needs the URL of a Redis", match=match)
@@ -175,6 +180,7 @@ def import_keys(
             raise typer.BadParameter("this needs a file: stdin and pipes cannot be read again", param_hint="--resume")
         failed, progress_path = _choose_files(source.path, failed, dry_run=dry_run)
         options = ImportOptions(prefix=prefix, keep_versions=keep_versions, media_type=media_type)
+
         limits = _fetch_limits(connection, required=dry_run)
         client = stack.enter_context(connection.open(retries=long_retries()))
         write_batch = _choose_writer(client, limits, keep_versions=keep_versions, dry_run=dry_run)
@@ -182,6 +188,7 @@ def import_keys(
         update_progress = stack.enter_context(
             progress_bar("entries read", source.stat.st_size if source.stat else None)
         )
+
         try:
             summary = importer.run(write_batch, lambda current: update_progress(current.read, source.position_bytes()))
         except BaseException:  # also Ctrl-C; raised again
@@ -192,8 +199,10 @@ def import_keys(
             if progress_path and progress_path.exists():
                 print_message("continue it with --resume")
             raise
+
     result = {"file": file, "failed_file": str(failed) if summary.failed else None, "summary": summary}
     show(result, _format_import_summary(summary, dry_run=dry_run), as_json=as_json)
+
     if summary.failed:
         print_message(f"the entries that {'would fail' if dry_run else 'failed'} are in {failed}, with the reasons")
     is_partial = file.endswith(".part")
@@ -206,6 +215,7 @@ def import_keys(
 def _import_redis(connection: Connection, url: str, pattern: str, prefix: str, *, dry_run: bool, as_json: bool) -> None:
     if not find_spec("redis"):
         raise SettingsError(f"an import from Redis needs redis-py: {install_hint('redis')}")
+
     from kvcore.cli.transfer.importer import ImportSummary, write_batches
     from kvcore.cli.transfer.redis_connection import RedisConnection
     from kvcore.cli.transfer.redis_reader import RedisReader
@@ -238,9 +248,11 @@ def _import_redis(connection: Connection, url: str, pattern: str, prefix: str, *
             raise
 
     text = _format_import_summary(summary, dry_run=dry_run)
-    if skipped := reader.skipped_types.most_common():
+    skipped = reader.skipped_types.most_common()
+    if skipped:
         text += "\nskipped other types: " + ", ".join(f"{count:,} {kind}" for kind, count in skipped)
     show({"url": redis.name, "summary": summary, "skipped_types": dict(skipped)}, text, as_json=as_json)
+
     if summary.failed:
         raise typer.Exit(ExitCode.FAILED)
 
@@ -267,7 +279,9 @@ def _choose_files(source: Path | None, failed: Path | None, *, dry_run: bool) ->
     Both are beside the source, or in the current folder if the source is a stream or in a read-only folder.
     """
     folder = source.parent if source and os.access(source.parent, os.W_OK) else Path()
-    name, is_writable = source.name if source else "stdin", os.access(folder, os.W_OK)
+    name = source.name if source else "stdin"
+    is_writable = os.access(folder, os.W_OK)
+
     if failed is None:
         failed = folder / f"{name}.{'dry-run.failed' if dry_run else 'failed'}.jsonl"
         if not is_writable:
@@ -278,7 +292,10 @@ def _choose_files(source: Path | None, failed: Path | None, *, dry_run: bool) ->
         failed = Path("/dev/stdout")
     elif source and not is_stream(failed) and failed.exists() and failed.samefile(source):
         raise typer.BadParameter("it cannot be the file that is imported", param_hint="--failed")
-    return failed, folder / f"{name}.progress" if source and is_writable and not dry_run else None
+
+    saves_progress = source is not None and is_writable and not dry_run
+    progress_path = folder / f"{name}.progress" if saves_progress else None
+    return failed, progress_path
 
 
 def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
@@ -295,17 +312,18 @@ def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
             if required:
                 raise
             return None
+
     if limits is None:
         raise SettingsError(f"{connection.url} is a worker, which does not accept keys. Use the URL of a node")
     return limits
 
 
 def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
-    skipped, dropped = summary.skipped, summary.dropped
+    skipped = summary.skipped
     older = f" {skipped.newer:,} older than on the node," if skipped.newer else ""
     return (
         f"read {summary.read:,} entries in {summary.seconds:,.1f} s:"
         f" {summary.written:,} {'valid' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB),"
         f" {skipped.expired:,} expired,{older} {summary.failed:,} failed"
-        + "".join(f"; {count:,} {feature} were dropped" for feature, count in dropped.items())
+        + "".join(f"; {count:,} {feature} were dropped" for feature, count in summary.dropped.items())
     )

@@ -70,15 +70,19 @@ def watch(
     prefix = choose_prefix(prefix, prefix_option)
     if command is not None and not command.strip():
         raise typer.BadParameter("the command is empty", param_hint="--exec")
+
     position = _Position(cursor_file, after)
     if "*" in prefix:  # ? and brackets are common in real keys
         hint_at_pattern(prefix)
+
     with signal_handler("SIGTERM", _exit), connection.open() as client:
         threading.Thread(target=_exit_when_stdout_closes, daemon=True).start()
+
         # A watch retries for ever. This request comes first because it fails if the URL is wrong.
         now = client.changes(prefix).cursor
         if position.cursor == "now":
             position.save(now)
+
         try:
             for page in _iter_pages(client, prefix, position.cursor, values=values):
                 for change in page.changes:
@@ -107,6 +111,7 @@ class _Position:
             raise SettingsError(f"cannot read the cursor file {file}: {error.strerror}") from None
         except UnicodeError:
             raise SettingsError(f"the cursor file {file} must contain a cursor and nothing else") from None
+
         self.cursor = self._saved_cursor or after
 
     def save(self, cursor: str) -> None:
@@ -144,6 +149,7 @@ def _run(command: str, change: Change, position: _Position) -> None:
         "KV_VERSION": change.version,
         "KV_DELETED": "true" if change.deleted else "false",
     }
+
     with _defer_signals():
         code = subprocess.run(  # noqa: S602 - the user's own command; keys and values are never part of it
             command,
@@ -153,6 +159,7 @@ def _run(command: str, change: Change, position: _Position) -> None:
             check=False,
         ).returncode
         position.save(position.cursor if code else change.cursor)
+
     if code:
         raise KvcoreError(
             f"the command failed with exit code {code} for the key {change.key!r}."
@@ -164,8 +171,9 @@ def _exit_when_stdout_closes() -> None:
     """Stop when the reader of a pipe, such as `head`, exits. The next write could be hours away."""
     with suppress(AttributeError, OSError, ValueError):  # stdout is not a file, or this is Windows, which has no poll()
         poll = select.poll()
-        poll.register(sys.stdout, 0)
-        if poll.poll()[0][1] & (select.POLLERR | select.POLLHUP):
+        poll.register(sys.stdout, 0)  # errors and hang-ups are reported even with an empty mask
+        [(_, events)] = poll.poll()
+        if events & (select.POLLERR | select.POLLHUP):
             os.kill(os.getpid(), signal.SIGTERM)
 
 

@@ -70,6 +70,7 @@ def replace_file(path: Path, data: bytes) -> None:
             with open_output(path) as file:
                 file.write(data)
             return
+
         target = path.resolve()
         descriptor, name = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}.")
         try:
@@ -83,7 +84,8 @@ def replace_file(path: Path, data: bytes) -> None:
 def move_into_place(source: Path, target: Path) -> None:
     """Give `target` the content of `source`, and remove `source`. An existing target keeps its owner and its mode."""
     fsync_path(source)
-    if not _rename(source, target):
+    is_renamed = _rename(source, target)
+    if not is_renamed:
         shutil.copyfile(source, target)
         fsync_path(target)
         source.unlink()
@@ -100,6 +102,7 @@ def _rename(source: Path, target: Path) -> bool:
             os.chown(source, old.st_uid, old.st_gid)
             shutil.copystat(target, source)  # the mode, and on Linux the access control list
             os.utime(source)
+
         source.replace(target)
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EACCES, errno.EINVAL, errno.EBUSY):
@@ -113,6 +116,7 @@ def fsync_path(path: Path) -> None:
     is_windows = sys.platform == "win32"  # Windows cannot sync a folder, or a file that is open only for reading
     if is_windows and path.is_dir():
         return
+
     descriptor = os.open(path, os.O_RDWR if is_windows else os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -80,6 +80,7 @@ def load_settings(
 
     flags = dict(map(_parse_override, overrides or ()))
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
+
     plugins = load_plugins()
     resolved = resolve(plugins, file=config, flags=flags)  # first, because its error names the driver's extra
     require_server("server" if resolved.settings.profile == "memory" else resolved.settings.profile)

@@ -52,14 +52,18 @@ class Copier:
             item_bytes = len(item.key) + item.size_bytes
             if len(group) == _MAX_GROUP_KEYS or group_bytes + item_bytes > _MAX_GROUP_BYTES:
                 yield from self._copy(group)
-                group, group_bytes = [], 0
+                group = []
+                group_bytes = 0
+
             group.append(item.key)
             group_bytes += item_bytes
+
         yield from self._copy(group)
 
     def _copy(self, keys: list[str], reads: int = 0) -> Iterator[tuple[str, Outcome]]:
         # Only the cache has writes that are still queued. But after a conflict, the cache may be the stale one.
         results = self.client.batch(map(Get, keys), from_store=reads > 0)
+
         values: dict[str, Value] = {}
         for key, result in zip(keys, results, strict=True):
             if isinstance(result, UnavailableError):
@@ -68,6 +72,7 @@ class Copier:
                 values[key] = result
             else:
                 yield key, result if isinstance(result, KvcoreError) else "missing"
+
         yield from self._commit(values, reads + 1)
 
     def _commit(self, values: dict[str, Value], reads: int) -> Iterator[tuple[str, Outcome]]:
@@ -83,6 +88,7 @@ class Copier:
             if len(keys) == 1:
                 yield keys[0], error.with_message(str(error).removeprefix("operation 0: "))
                 return
+
             middle = len(keys) // 2
             for half in (keys[:middle], keys[middle:]):
                 yield from self._commit({key: values[key] for key in half}, reads)

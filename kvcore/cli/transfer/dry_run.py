@@ -31,7 +31,9 @@ class DryRunWriter:
         return [self._check_item(item) for item in items]
 
     def _check_item(self, item: Item) -> Result:
-        now_ms, expires_at_ms = int(self._now_s() * 1000), to_unix_ms(item.expires_at)
+        now_ms = int(self._now_s() * 1000)
+        expires_at_ms = to_unix_ms(item.expires_at)
+
         try:
             self._validator.check_key(item.key)
             if self._keep_versions:

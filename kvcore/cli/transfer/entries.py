@@ -108,13 +108,16 @@ def _line_to_item(line: ExportLine) -> Item:
     if isinstance(line.value, Raw):
         if line.value_base64 is not UNSET or (line.media_type or JSON) != JSON:
             raise RequestError(f"value is always {JSON}; give a value of another type as value_base64 only")
-        value, media_type = bytes(line.value), JSON
+        value = bytes(line.value)
+        media_type = JSON
         if b"\n" in value:  # added by a program such as jq: an export has each value on one line
             value = msgspec.json.format(value, indent=-1)
     elif isinstance(line.value_base64, bytes):
-        value, media_type = line.value_base64, line.media_type or OCTET_STREAM
+        value = line.value_base64
+        media_type = line.media_type or OCTET_STREAM
     else:
         raise RequestError("value or value_base64 is missing")
+
     return Item(line.key, value, media_type, line.version or None, line.expires_at)
 
 
@@ -122,10 +125,12 @@ def _parse_etcd_or_consul(entry: Any, media_type: str) -> Item | None:
     """Return the key in an entry of etcd or Consul, or None if it is neither."""
     if not isinstance(entry, dict):
         return None
+
     members = {name.lower(): member for name, member in entry.items()}  # the API of Consul writes "Key", not "key"
     if members.keys() >= _ETCD_MEMBERS:
         etcd = convert(members, EtcdEntry)
         return Item(etcd.key.decode(), etcd.value, media_type, dropped=("leases",) if int(etcd.lease) else ())
+
     has_consul_types = type(members.get("flags")) is int and isinstance(members.get("value"), str | None)
     if members.keys() >= _CONSUL_MEMBERS and has_consul_types:
         consul = convert(members, ConsulEntry)

@@ -77,8 +77,10 @@ def export_file(
             raise SettingsError(f"--resume needs a regular file in a folder that you can write to, and {path} is not")
         with translate_write_errors(path), open_output(path) as output:
             return export(client, prefix, lambda data: output.write(_compress(data, path.suffix)), on_progress)
+
     target = path.resolve()
-    part_path, progress_path = Path(f"{target}.part"), Path(f"{target}.part.progress")
+    part_path = Path(f"{target}.part")
+    progress_path = Path(f"{target}.part.progress")
 
     def write(data: bytes) -> None:
         with part_path.open("ab") as file:
@@ -94,8 +96,10 @@ def export_file(
         part_path.touch(mode=0o600)
         progress = _load_progress(progress_path, part_path, prefix) if progress_path.exists() else _Progress(prefix)
         os.truncate(part_path, progress.file_bytes)
+
         summary = _export(client, progress, write, on_progress)
         progress_path.unlink(missing_ok=True)
+
         if summary.unreadable and target.exists() and target.stat().st_size:
             target = Path(f"{target}.incomplete")
             print_message(f"{path} was not replaced, because it may have the missing values. The export is in {target}")
@@ -106,8 +110,10 @@ def export_file(
 def _export(
     client: Client, progress: _Progress, write: Callable[[bytes], object], on_progress: ProgressCallback
 ) -> ExportSummary:
-    started_at, summary = time.monotonic(), progress.summary
+    started_at = time.monotonic()
+    summary = progress.summary
     limit = _PAGE_KEYS
+
     while True:
         # One unreadable value fails its whole page, so halve the page until only that key is left. A single key is
         # listed without its value. If even that fails, the listing itself is damaged, and the export cannot go on.
@@ -120,11 +126,17 @@ def _export(
             continue
         limit = min(2 * limit, _PAGE_KEYS)
 
-        lines = [line for entry in page.items if (line := _export_line(client, entry, summary))]
+        lines = []
+        for entry in page.items:
+            line = _export_line(client, entry, summary)
+            if line:
+                lines.append(line)
+
         progress.cursor = page.cursor
         summary.keys += len(lines)
         summary.bytes += sum(map(len, lines))
         write(b"".join(lines))
+
         summary.seconds = time.monotonic() - started_at
         on_progress(summary)
         if page.cursor is None:
@@ -151,6 +163,7 @@ def _load_progress(progress_path: Path, part_path: Path, prefix: str) -> _Progre
         raise SettingsError(
             f"cannot read the progress in {progress_path}: {error}. Start again without --resume"
         ) from None
+
     if progress.prefix != prefix or part_path.stat().st_size < progress.file_bytes:
         raise SettingsError(f"{part_path} has another prefix, or was changed. Start again without --resume")
     return progress

@@ -130,6 +130,7 @@ class ItemWriter:
         """
         if not items:
             return []
+
         try:
             return self._restore(items) if self._keep_versions else self._put(items)
         except UnsupportedError:
@@ -137,6 +138,7 @@ class ItemWriter:
         except RequestError as error:
             if len(items) == 1:
                 return [error]
+
         middle = len(items) // 2
         return self(items[:middle]) + self(items[middle:])
 
@@ -144,6 +146,7 @@ class ItemWriter:
         operations = [
             Put(item.key, item.value, media_type=item.media_type, expires_at=item.expires_at) for item in items
         ]
+
         # With ack="accepted" the store could still reject a write that was counted as written.
         results = self._client.batch(operations, ack="stored")
         for result in results:
@@ -155,11 +158,14 @@ class ItemWriter:
         entries = [
             EntryToRestore(item.key, item.value, item.media_type, item.version or "", item.expires_at) for item in items
         ]
-        results = self._client.admin.restore(entries)
-        return [
-            result if isinstance(result, KvcoreError) else "written" if result.detail == "restored" else result.detail
-            for result in results
-        ]
+
+        results: list[Result] = []
+        for outcome in self._client.admin.restore(entries):
+            if isinstance(outcome, KvcoreError):
+                results.append(outcome)
+            else:
+                results.append("written" if outcome.detail == "restored" else outcome.detail)
+        return results
 
 
 def write_batches(
@@ -179,26 +185,31 @@ def write_batches(
     def finish_oldest() -> None:
         batch, _, future = in_flight.popleft()
         results = iter(future.result())
+
         failures = []
         for origin, item in batch:
             result = next(results) if isinstance(item, Item) else item
             summary.count_entry(item, result)
             if isinstance(result, KvcoreError):
                 failures.append((origin, result))
+
         summary.seconds = time.monotonic() - started_at
         on_batch(failures)
+
+    def is_any_in_flight(keys: set[str]) -> bool:
+        return any(not keys.isdisjoint(other_keys) for _, other_keys, _ in in_flight)
 
     pool = ThreadPoolExecutor(_MAX_CONCURRENT_BATCHES)
     try:
         for batch in batches:
             items = [item for _, item in batch if isinstance(item, Item)]
             keys = {item.key for item in items}
-            # If a key comes twice, the last value must win.
-            while len(in_flight) == _MAX_CONCURRENT_BATCHES or any(
-                not keys.isdisjoint(others) for _, others, _ in in_flight
-            ):
+
+            # If a key comes twice, wait for its earlier batch, because the last value must win.
+            while len(in_flight) == _MAX_CONCURRENT_BATCHES or is_any_in_flight(keys):
                 finish_oldest()
             in_flight.append((batch, keys, pool.submit(write, items)))
+
         while in_flight:
             finish_oldest()
     except UnavailableError as error:
@@ -232,9 +243,11 @@ class Importer:
         self._progress_path = progress_path
         self._now_s = now_s
         self._file_id = (source.stat.st_size, source.stat.st_mtime_ns) if source.stat else (0, 0)
+
         progress = self._load_progress(progress_path) if resume and progress_path else None
         self.summary = progress.summary if progress else ImportSummary()
         self._resume_offset = self.summary.read
+
         self._failed_stream: IO[bytes] | None = None
         if self._has_failed_file():
             if progress is None:
@@ -265,7 +278,8 @@ class Importer:
         batches = self._batches()
         first = next(batches, [])
         if first and not self._resume_offset and all(isinstance(result, RequestError) for _, result in first):
-            raise SettingsError(f"no entry of the file can be imported; the first one: {first[0][1]}")
+            _, first_error = first[0]
+            raise SettingsError(f"no entry of the file can be imported; the first one: {first_error}")
         self._save_progress()
 
         def finish_batch(failures: list[tuple[Record, KvcoreError]]) -> None:
@@ -286,9 +300,12 @@ class Importer:
         for record in islice(read_records(self._source.text), self._resume_offset, None):
             if batch and (len(batch) == _MAX_BATCH_ITEMS or chars + len(record.text) > _MAX_BATCH_CHARS):
                 yield batch
-                batch, chars = [], 0
+                batch = []
+                chars = 0
+
             batch.append(self._prepare(record))
             chars += len(record.text)
+
         if batch:
             yield batch
 
@@ -297,10 +314,12 @@ class Importer:
             record = _unwrap_failed_entry(record)
         if record.problem:
             return record, RequestError(record.problem)
+
         try:
             item = parse_item(record.text, self._options.media_type)
         except RequestError as error:
             return record, error
+
         if self._options.keep_versions and not item.version:
             return record, RequestError("the entry has no version, which --keep-versions needs")
         if item.expires_at and item.expires_at.timestamp() <= self._now_s():
@@ -316,10 +335,12 @@ class Importer:
     def _save_progress(self) -> None:
         if self._progress_path is None:
             return
+
         failed_bytes = 0
         if self._has_failed_file():
             fsync_path(self._failed_path)  # before the progress says that these entries are done
             failed_bytes = self._failed_path.stat().st_size
+
         progress = Progress(file=self._file_id, options=self._options, summary=self.summary, failed_bytes=failed_bytes)
         replace_file(self._progress_path, msgspec.json.encode(progress))
 
@@ -331,6 +352,7 @@ class Importer:
             return None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise SettingsError(f"cannot read the progress in {path}: {error}. Start again without --resume") from None
+
         if (progress.file, progress.options) != (self._file_id, self._options):
             raise SettingsError(
                 f"{path} is the progress of an import with other options, or the file has changed since. Use the same"

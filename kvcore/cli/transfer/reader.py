@@ -32,6 +32,8 @@ __all__ = ("Record", "Source", "open_text", "read_lines", "read_records", "zstd"
 MAX_RECORD_CHARS: Final = 129 << 20
 """Twice the largest value that a store takes (64 MiB), because a file of failed entries may escape each character."""
 _CHUNK_CHARS: Final = 64 * 1024
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+_ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 _SPACE: Final = " \t\r\n\ufeff"  # `cat` leaves byte order marks between files
 _SEPARATORS: Final = frozenset(f"{_SPACE},")
 _TOO_LONG: Final = f"longer than {MAX_RECORD_CHARS >> 20} Mi characters"
@@ -77,9 +79,11 @@ class Source:
             self._file: IO[bytes] = path.open("rb") if path else sys.stdin.buffer
         except OSError as error:
             raise SettingsError(f"cannot read {name}: {error.strerror}") from None
+
         self.path = path if path and not is_stream(path) else None
         """The path of a regular file. Stdin and pipes cannot be read again."""
         self.stat = self.path.stat() if self.path else None
+
         try:
             self.text = open_text(self._file)
         except _READ_ERRORS as error:
@@ -103,10 +107,11 @@ def open_text(file: IO[bytes]) -> TextStream:
     """Return the text in a file: decompressed if it is gzip or zstd, in UTF-8, UTF-16 or UTF-32."""
     data: Any = io.BufferedReader(cast("io.RawIOBase", file))  # stdin may be a stream without peek()
     magic = data.peek(4)
-    if magic.startswith(b"\x1f\x8b"):
+    if magic.startswith(_GZIP_MAGIC):
         data = gzip.GzipFile(fileobj=data)
-    elif magic.startswith(b"\x28\xb5\x2f\xfd"):
+    elif magic.startswith(_ZSTD_MAGIC):
         data = zstd.ZstdFile(data)
+
     encoding = json.detect_encoding(data.peek(4)[:4])
     return io.TextIOWrapper(data, encoding, errors="surrogateescape", newline="\n")
 
@@ -154,19 +159,25 @@ def _begins_with_entry(start: str) -> bool:
 def _read_lines(text: TextStream) -> Iterator[Record]:
     for number in count(1):
         line = text.readline(MAX_RECORD_CHARS)
-        if len(line) == MAX_RECORD_CHARS and line[-1] != "\n":
-            while (rest := text.readline(MAX_RECORD_CHARS)) and rest[-1] != "\n":
-                pass
-            yield Record(number, "", _TOO_LONG)
-        elif not line:
+        if not line:
             return
-        elif line := line.strip(_SPACE):
+
+        is_too_long = len(line) == MAX_RECORD_CHARS and line[-1] != "\n"
+        if is_too_long:
+            while (rest := text.readline(MAX_RECORD_CHARS)) and rest[-1] != "\n":
+                pass  # skip to the end of the line
+            yield Record(number, "", _TOO_LONG)
+            continue
+
+        line = line.strip(_SPACE)
+        if line:
             yield Record(number, line)
 
 
 def _read_array(text: TextStream, opening: re.Pattern[str]) -> Iterator[Record]:
     buffer = text.read(_CHUNK_CHARS)
-    if match := opening.search(buffer):
+    match = opening.search(buffer)
+    if match:
         yield from _read_elements(text, buffer[match.end() :], in_array=True)
     elif _end_of_element(buffer, buffer.index("{")) is None:
         yield Record(1, "", _TRUNCATED)
@@ -185,25 +196,34 @@ def _check_end(rest: str) -> str:
 
 def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator[Record]:
     """Yield the JSON values of a text stream that begins with `buffer`: up to the end of the array, or of the text."""
-    position, number = 0, 1
+    position = 0
+    number = 1
     while True:
         while buffer[position : position + 1] in _SEPARATORS:
             position += 1
         if in_array and buffer[position : position + 1] == "]":
-            if problem := _check_end(buffer[position:] + text.read(_CHUNK_CHARS)):
+            problem = _check_end(buffer[position:] + text.read(_CHUNK_CHARS))
+            if problem:
                 yield Record(number, "", problem)
             return
+
         end = _end_of_element(buffer, position)
         if end and end < len(buffer):
             yield Record(number, buffer[position:end])
-            position, number = end, number + 1
-        elif len(buffer) - position <= MAX_RECORD_CHARS and (
-            chunk := text.read(max(_CHUNK_CHARS, len(buffer) - position))
-        ):
-            # The buffer doubles each time, so that a long element is parsed only a few times.
-            buffer, position = buffer[position:] + chunk, 0
-        else:
+            position = end
+            number += 1
+            continue
+
+        # The element may go on beyond the buffer. Double the buffer, so that a long element is parsed only a few times.
+        pending_chars = len(buffer) - position
+        if pending_chars > MAX_RECORD_CHARS:
             break
+        chunk = text.read(max(_CHUNK_CHARS, pending_chars))
+        if not chunk:
+            break
+        buffer = buffer[position:] + chunk
+        position = 0
+
     if end:
         yield Record(number, buffer[position:])
         number += 1

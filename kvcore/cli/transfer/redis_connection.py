@@ -124,10 +124,12 @@ def _parse_url(url: str) -> tuple[str, Any, dict[str, Any]]:
 
     if not parts.hostname or not re.fullmatch("(redis|valkey)s?", parts.scheme):
         raise ValueError
+
     database = int(options.get("db") or parts.path.strip("/") or 0)
     options |= {"host": parts.hostname, "port": parts.port or 6379, "db": database}
     if uses_tls:
         options["ssl_cert_reqs"] = options.get("ssl_cert_reqs", "required").lower().removeprefix("cert_")
         options["ssl_check_hostname"] = options.get("ssl_check_hostname", "").lower() not in ("false", "no", "0")
+
     name = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}/{database}"
     return name, redis.SSLConnection if uses_tls else redis.Connection, options

@@ -64,6 +64,7 @@ class RedisReader:
         text = "" if isinstance(info, ReplyError) else info.decode(errors="replace")
         facts = dict(re.findall(r"^(\w+):(\S*)", text, re.MULTILINE))
         greeting = _pair_up(hello) if isinstance(hello, list) else {}
+
         mode = greeting.get(b"mode", b"").decode() or facts.get("redis_mode")
         if mode == "sentinel":
             raise SettingsError(f"{self._redis.name} is a Sentinel. Use the URL of the master or of a replica")
@@ -75,7 +76,9 @@ class RedisReader:
 
         warnings = []
         database = f"db{self._redis.database}"
-        if others := [f"database {name[2:]}" for name in facts if re.fullmatch(r"db\d+", name) and name != database]:
+        databases = [name for name in facts if re.fullmatch(r"db\d+", name)]
+        others = [f"database {name.removeprefix('db')}" for name in databases if name != database]
+        if others:
             warnings.append(f"this reads database {self._redis.database}, but not the keys in {', '.join(others)}")
         if facts.get("master_link_status") == "down":
             warnings.append("this replica has no link to its master, so keys may be old or missing")
@@ -103,6 +106,7 @@ class RedisReader:
 
     def _read_keys(self, names: list[bytes], reads: int) -> Iterator[Batch[bytes]]:
         types, batch = self._read_types(names)
+
         group: dict[bytes, bytes] = {}
         group_bytes = 0
         for name, size in self._read_sizes(types).items():
@@ -110,9 +114,11 @@ class RedisReader:
                 message = f"the value has more than {self._max_value_bytes} bytes (limits.max_value_bytes)"
                 batch.append((name, RequestError(message)))
                 continue
+
             if group and group_bytes + size > _MAX_GROUP_BYTES:
                 yield from self._read_values(group, reads)
-                group, group_bytes = {}, 0
+                group = {}
+                group_bytes = 0
             group[name] = types[name]
             group_bytes += size
 
@@ -124,6 +130,7 @@ class RedisReader:
     def _read_types(self, names: list[bytes]) -> tuple[dict[bytes, bytes], Batch[bytes]]:
         """Return the types of the keys to import, and the results of the keys that are gone or forbidden."""
         replies = dict(zip(names, self._redis.run(("TYPE", name) for name in names), strict=True))
+
         types: dict[bytes, bytes] = {}
         batch: Batch[bytes] = []
         for name, reply in replies.items():
@@ -145,6 +152,7 @@ class RedisReader:
             ("STRLEN", name) if kind == b"string" else ("MEMORY", "USAGE", name, "SAMPLES", 1000)
             for name, kind in types.items()
         )
+
         sizes = {}
         for (name, kind), reply in zip(types.items(), replies, strict=True):
             if kind == b"string":
@@ -157,11 +165,13 @@ class RedisReader:
 
     def _measure_hash(self, name: bytes) -> int:
         """Return the bytes in a hash, but stop counting at the limit. HGETALL of a huge hash would block Redis."""
-        cursor, size = b"0", 0
+        cursor = b"0"
+        size = 0
         while size <= self._max_value_bytes:
             reply = self._redis.call("HSCAN", name, cursor, "COUNT", 32)
             if _has_other_type(reply):
                 break
+
             cursor, fields_and_values = unwrap(reply)
             size += sum(map(len, fields_and_values))
             if cursor == b"0":
@@ -187,6 +197,7 @@ class RedisReader:
                 changed.append(name)
             else:
                 batch.append((name, RequestError("its type keeps changing")))
+
         yield batch
         if changed:
             yield from self._read_keys(changed, reads + 1)
