@@ -60,7 +60,7 @@ class StoreIdentity(msgspec.Struct, frozen=True, gc=False):
     @classmethod
     def parse(cls, text: str) -> StoreIdentity:
         """Parse the result of `str(identity)`. Raises `ValueError` for other text."""
-        return cls(text[:12], int(text[12:24], 16), int(text[24:32], 16))
+        return cls(id=text[:12], accepted_at_ms=int(text[12:24], 16), timeline=int(text[24:32], 16))
 
     def replaces(self, other: StoreIdentity) -> bool:
         """Return True if this identity was accepted later than `other`, or is a later timeline of the same store."""
@@ -97,9 +97,11 @@ class IdentityTracker:
         Otherwise a wrong address could switch the process to, say, a staging database that was accepted last month.
         """
         if self.newest is None:
-            self.newest, self._known_at_ms = identity, time.time_ns() // 1_000_000
-            self.known.set()
-        elif identity.replaces(self.newest) and (
-            identity.id == self.newest.id or identity.accepted_at_ms > self._known_at_ms - _MAX_SKEW_MS
-        ):
             self.newest = identity
+            self._known_at_ms = time.time_ns() // 1_000_000
+            self.known.set()
+        elif identity.replaces(self.newest):
+            is_same_store = identity.id == self.newest.id
+            was_accepted_since_start = identity.accepted_at_ms > self._known_at_ms - _MAX_SKEW_MS
+            if is_same_store or was_accepted_since_start:
+                self.newest = identity

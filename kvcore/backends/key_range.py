@@ -59,7 +59,9 @@ def _prefix_end(prefix: str) -> str | None:
     stripped = prefix.rstrip(_MAX_CHARACTER)
     if not stripped:
         return None
+
     code_point = ord(stripped[-1]) + 1
     if code_point in _SURROGATES:  # surrogates cannot be encoded in UTF-8
         code_point = _SURROGATES.stop
+
     return stripped[:-1] + chr(code_point)

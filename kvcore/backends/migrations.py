@@ -28,4 +28,5 @@ def may_use_schema(oldest_version: str) -> bool:
 
 
 def _parse(version: str) -> list[int]:
+    """Return the major, minor and patch numbers of a release."""
     return [int(number) for number in re.findall(r"\d+", version)[:3]]

@@ -151,7 +151,8 @@ class Store(Protocol):
         version.
         """
         snapshot = await read_versions(self.transact, keys)
-        return [entry.version if (entry := snapshot.entries.get(key)) else snapshot.purge_horizon for key in keys]
+        entries = snapshot.entries
+        return [entries[key].version if key in entries else snapshot.purge_horizon for key in keys]
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Let the newest version of each key win, as `kvcore.model.evaluate_mutation` decides. Return when durable.
@@ -166,16 +167,23 @@ class Store(Protocol):
                 the call until it has found that mutation.
         """
         limits = self.limits
-        reasons = {mutation.key: reason for mutation in mutations if (reason := limits.size_error(mutation))}
-        results = {key: ApplyResult(ApplyStatus.REJECTED, ZERO, reason) for key, reason in reasons.items()}
-        valid = {mutation.key: mutation for mutation in mutations if mutation.key not in reasons}
+        results: dict[str, ApplyResult] = {}
+        for mutation in mutations:
+            reason = limits.size_error(mutation)
+            if reason:
+                results[mutation.key] = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
+        valid = {mutation.key: mutation for mutation in mutations if mutation.key not in results}
 
         def decide(snapshot: Snapshot) -> Commit:
-            now_ms, writes = time.time_ns() // 1_000_000, []
+            now_ms = time.time_ns() // 1_000_000
+            writes = []
             for key, mutation in valid.items():
                 current = snapshot.entries.get(key)
                 fences = [snapshot.prefix_fences.get(key, ZERO)]
-                result = results[key] = evaluate_mutation(mutation, current, now_ms, fences, snapshot.purge_horizon)
+                result = evaluate_mutation(mutation, current, now_ms, fences, snapshot.purge_horizon)
+                results[key] = result
+
+                # A repeated mutation is APPLIED too, but needs no second write.
                 if result.status is ApplyStatus.APPLIED and (current is None or current.version != mutation.version):
                     writes.append(mutation)
             return Commit(writes)

@@ -40,6 +40,10 @@ _TRACEPARENT: Final = re.compile(
 )
 _MAX_TRACEPARENTS: Final = 32
 _ODD_DIGITS: Final = frozenset("13579bdf")
+# Positions in a traceparent, which has the form "<version>-<trace id>-<span id>-<flags>".
+_VERSION: Final = slice(0, 2)
+_TRACE_ID: Final = slice(3, 35)
+_IDS_AND_FLAGS: Final = slice(3, 55)
 
 
 class RequestContext(msgspec.Struct, frozen=True, gc=False):
@@ -62,15 +66,19 @@ REQUEST_CONTEXT: Final[ContextVar[RequestContext]] = ContextVar("kvcore_request_
 def parse_traceparent(header: bytes) -> str:
     """Return a `traceparent` header in version 00, or an empty string if it is invalid and so must be ignored."""
     match = _TRACEPARENT.fullmatch(header)
-    if match is None or (header[:2] == b"00" and match["rest"]):
+    if match is None or (header[_VERSION] == b"00" and match["rest"]):
         return ""
+
     # Later versions of the standard may append fields. Keep only the fields of version 00.
-    return f"00-{header[3:55].decode()}"
+    return f"00-{header[_IDS_AND_FLAGS].decode()}"
 
 
 def new_traceparent() -> str:
     """Return the traceparent of a new trace that is not sampled. Its only use is to connect lines in the log."""
-    return f"00-{random.getrandbits(128) or 1:032x}-{random.getrandbits(64) or 1:016x}-00"
+    # An id must not be all zeros.
+    trace_id = random.getrandbits(128) or 1
+    span_id = random.getrandbits(64) or 1
+    return f"00-{trace_id:032x}-{span_id:016x}-00"
 
 
 def is_sampled(traceparent: str) -> bool:
@@ -80,7 +88,7 @@ def is_sampled(traceparent: str) -> bool:
 
 def get_trace_id(traceparent: str) -> str:
     """Return the trace id of a traceparent: 32 hex digits, or an empty string."""
-    return traceparent[3:35]
+    return traceparent[_TRACE_ID]
 
 
 def merge_contexts(contexts: Iterable[RequestContext]) -> RequestContext:
@@ -92,8 +100,10 @@ def merge_contexts(contexts: Iterable[RequestContext]) -> RequestContext:
     distinct = list(dict.fromkeys(contexts))
     if len(distinct) == 1:
         return distinct[0]
+
     traceparents = dict.fromkeys(context.traceparent for context in distinct if context.traceparents)
-    return RequestContext("", tuple(sorted(traceparents, key=is_sampled, reverse=True))[:_MAX_TRACEPARENTS])
+    sampled_first = tuple(sorted(traceparents, key=is_sampled, reverse=True))
+    return RequestContext("", sampled_first[:_MAX_TRACEPARENTS])
 
 
 class Span(Protocol):
@@ -144,6 +154,7 @@ def start_span(
     span = tracer.begin(name, kind, context.traceparents, attributes)
     parent = span.traceparent
     token = REQUEST_CONTEXT.set(RequestContext(context.request_id, (parent,) if parent else ()))
+
     failure = ""
     try:
         yield

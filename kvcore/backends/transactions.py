@@ -92,4 +92,4 @@ async def read_versions(
         return Commit()
 
     await transact(Transaction(keys=sorted(set(keys)), value_keys=frozenset(), max_bytes=0, read_only=True), decide)
-    return snapshots[-1]
+    return snapshots[-1]  # the store calls `decide` again after a rollback, and the last call counts

@@ -41,7 +41,7 @@ __all__ = (
     "unreadable_result",
 )
 
-_LABEL: Final = re.compile(r"@(\w+):(\d{1,18}) ")
+_LABEL: Final = re.compile(r"@(?P<name>\w+):(?P<size>\d{1,18}) ")
 _RESULT_LABEL: Final = b"\0wrapped"
 """The start of a saved result that a wrapper has encoded, or has failed to decode.
 
@@ -82,6 +82,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         self.name = self.name or type(self).__name__
         if not re.fullmatch(r"\w+", self.name):
             raise ValueError(f"the name of a store wrapper has only letters, digits and _, unlike {self.name!r}")
+
         self.capabilities = inner.capabilities  # type: ignore[misc]  # a backend has them on its class
         self._result_label = _RESULT_LABEL + self.name.encode() + b" "
 
@@ -112,7 +113,11 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
 
     def encode_entry(self, key: str, entry: Entry) -> Entry:
         """Return an entry as `inner` stores it."""
-        if entry.value is None or (data := self.encode(key, entry.value, entry.media_type)) is None:
+        if entry.value is None:
+            return entry
+
+        data = self.encode(key, entry.value, entry.media_type)
+        if data is None:
             return entry
         return Entry(entry.version, data, f"@{self.name}:{len(entry.value)} {entry.media_type}", entry.expires_at_ms)
 
@@ -122,6 +127,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             return self._without_label(stored)
         if isinstance(stored, UnreadableEntry):
             return stored
+
         label = self.match_label(stored.media_type)
         try:
             if label is None:
@@ -136,7 +142,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     def match_label(self, media_type: str) -> re.Match[str] | None:
         """Return this wrapper's label in a media type of `inner`, or None if it has not encoded the value."""
         label = _LABEL.match(media_type)
-        return label if label and label[1] == self.name else None
+        return label if label and label["name"] == self.name else None
 
     def _without_label(self, stored: Entry) -> Entry:
         label = self.match_label(stored.media_type)
@@ -146,7 +152,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         label = self.match_label(stored.media_type)
         if label is None:
             return stored
-        return replace(stored, size_bytes=int(label[2]), media_type=stored.media_type[label.end() :])
+        return replace(stored, size_bytes=int(label["size"]), media_type=stored.media_type[label.end() :])
 
     def _encode_mutation(self, mutation: Mutation) -> Mutation:
         return replace(mutation, entry=self.encode_entry(mutation.key, mutation.entry))
@@ -159,10 +165,13 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         try:
             if stored.startswith(self._result_label):
                 return self.decode(f"\0{digest.hex()}", stored[len(self._result_label) :], "")
-            if not stored.startswith(_RESULT_LABEL + b" "):
+
+            is_unreadable = stored.startswith(_RESULT_LABEL + b" ")
+            if not is_unreadable:
                 self.check_unencoded()
         except Exception as error:  # noqa: BLE001 - as in `decode_entry`
             return unreadable_result(self._explain(error))
+
         return stored
 
     def _explain(self, error: Exception) -> str:
@@ -176,8 +185,10 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     def limits(self) -> Limits:
         """The limits of `inner`, less the bytes that `encode` may add to a value."""
         limits = self.inner.limits
-        if type(self).encode is StoreWrapper.encode:
+        overrides_encode = type(self).encode is not StoreWrapper.encode
+        if not overrides_encode:
             return limits
+
         max_value_bytes = limits.max_value_bytes - self.max_growth_bytes
         return Limits(max_key_bytes=limits.max_key_bytes, max_value_bytes=max_value_bytes)
 
@@ -185,10 +196,13 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         entries: list[Entry | None] = []
         size_bytes = 0
         for key, stored in zip(keys, await self.inner.get(keys), strict=False):
-            entries.append(entry := stored and self.decode_entry(key, stored))
+            entry = None if stored is None else self.decode_entry(key, stored)
+            entries.append(entry)
+
             size_bytes += len(entry.value or b"") if entry else 0
             if size_bytes > MAX_READ_BYTES:  # `inner` could only limit the encoded size, which may be much smaller
                 break
+
         return entries
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
@@ -202,6 +216,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             commit = decide(self._decode_snapshot(transaction, stored))
             for reason in filter(None, map(self.limits.size_error, commit.writes)):
                 raise RejectedByStoreError(reason)
+
             results = {digest: self._encode_result(digest, result) for digest, result in commit.results.items()}
             return Commit(list(map(self._encode_mutation, commit.writes)), results)
 
@@ -213,11 +228,14 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         size_bytes = 0
         for key, stored in snapshot.entries.items():
             if key in transaction.value_keys:
-                entry = entries[key] = self.decode_entry(key, stored)
+                entry = self.decode_entry(key, stored)
+                entries[key] = entry
                 size_bytes += 0 if isinstance(entry, UnreadableEntry) else len(entry.value or b"")
                 transaction.check_size(size_bytes)
             else:
-                entries[key] = self._without_label(replace(stored, value=stored.value and b""))
+                placeholder = None if stored.value is None else b""
+                entries[key] = self._without_label(replace(stored, value=placeholder))
+
         results = {digest: self._decode_result(digest, data) for digest, data in snapshot.results.items()}
         return replace(snapshot, entries=entries, results=results)
 
@@ -284,7 +302,8 @@ def find_unreadable(key: str, entry: Entry) -> UnreadableValueError | None:
     """Return the error for an entry of a store whose value is still encoded, or None if it can be used."""
     if entry.value is None or entry.media_type[:1] != "@":
         return None
-    name = entry.media_type[1:].partition(":")[0]
+
+    name, _, _ = entry.media_type.removeprefix("@").partition(":")
     reason = entry.reason if isinstance(entry, UnreadableEntry) else _describe_missing_wrapper(name)
     return UnreadableValueError(f"the value of {key[:200]!r} cannot be read: {reason}")
 
@@ -303,6 +322,7 @@ def find_unreadable_result(data: bytes) -> UnavailableError | None:
     """Return the error for a saved result that is still encoded, or None if it can be used."""
     if not data.startswith(_RESULT_LABEL):
         return None
+
     name, _, rest = data.removeprefix(_RESULT_LABEL).decode(errors="replace").partition(" ")
     reason = _describe_missing_wrapper(name) if name else rest
     return UnavailableError(f"this Idempotency-Key has a result that cannot be read: {reason}", outcome="unknown")
@@ -310,9 +330,11 @@ def find_unreadable_result(data: bytes) -> UnavailableError | None:
 
 def strip_labels(entry: Entry) -> tuple[int, str]:
     """Return the size and the media type that a value was written with, even if it is still encoded."""
-    size_bytes, media_type = len(entry.value or b""), entry.media_type
+    size_bytes = len(entry.value or b"")
+    media_type = entry.media_type
     while label := _LABEL.match(media_type):
-        size_bytes, media_type = int(label[2]), media_type[label.end() :]
+        size_bytes = int(label["size"])
+        media_type = media_type[label.end() :]
     return size_bytes, media_type
 
 
