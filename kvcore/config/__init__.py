@@ -48,7 +48,8 @@ def resolve(
         SettingsError: a setting is wrong.
         PluginError: the chosen backend is not installed.
     """
-    return _resolve_layers(plugins, read_layers(file, os.environ if environment is None else environment, flags or {}))
+    layers = read_layers(file, os.environ if environment is None else environment, flags or {})
+    return _resolve_layers(plugins, layers)
 
 
 def resolve_mapping(plugins: PluginRegistry, settings: Mapping[str, Any]) -> ResolvedSettings:
@@ -67,9 +68,11 @@ def _resolve_layers(plugins: PluginRegistry, layers: list[dict[SettingPath, Sour
     check_plugin_tables(plugins, values)
     if plugins.broken:
         values = drop_unknown_plugin_tables(schema, values, plugins.factories)
+
     tree, sources = convert_values(schema, values)
     add_large_value_defaults(tree, sources)
     resolved = build(plugins, tree, sources)
+
     check_trusted_proxies(resolved)
     check_cors_origins(resolved)
     check_conflicts(plugins, resolved)

@@ -27,6 +27,7 @@ def add_large_value_defaults(tree: dict[str, Any], sources: dict[str, str]) -> N
     value_bytes = tree.get("limits", {}).get("max_value_bytes", limits.max_value_bytes)
     if value_bytes <= LARGE_VALUE_BYTES:
         return
+
     # All deadlines grow, because a read does not know its size in advance, and small calls wait behind large calls.
     factor = min(value_bytes / LARGE_VALUE_BYTES, _MAX_FACTOR)
     base64_bytes = (value_bytes + 2) // 3 * 4
@@ -39,6 +40,7 @@ def add_large_value_defaults(tree: dict[str, Any], sources: dict[str, str]) -> N
         # The cache holds no large values, but its replies are read late while the event loop copies a large value.
         ("cache", "deadline_s"): round(factor * CacheSettings(backend="").deadline_s, 2),
     }
+
     for (table, name), value in defaults.items():
         if name not in tree.setdefault(table, {}):
             tree[table][name] = value

@@ -22,7 +22,7 @@ DEFAULT_FILE: Final = "kvcore.toml"
 
 
 class SourcedValue(msgspec.Struct, frozen=True):
-    """A value and its source. `text`: it comes from the environment or a flag."""
+    """A value and its source. `text` is True for a string from the environment or a flag, which needs parsing."""
 
     raw: Any
     source: str
@@ -51,6 +51,7 @@ def build_layers(settings: Mapping[str, Any]) -> list[dict[SettingPath, SourcedV
 
 
 def _add_profile(layers: list[dict[SettingPath, SourcedValue]]) -> list[dict[SettingPath, SourcedValue]]:
+    """Return the layers with the values of the chosen profile in front of them."""
     register_secrets([(path, value.raw) for layer in layers for path, value in layer.items()])
     profile = next((layer[("profile",)] for layer in reversed(layers) if ("profile",) in layer), None)
     return [_profile_values(profile), *layers]
@@ -70,6 +71,7 @@ def _profile_values(profile: SourcedValue | None) -> dict[SettingPath, SourcedVa
     if name not in PROFILES:
         source = profile.source if profile else "default"
         raise SettingsError(f"profile: {name!r} does not exist; choose one of {', '.join(PROFILES)} (from {source})")
+
     text = resources.files("kvcore.config.profiles").joinpath(f"{name}.toml").read_text(encoding="utf-8")
     return _toml_values(text, f"profile {name}")
 
@@ -79,6 +81,7 @@ def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[Settin
         file = Path(variables[CONFIG_VARIABLE].strip())
     is_named = file is not None
     file = file or Path(DEFAULT_FILE)
+
     try:
         return _toml_values(decode_text(file.read_bytes()), str(file))
     except UnicodeDecodeError:
@@ -99,13 +102,12 @@ def _toml_values(text: str, source: str) -> dict[SettingPath, SourcedValue]:
 
 
 def _variable_values(variables: Mapping[str, str]) -> dict[SettingPath, SourcedValue]:
-    return {
-        tuple(name.removeprefix(SETTING_PREFIX).lower().split("__")): SourcedValue(
-            text, f"environment variable {name}", text=True
-        )
-        for name, text in variables.items()
-        if name not in NOT_SETTINGS
-    }
+    values = {}
+    for name, text in variables.items():
+        if name not in NOT_SETTINGS:
+            path = tuple(name.removeprefix(SETTING_PREFIX).lower().split("__"))
+            values[path] = SourcedValue(text, f"environment variable {name}", text=True)
+    return values
 
 
 def _flag_values(flags: Mapping[str, str]) -> dict[SettingPath, SourcedValue]:

@@ -48,12 +48,16 @@ class ResolvedSettings(msgspec.Struct, frozen=True):
             tables["tracing", str(self.settings.tracing.exporter)] = self.tracing
         tables |= {(kind, getattr(self.settings, kind).backend): backend for kind, backend in self.backends.items()}
         tables |= {("plugins", name): table for name, table in self.plugins.items()}
+
         values: dict[SettingPath, Any] = {}
         for path, table in tables.items():
             values |= _flatten(path, table)
+
+        # An operator may have given "user:password" as a user name.
         for path, value in values.items():
             if path[-1].endswith("username") and isinstance(value, str) and ":" in value:
                 values[path] = f"{value.partition(':')[0]}:{HIDDEN}"
+
         return {".".join(path): redact_all(value) for path, value in values.items()}
 
 
@@ -84,13 +88,18 @@ def _flatten(path: SettingPath, table: msgspec.Struct) -> Iterator[tuple[Setting
 
 
 def _extract_core(tree: Tree) -> Tree:
-    return {
-        name: {key: value for key, value in table.items() if not isinstance(value, dict)}
-        if isinstance(table, dict)
-        else table
-        for name, table in tree.items()
-        if name != "plugins"
-    }
+    """Return the settings of the core, without `[plugins]` and nested tables such as `[store.sqlite]`."""
+    core: Tree = {}
+    for name, member in tree.items():
+        if name == "plugins":
+            continue
+
+        if isinstance(member, dict):
+            core[name] = {key: value for key, value in member.items() if not isinstance(value, dict)}
+        else:
+            core[name] = member
+
+    return core
 
 
 def _backends(plugins: PluginRegistry, tree: Tree, settings: Settings) -> dict[Kind, msgspec.Struct]:
@@ -108,6 +117,7 @@ def _authentication(plugins: PluginRegistry, tree: Tree, auth: AuthSettings) -> 
         return None
     if auth.tokens or auth.file:
         raise SettingsError(f"auth.mode = {auth.mode!r} does not use auth.tokens and auth.file: remove them")
+
     struct = plugins.choose("auth", auth.mode).settings
     return _convert_plugin_settings(tree, "auth", auth.mode, struct, "auth.mode requires it")
 
@@ -116,9 +126,9 @@ def _tracing(plugins: PluginRegistry, tree: Tree, exporter: str | None) -> msgsp
     """Return the settings of the plugin that exports spans, if one is chosen."""
     if exporter is None:
         return None
-    return _convert_plugin_settings(
-        tree, "tracing", exporter, plugins.choose("tracing", exporter).settings, "tracing.exporter requires it"
-    )
+
+    struct = plugins.choose("tracing", exporter).settings
+    return _convert_plugin_settings(tree, "tracing", exporter, struct, "tracing.exporter requires it")
 
 
 def _plugin_tables(plugins: PluginRegistry, tree: Tree) -> dict[str, msgspec.Struct]:

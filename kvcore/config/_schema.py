@@ -62,7 +62,7 @@ def describe(plugins: PluginRegistry) -> list[SettingDescription]:
 
 
 def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
-    """Return the tree. A factory whose settings cannot be added is marked as broken and leaves `plugins`."""
+    """Return the tree of all settings. A factory with unusable settings is reported and removed from `plugins`."""
     tree = _table(Settings)
     built_in = {("cache", NO_CACHE), ("queue", NO_QUEUE), ("auth", AUTH_NONE), ("auth", AUTH_TOKENS)}
     for section, factories in plugins.factories.items():
@@ -74,6 +74,7 @@ def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
                 tree[section][name] = _table(factory.settings)
             except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
                 plugins.reject_factory(section, name, f"the settings class of {name!r} is invalid: {error}")
+
     tree["plugins"] = {name: _table(struct) for name, struct in sorted(plugins.settings_classes.items())}
     return tree
 
@@ -82,11 +83,15 @@ def get_member(node: Any, name: str) -> Any:
     """Return a table or a field in a part of the tree, or None. A field has members if it is a dict or a Struct."""
     if isinstance(node, dict):
         return node.get(name)
+
     for option in _get_options(node.type):
         if _is_struct(option):
             return _table(option).get(name)
-        if option is Any or option is dict or get_origin(option) in (dict, Mapping):
-            item_type = (get_args(option) or (Any,))[-1]
+
+        is_mapping = option is Any or option is dict or get_origin(option) in (dict, Mapping)
+        if is_mapping:
+            type_arguments = get_args(option)
+            item_type = type_arguments[-1] if type_arguments else Any
             if name.endswith(_FILE_SUFFIX) and allows_type(Secret, item_type):
                 item_type = str
             return msgspec.structs.FieldInfo(name, name, item_type)
@@ -95,16 +100,18 @@ def get_member(node: Any, name: str) -> Any:
 
 def get_secret_path(schema: dict[str, Any], path: SettingPath) -> SettingPath | None:
     """Return the path of the secret that a setting such as `password_file` belongs to, or None."""
+    *table_path, setting = path
     node: Any = schema
-    for name in path[:-1]:
+    for name in table_path:
         node = get_member(node, name)
-    secret = path[-1].removesuffix(_FILE_SUFFIX)
-    field = get_member(node, secret) if secret != path[-1] else None
-    return (
-        (*path[:-1], secret)
-        if isinstance(field, msgspec.structs.FieldInfo) and allows_type(Secret, field.type)
-        else None
-    )
+
+    if not setting.endswith(_FILE_SUFFIX):
+        return None
+
+    secret = setting.removesuffix(_FILE_SUFFIX)
+    field = get_member(node, secret)
+    is_secret = isinstance(field, msgspec.structs.FieldInfo) and allows_type(Secret, field.type)
+    return (*table_path, secret) if is_secret else None
 
 
 def allows_type(target: type, type_: Any) -> bool:
@@ -124,9 +131,11 @@ def _is_struct(type_: Any) -> bool:
 
 
 def _table(struct: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the fields of a Struct as a tree. Each secret gets a second field, such as `password_file`."""
     table: dict[str, Any] = {}
     for field in _list_fields(struct):
         table[field.name] = _table(field.type) if _is_struct(field.type) else field
+
         if allows_type(Secret, field.type):
             name = field.name + _FILE_SUFFIX
             annotation = Annotated[str | None, Meta(description=f"File with the value of `{field.name}`.")]
@@ -140,7 +149,11 @@ def _agreement(type_: Any) -> str:
 
 
 def _description(type_: Any) -> str:
-    for extra in get_args(type_)[1:] if get_origin(type_) is Annotated else ():
+    if get_origin(type_) is not Annotated:
+        return ""
+
+    _, *extras = get_args(type_)
+    for extra in extras:
         if isinstance(extra, Meta) and extra.description:
             return extra.description
     return ""

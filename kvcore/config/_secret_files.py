@@ -39,7 +39,8 @@ class FileSecret(Secret):
             return text
 
         self._files = ReloadedFiles([file], load)
-        super().__init__(first := self._files.content())
+        first = self._files.content()
+        super().__init__(first)
 
     def reveal(self) -> str:
         """Return what the file has now, or its last usable content."""
@@ -59,7 +60,7 @@ def _read_text(setting: str, file: str, source: str) -> str:
 
 
 def _check_replacement(setting: str, first: str, text: str) -> None:
-    """Raise SettingsError if a running process cannot switch to a text.
+    """Raise `SettingsError` if a running process cannot replace the secret `first` with `text`.
 
     With another server or database in a URL, old and new connections would reach different data.
     """
@@ -67,6 +68,7 @@ def _check_replacement(setting: str, first: str, text: str) -> None:
         raise SettingsError(f"{setting}: the file is empty")
     if not setting.endswith(".url_file"):
         return
+
     if _CREDENTIALS.sub("", text).strip() != _CREDENTIALS.sub("", first).strip():
         raise SettingsError(
             f"{setting}: only the user and the password of a URL can change without a restart; percent-encode their @ and /"

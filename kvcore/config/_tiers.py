@@ -31,30 +31,39 @@ def merge_layers(
         for kind in KINDS:
             if (kind,) in values and isinstance(values[kind,].raw, str):
                 values |= _expand_shorthand(plugins, kind, values.pop((kind,)))
+
     queue = values["queue", "backend"]
-    if any(("queue",) in layer and layer["queue",].raw for layer in layers) and queue.raw != NO_QUEUE:
+    has_queue_shorthand = any(("queue",) in layer and layer["queue",].raw for layer in layers)
+    if has_queue_shorthand and queue.raw != NO_QUEUE:
         # Otherwise `kvctl serve --queue URL` would accept writes that nothing stores.
         values.setdefault(("worker", "in_node"), SourcedValue(raw=True, source=f"default with {queue.source}"))
-    is_default = values["cache", "backend"] is layers[0]["cache", "backend"]
-    if is_default and values["cache", "backend"].raw == "memory":
+
+    profile = layers[0]
+    has_default_cache = values["cache", "backend"] is profile["cache", "backend"]
+    if has_default_cache and values["cache", "backend"].raw == "memory":
         store = plugins.factories["store"].get(str(values["store", "backend"].raw).strip())
         if store is not None and Capability.SHARED in store.capabilities:
             # A private cache would miss the writes of other nodes.
             values["cache", "backend"] = SourcedValue(NO_CACHE, "default with a shared store")
+
     for kind in KINDS:
         name = values[kind, "backend"].raw
         if _has_table(values, kind, name):
             plugins.choose(kind, name)  # says how to install a missing plugin, whose settings would only be "unknown"
         _check_ignored_settings(plugins, kind, str(name).strip(), values)
+
     _check_auth_and_tracing(plugins, values)
     return values
 
 
 def _check_auth_and_tracing(plugins: PluginRegistry, values: Mapping[SettingPath, SourcedValue]) -> None:
     """Say why a chosen plugin is missing, before its settings are refused as unknown."""
-    if (mode := values.get(("auth", "mode"))) and _has_table(values, "auth", mode.raw) and mode.raw != AUTH_TOKENS:
+    mode = values.get(("auth", "mode"))
+    if mode and _has_table(values, "auth", mode.raw) and mode.raw != AUTH_TOKENS:
         plugins.choose("auth", mode.raw)
-    if (exporter := values.get(("tracing", "exporter"))) and _has_table(values, "tracing", exporter.raw):
+
+    exporter = values.get(("tracing", "exporter"))
+    if exporter and _has_table(values, "tracing", exporter.raw):
         plugins.choose("tracing", exporter.raw)
 
 
@@ -70,26 +79,35 @@ def _check_ignored_settings(
         other: factory.settings.__module__ for other, factory in plugins.factories[kind].items() if factory.schemes
     }
     siblings = {(kind, other) for other, module in modules.items() if module == modules.get(name)}
+
     for path, value in values.items():
-        # A URL is meant to replace the address and the password.
-        if len(path) != 3 or path[2].removesuffix("_file") in ("url", "hosts", "password"):
+        if len(path) != 3:
             continue
-        if path[:2] in siblings and (kind, name, path[2]) not in values:
+        section, backend, setting = path
+
+        is_replaced_by_url = setting.removesuffix("_file") in ("url", "hosts", "password")
+        if is_replaced_by_url:
+            continue
+
+        if (section, backend) in siblings and (kind, name, setting) not in values:
             raise SettingsError(
                 f"{'.'.join(path)} (from {value.source}) has no effect with the {kind} {name}:"
-                f" set {kind}.{name}.{path[2]}, or use a {plugins.factories[kind][path[1]].schemes[0]}:// URL"
+                f" set {kind}.{name}.{setting}, or use a {plugins.factories[kind][backend].schemes[0]}:// URL"
             )
 
 
 def _expand_shorthand(plugins: PluginRegistry, kind: Kind, value: SourcedValue) -> dict[SettingPath, SourcedValue]:
+    """Return the settings that a URL or the name of a backend stands for, as in `--store memory`."""
     text = value.raw.strip()
     names = sorted(plugins.factories[kind]) + {"cache": [NO_CACHE], "queue": [NO_QUEUE], "store": []}[kind]
     if text in names:
         return {(kind, "backend"): SourcedValue(text, value.source)}
+
     scheme, separator, rest = text.partition("://")
     if not separator:
         message = f"{kind}: expected a URL, or one of {', '.join(names)} (from {value.source})"
         raise SettingsError("; ".join([message, *map(str, plugins.broken)]))
+
     name = plugins.by_scheme(kind, scheme.lower()).name
     url = f"{scheme.lower()}://{rest}"
     return {(kind, "backend"): SourcedValue(name, value.source), (kind, name, "url"): SourcedValue(url, value.source)}

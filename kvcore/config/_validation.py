@@ -22,7 +22,7 @@ def check_trusted_proxies(resolved: ResolvedSettings) -> None:
     """Check the addresses of proxies.
 
     Raises:
-        SettingsError: one is not an address or network.
+        SettingsError: an entry is not an address or a network.
     """
     for text in resolved.settings.http.trusted_proxies:
         try:
@@ -36,7 +36,7 @@ def check_cors_origins(resolved: ResolvedSettings) -> None:
     """Check the origins of web pages.
 
     Raises:
-        SettingsError: no browser sends one of them. The message does not repeat it, since a URL can have a password.
+        SettingsError: an entry is not an origin. The message does not repeat it, since a URL can have a password.
     """
     for number, text in enumerate(resolved.settings.http.cors_origins, 1):
         if not is_origin(text):
@@ -48,7 +48,7 @@ def check_conflicts(plugins: PluginRegistry, resolved: ResolvedSettings) -> None
     """Check that the settings do not conflict.
 
     Raises:
-        SettingsError: some do. The message has all of them, with their sources.
+        SettingsError: some settings conflict. The message lists all conflicts, with the sources of the settings.
     """
     conflicts = [*_find_backend_conflicts(plugins, resolved.settings), *_find_value_conflicts(resolved.settings)]
     if conflicts:
@@ -65,10 +65,11 @@ def _format_settings(resolved: ResolvedSettings, paths: Iterable[str]) -> str:
 
 def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iterator[Conflict]:
     has_cache = settings.cache.backend != NO_CACHE
-    cache = (
-        plugins.choose("cache", settings.cache.backend).capabilities if has_cache else frozenset({Capability.SHARED})
-    )
+    cache = frozenset({Capability.SHARED})  # without a cache, all nodes see the same data too
+    if has_cache:
+        cache = plugins.choose("cache", settings.cache.backend).capabilities
     store = plugins.choose("store", settings.store.backend).capabilities
+
     if Capability.SHARED in store and Capability.SHARED not in cache:
         yield (
             "several nodes can use this store, so they need a cache that they share, or none",
@@ -82,10 +83,12 @@ def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iter
             ),
             ("cache.backend", "store.backend"),
         )
-    shared = cache & store
+
+    common_capabilities = cache & store
     if settings.queue.backend != NO_QUEUE:
         queue = plugins.choose("queue", settings.queue.backend).capabilities
-        shared &= queue
+        common_capabilities &= queue
+
         if Capability.DURABLE in queue and Capability.DURABLE not in store:
             yield (
                 "the queue is durable, but this store loses its data at a restart",
@@ -99,7 +102,7 @@ def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iter
                 ),
                 ("queue.backend", "store.backend"),
             )
-        if not settings.worker.in_node and Capability.SHARED not in shared:
+        if not settings.worker.in_node and Capability.SHARED not in common_capabilities:
             yield (
                 "a worker in another process would not see the same data: set worker.in_node = true",
                 ("queue.backend", "cache.backend", "store.backend", "worker.in_node"),

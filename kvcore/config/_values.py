@@ -36,6 +36,7 @@ def drop_unknown_plugin_tables(
                 "ignoring the unknown table [%s.%s]: it may belong to a broken plugin", section, redact(name)
             )
             ignored.add((section, name))
+
     return {path: value for path, value in values.items() if path[:2] not in ignored}
 
 
@@ -45,11 +46,17 @@ def check_plugin_tables(plugins: PluginRegistry, values: Mapping[SettingPath, So
     It is never ignored: the node would run without a check or an encryption that the operator has asked for.
     """
     for path, value in values.items():
-        if path[0] == "plugins" and len(path) > 1 and path[1] not in plugins.settings_classes:
-            if reason := plugins.explain_missing_table(path[1]):
-                raise PluginError(f"plugins.{path[1]} (from {value.source}): {reason}")
+        if path[0] != "plugins" or len(path) == 1:
+            continue
+
+        table = path[1]
+        if table not in plugins.settings_classes:
+            reason = plugins.explain_missing_table(table)
+            if reason:
+                raise PluginError(f"plugins.{table} (from {value.source}): {reason}")
+
             message = (
-                f"plugins.{path[1]}: no plugin has this table (from {value.source}); install its plugin, or choose one"
+                f"plugins.{table}: no plugin has this table (from {value.source}); install its plugin, or choose one"
                 f" of {_format_settings(plugins.settings_classes)}"
             )
             raise PluginError("; ".join([message, *map(str, plugins.broken)]))
@@ -66,7 +73,10 @@ def convert_values(
     tree: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for input_path, value in values.items():
-        path, content, source = input_path, _convert(schema, input_path, value), value.source
+        path = input_path
+        content = _convert(schema, input_path, value)
+        source = value.source
+
         secret = get_secret_path(schema, input_path)
         if secret is not None:
             if secret in values:
@@ -74,15 +84,17 @@ def convert_values(
                     f"{'.'.join(secret)}: this and {input_path[-1]} are both set; set one of them"
                     f" (from {values[secret].source} and {source})"
                 )
-            path, content, source = (
-                secret,
-                FileSecret(".".join(input_path), content, source),
-                f"{content}, by {source}",
-            )
+
+            file = content
+            path = secret
+            content = FileSecret(".".join(input_path), file, source)
+            source = f"{file}, by {source}"
+
         register_secrets(content)
         if content != {} or path[0] == "plugins":  # in [plugins], an empty table enables a plugin or is a value
             _put(tree, path, content)
         sources[".".join(_get_setting_path(schema, path))] = source
+
     return tree, sources
 
 
@@ -97,36 +109,46 @@ def _get_setting_path(schema: dict[str, Any], path: SettingPath) -> SettingPath:
 
 
 def _convert(schema: dict[str, Any], path: SettingPath, value: SourcedValue) -> Any:
+    """Return a value in the type of its setting. Raise `SettingsError` for an unknown setting or a wrong value."""
     node: Any = schema
     for depth, name in enumerate(path):
-        if (member := get_member(node, name)) is None:
+        member = get_member(node, name)
+        if member is None:
             hint = _suggest_setting(schema, path, path[depth], node if isinstance(node, dict) else {})
             raise SettingsError(
                 f"{'.'.join(path[: depth + 1])}: this setting does not exist; {hint} (from {value.source})"
             )
         node = member
+
     dotted = ".".join(path)
     if isinstance(node, dict):
         if value.raw == {}:
             return {}
         # Do not repeat the value: it may have secrets.
         raise SettingsError(f"{dotted}: this is a table; set {_format_settings(node)} in it (from {value.source})")
+
     is_secret = allows_type(Secret, node.type)
     if not _may_contain_secret(node.type) and _is_misplaced_password(path, value):
         raise SettingsError(
             f"{dotted}: this setting must not contain a password; give the URL of a server with --store, --cache or --queue,"
             f" or in the setting `url` of its backend (from {value.source})"
         )
+
     raw = value.raw.strip() if value.text and not is_secret else value.raw
     try:
-        if value.text and not allows_type(str, node.type) and not is_secret and raw[:1] in ("[", "{"):
-            # A string setting may begin with a bracket, such as an IPv6 address.
+        # A string setting is never read as JSON, because it may begin with a bracket, as an IPv6 address does.
+        is_json = value.text and not allows_type(str, node.type) and not is_secret and raw[:1] in ("[", "{")
+        if is_json:
             return json_decoder(node.type, dec_hook=as_secret).decode(raw)
         return convert(raw, node.type, strict=not value.text, dec_hook=as_secret)
     except msgspec.MsgspecError as error:
-        display, reason = (
-            (HIDDEN, format_without_value(error)) if _may_contain_secret(node.type) else (repr(value.raw), str(error))
-        )
+        if _may_contain_secret(node.type):
+            display = HIDDEN
+            reason = format_without_value(error)
+        else:
+            display = repr(value.raw)
+            reason = str(error)
+
         hint = """; a list is written as JSON: '["a", "b"]'""" if "`array`" in str(error) and value.text else ""
         raise SettingsError(f"{dotted}: {reason}; got {display} (from {value.source}){hint}") from None
 
@@ -146,9 +168,12 @@ def _may_contain_secret(type_: Any) -> bool:
 
 def _suggest_setting(schema: dict[str, Any], path: SettingPath, name: str, table: dict[str, Any]) -> str:
     """Return a hint for an unknown setting."""
-    if candidates := _find_by_suffix("_".join(path), schema):  # for a mistake such as KVCORE_HTTP_PORT
+    candidates = _find_by_suffix("_".join(path), schema)  # for a mistake such as KVCORE_HTTP_PORT
+    if candidates:
         return f"did you mean {' or '.join(candidates[:3])}?"
-    if similar := difflib.get_close_matches(name, table, n=1):
+
+    similar = difflib.get_close_matches(name, table, n=1)
+    if similar:
         return f"did you mean {similar[0]!r}?"
     return f"choose one of {_format_settings(table)}"
 

@@ -52,7 +52,7 @@ AUTH_NONE: Final = "none"
 AUTH_TOKENS: Final = "tokens"
 """`auth.mode` of a node that asks for the tokens of `kvctl token`."""
 MAX_VERSIONS: Final = 100
-"""The highest `history.versions`. A write locks one row for each."""
+"""The highest `history.versions`. A write locks one row for each version."""
 
 _MAX_DURATION_S: Final = 100 * 366 * 86_400.0
 """A hundred years. Longer times would overflow in milliseconds."""
@@ -166,7 +166,7 @@ ORIGIN_RULE: Final = (
 def is_origin(text: str) -> bool:
     """Return True if a browser can send this text as `Origin`.
 
-    Any page can make it send `null`, so that does not count.
+    The origin `null` does not count, because any page can make a browser send it.
     """
     return _ORIGIN.fullmatch(text) is not None
 
