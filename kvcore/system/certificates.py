@@ -21,7 +21,7 @@ def load_tls_context(table: str, ca_file: str | None, cert_file: str | None, key
     Raises:
         SettingsError: a file cannot be used. The message begins with its setting and a colon.
     """
-    setting = "tls_ca_file"
+    setting = "tls_ca_file"  # the setting that an error will name
     try:
         with _explain_ca_errors(ca_file) if ca_file else nullcontext():
             context = ssl.create_default_context(cafile=ca_file or None)
@@ -30,6 +30,7 @@ def load_tls_context(table: str, ca_file: str | None, cert_file: str | None, key
             load_certificate(context, cert_file, key_file)
     except SettingsError as error:
         raise SettingsError(f"{table}.{setting}: {error}") from None
+
     if key_file and not cert_file:
         raise SettingsError(f"{table}.tls_cert_file: set it, because a key needs its certificate")
     return context
@@ -58,6 +59,7 @@ def load_certificate(context: ssl.SSLContext, cert_file: str, key_file: str | No
 
     _check_readable("certificate", cert_file)
     _check_readable("key", key_file)
+
     try:
         context.load_cert_chain(cert_file, key_file, refuse_password)
     except OSError as error:
@@ -83,6 +85,7 @@ def _check_readable(kind: str, file: str) -> None:
     """Raise an error that names the file if it cannot be read, because the error of OpenSSL lacks the name."""
     if "-----BEGIN" in file:  # the message must not repeat a key
         raise SettingsError(f"give the path of the {kind} file, not its content")
+
     try:
         if not Path(file).is_fifo():  # a pipe can be opened only once
             Path(file).open("rb").close()

@@ -85,10 +85,11 @@ def get_kvcore_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """
     variables: dict[str, str] = {}
     for name in sorted(environment):  # upper case comes first
-        is_kvcore = name.upper().startswith(SETTING_PREFIX) and not _SERVICE_LINK.fullmatch(
-            f"{name}={environment[name]}"
-        )
-        if is_kvcore and (text := _unquote(environment[name])):
+        if not name.upper().startswith(SETTING_PREFIX) or _SERVICE_LINK.fullmatch(f"{name}={environment[name]}"):
+            continue
+
+        text = _unquote(environment[name])
+        if text:
             variables.setdefault(name.upper(), text)
     return variables
 
@@ -102,6 +103,7 @@ def complete_url(text: str) -> str:
     match = _ADDRESS.fullmatch(f":{text}" if text.isdigit() else text)
     if match is None or not (match["host"] or match["port"]):
         return text
+
     local = urlsplit(LOCAL_URL)
     scheme = "https" if match["port"] == "443" else "http"
     return f"{scheme}://{match['host'] or local.hostname}:{match['port'] or local.port}{match['path'] or ''}"

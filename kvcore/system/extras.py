@@ -21,9 +21,11 @@ def install_hint(extra: str) -> str:
     is_windows = sys.platform == "win32"
     python = sys.executable if is_windows else shlex.quote(sys.executable)
     package = f'"kvcore[{extra}]"' if is_windows else f"'kvcore[{extra}]'"
+
     command = f"{python} -m pip install {package}"
     if not find_spec("pip"):  # an environment that uv has made has no pip
         command = f"uv pip install {package} --python {python}"
+
     return f"run `{command}`" + (", on Linux or macOS" if is_windows and extra != "cli" else "")
 
 

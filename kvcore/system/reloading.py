@@ -42,10 +42,13 @@ class ReloadedFiles(Generic[T]):
         Raises:
             SettingsError: `load` refuses them. Its message must not repeat their content.
         """
-        self.paths = () if any(map(_is_pipe, paths := tuple(paths))) else paths
+        paths = tuple(paths)
+        has_pipe = any(map(_is_pipe, paths))
+        self.paths = () if has_pipe else paths
         self._load = load
         self._on_error = on_error
         self._clock = clock
+
         self._next_check_at = clock() + _INTERVAL_S
         self._signatures = list(map(_read_signature, self.paths))
         self._content = load()
@@ -58,25 +61,31 @@ class ReloadedFiles(Generic[T]):
         if now >= self._next_check_at:
             self._next_check_at = now + _INTERVAL_S
             has_changed = list(map(_read_signature, self.paths)) != self._signatures
-            # A read may also fail for a moment, as when the process has too many open files.
-            if (has_changed or self._problem) and self.reload(is_retry=not has_changed):
-                logger.info("read the new %s", ", ".join(self.paths))
+
+            # Also retry unchanged files, because a read can fail for a moment, as with too many open files.
+            if has_changed or self._problem:
+                is_loaded = self.reload(is_retry=not has_changed)
+                if is_loaded:
+                    logger.info("read the new %s", ", ".join(self.paths))
+
         return self._content
 
     def is_broken(self) -> bool:
         """Return True if the files cannot be used now."""
-        self.content()
+        self.content()  # checks the files, if that is due
         return bool(self._problem)
 
     def reload(self, *, is_retry: bool = False) -> bool:
-        """Read the files now. Return False if the old content stays valid. A retry does not report that again."""
-        self._signatures, self._problem = list(map(_read_signature, self.paths)), ""
+        """Read the files now. If that fails, keep the old content and return False. A retry logs no failure."""
+        self._signatures = list(map(_read_signature, self.paths))
+        self._problem = ""
         try:
             self._content = self._load()
         except SettingsError as error:
             self._problem = str(error)
         except Exception as error:  # noqa: BLE001 - a bug in the parser; its message may have a secret
             self._problem = f"{', '.join(self.paths)} cannot be parsed ({type(error).__name__})"
+
         if self._problem and not is_retry:
             self._on_error()
             logger.error("%s; the old content stays valid", self._problem)

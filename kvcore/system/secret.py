@@ -103,16 +103,21 @@ def has_password(value: object) -> bool:
 def register_secrets(value: object) -> None:
     """Let `redact` hide the passwords in a `Secret`, text, list or table, also if a driver quotes only a part."""
     for secret in _iter_leaves(value, Secret):
-        if "://" not in (text := secret.reveal()):
+        text = secret.reveal()
+        if "://" not in text:
             _register_password(text)
         else:
             register_secrets(text)
-            if path := _WEB_PATH.search(text):
+            path = _WEB_PATH.search(text)
+            if path:
                 _register_password(path[1])
+
     for text in _iter_leaves(value, str):
         for parameter in _PARAMETER.finditer(text):
             _register_password(parameter[2].strip("\"'"))
-        if url := _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text):
+
+        url = _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text)
+        if url:
             password = _QUERY.sub("", url[1])
             _register_password(password)
             # A driver may split the password at a delimiter, and quote a part as the host, the port or the database.
@@ -125,7 +130,9 @@ def redact(text: str) -> str:
     """Return a message without the remembered passwords, and without any in URLs and connection strings."""
     for secret in sorted(_secret_patterns, key=len, reverse=True):
         text = _secret_patterns[secret].sub(HIDDEN, text)
-    return _PARAMETER.sub(rf"\1{HIDDEN}", _UP_TO_AT.sub(_without_password, text))
+
+    text = _UP_TO_AT.sub(_without_password, text)
+    return _PARAMETER.sub(rf"\1{HIDDEN}", text)
 
 
 def _without_password(word: re.Match[str]) -> str:
@@ -155,6 +162,7 @@ def _iter_leaves(value: object, kind: type[T]) -> Iterator[T]:
 
 
 def _register_password(password: str) -> None:
+    """Let `redact` hide a password. A weak password is hidden only inside a URL: see `_WEAK_PASSWORD`."""
     if not _WEAK_PASSWORD.fullmatch(password):
         _hide(password)
     elif password:
@@ -162,6 +170,11 @@ def _register_password(password: str) -> None:
 
 
 def _hide(text: str) -> None:
-    variants = {text, unquote(text), repr(text)[1:-1], repr(f'"{text}')[2:-1], json.dumps(text)[1:-1]}
+    """Let `redact` hide a text, also in the forms in which a message may quote it."""
+    in_python = repr(text)[1:-1]
+    in_single_quotes = repr(f'"{text}')[2:-1]  # the added " makes `repr` escape each '
+    in_json = json.dumps(text)[1:-1]
+    variants = {text, unquote(text), in_python, in_single_quotes, in_json}
+
     for variant in variants:
         _secret_patterns[variant] = re.compile(rf"(?<![a-z0-9]){re.escape(variant)}(?![a-z0-9])", re.IGNORECASE)

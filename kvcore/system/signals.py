@@ -12,9 +12,11 @@ __all__ = ("signal_handler",)
 @contextmanager
 def signal_handler(name: str, handler: Callable[[int], object]) -> Iterator[None]:
     """Handle a signal such as "SIGHUP" inside the context, if this system has it. Only for the main thread."""
-    if (signum := getattr(signal, name, None)) is None:
+    signum = getattr(signal, name, None)
+    if signum is None:
         yield
         return
+
     previous_handler = signal.signal(signum, lambda received, _: handler(received))
     try:
         yield

@@ -36,6 +36,7 @@ def parse_url_query(
             if may_be_secret:
                 remedy += ". If it is a part of the password, write the & before it as %26"
             raise SettingsError(f"{setting} cannot have {label}: {remedy}")
+
         if name in parameters:
             raise SettingsError(f"{setting} has the parameter {name} twice: keep only one")
         if not value:
@@ -44,5 +45,6 @@ def parse_url_query(
         choices = supported[name]
         if choices is not None and value.lower() not in choices:
             raise SettingsError(f"{setting} has an unsupported value for {name}: use {' or '.join(choices)}")
+
         parameters[name] = value if choices is None else value.lower()
     return parameters
