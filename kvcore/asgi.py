@@ -36,7 +36,8 @@ def create_app(settings: Mapping[str, Any] | None = None) -> Application:
         PluginError: a chosen backend is not installed.
     """
     plugins = load_plugins()
-    return Application(resolve(plugins) if settings is None else resolve_mapping(plugins, settings), plugins)
+    resolved = resolve(plugins) if settings is None else resolve_mapping(plugins, settings)
+    return Application(resolved, plugins)
 
 
 class Application:
@@ -62,12 +63,14 @@ class Application:
         """
         if self._app is not None:
             raise RuntimeError("kvcore is already running")
+
         async with open_node(self._resolved, self._plugins) as node:
             app = build_app(node, self._plugins, is_mounted=True)
             async with run_plugins(node, self._plugins):
                 await node.health()
                 self._app = app
                 node.become_ready()
+
                 try:
                     yield
                 finally:
@@ -75,6 +78,7 @@ class Application:
                     node.phase = "draining"
                     if node.feed is not None:
                         node.feed.drain()
+
                     if self._requests:
                         await asyncio.wait(self._requests, timeout=node.settings.http.shutdown_s)
 
@@ -112,6 +116,7 @@ class Application:
         except Exception:  # the ASGI server must learn of any failure; raised again
             await send({"type": f"{event['type']}.failed", "message": redact(traceback.format_exc())})
             raise
+
         await send({"type": "lifespan.shutdown.complete"})
 
 
@@ -122,4 +127,6 @@ def _is_remote(scope: Any) -> bool:
         address = ip_address(host)
     except ValueError:  # a Unix socket or a test client
         return False
-    return not (getattr(address, "ipv4_mapped", None) or address).is_loopback
+
+    ipv4_address = getattr(address, "ipv4_mapped", None)  # a dual-stack socket shows 127.0.0.1 as ::ffff:127.0.0.1
+    return not (ipv4_address or address).is_loopback

@@ -98,6 +98,7 @@ class PluginRegistry:
         self.factories: dict[Section, dict[str, Any]] = {section: {} for section in _FACTORY_HOOKS}
         self.settings_classes: dict[str, type[msgspec.Struct]] = {}
         self.broken: list[BrokenPlugin] = []
+
         # A call of pluggy gives all plugins the same arguments, and does not say whose result or exception it returns.
         # So each plugin is called through its own manager. The shared manager decides the order of these calls.
         self._manager = _create_manager()
@@ -107,8 +108,12 @@ class PluginRegistry:
         self._conflicts: dict[tuple[Section, str], str] = {}
         self._missing_protections: dict[str, BrokenPlugin] = {}  # by hook: a skipped plugin that implements it
         self._is_logging = False
-        for point in sorted(entry_points(group=GROUP) if points is None else points, key=lambda point: point.name):
-            self._register(point.name, _describe_distribution(point.dist) if point.dist else point.value, point)
+
+        if points is None:
+            points = entry_points(group=GROUP)
+        for point in sorted(points, key=lambda point: point.name):
+            distribution = _describe_distribution(point.dist) if point.dist else point.value
+            self._register(point.name, distribution, point)
         for name, plugin in extra:
             self._register(name, "passed by the caller", plugin)
 
@@ -121,8 +126,10 @@ class PluginRegistry:
         for section, hook in _FACTORY_HOOKS.items():
             for plugin, factory in self.collect(hook):
                 self._add_factory(plugin, section, factory)
+
         for plugin, struct in self.collect("kvcore_settings"):
-            if (table := _get_table(plugin)) in self.settings_classes:
+            table = _get_table(plugin)
+            if table in self.settings_classes:
                 self.add_broken(plugin, f"another plugin has the table [plugins.{table}]; remove one of them")
             self.settings_classes.setdefault(table, struct)
 
@@ -142,23 +149,28 @@ class PluginRegistry:
         """
         if hook in _PROTECTIVE_HOOKS:
             self._check_protection(hook)
+
         results: list[Any] = []
         providers: list[tuple[str, object]] = []  # each item that a plugin has returned, with that plugin
         for plugin, is_wrapper in self._list_implementers(hook).items():
             table = _get_table(plugin)
             if resolved and table in self.settings_classes and table not in resolved.plugins:
                 continue  # the plugin is off
+
             arguments = {name: get_argument(plugin) for name, get_argument in own.items()}
-            arguments["settings"] = resolved and resolved.settings
-            arguments["plugin_settings"] = resolved and resolved.plugins.get(table)
+            arguments["settings"] = resolved.settings if resolved else None
+            arguments["plugin_settings"] = resolved.plugins.get(table) if resolved else None
+
             caller: pluggy.HookCaller = getattr(self._own_managers[plugin].hook, hook)
             with self._blame(plugin, hook):
                 # A wrapper gets the results so far from stand-ins for their plugins. pluggy calls the last one first.
                 stand_ins = [_returning(result) for result in reversed(results)] if is_wrapper else []
                 returned = _to_list(caller.call_extra(stand_ins, arguments))
                 returned = [_check_result(hook, result) for result in returned if result is not None]
+
             providers += [(plugin, item) for item in _flatten(hook, returned)]
             results = returned if is_wrapper else results + returned
+
         # A wrapper also returns the items that it only passes on, so the first plugin that has returned an item counts.
         # The entry is then removed, because two plugins may return the same object.
         pairs = []
@@ -181,6 +193,7 @@ class PluginRegistry:
                     raise TypeError(f"expected a StoreWrapper around the store, got {type(wrapper).__name__}")
                 if wrapper.name in names:
                     raise ValueError(f"another store wrapper has the name {wrapper.name!r}")
+
             names.add(wrapper.name)
             store = wrapper
         return store
@@ -198,10 +211,12 @@ class PluginRegistry:
             PluginError: no plugin provides the name, several do, or the driver is missing.
         """
         label = {"auth": "auth.mode =", "tracing": "tracing.exporter ="}.get(section, f"the {section} backend")
-        if conflict := self._conflicts.get((section, name)):
+        conflict = self._conflicts.get((section, name))
+        if conflict:
             raise PluginError(conflict)
         if section == "auth":
             self._check_protection("kvcore_authenticators")
+
         factory = self.factories[section].get(name)
         if factory is None:
             built_in = ["none", "tokens"] if section == "auth" else []
@@ -210,6 +225,7 @@ class PluginRegistry:
                 f"{label} {name!r} is not installed; installed: {installed};"
                 f" choose one of these, or install its plugin{self._describe_broken()}"
             )
+
         if isinstance(factory.open, LazyImport):
             factory.open.load()
         return factory
@@ -234,29 +250,30 @@ class PluginRegistry:
             raise PluginError(
                 f"no installed {kind} backend has the URL scheme {scheme!r}; installed: {installed}{self._describe_broken()}"
             )
+
         return matches[0]
 
     def listing(self) -> list[Plugin]:
         """Return the loaded plugins with their backends and hooks."""
-        return [
-            Plugin(
-                name,
-                self._distributions[name],
-                [
-                    Backend(kind, factory.name, sorted(factory.capabilities))
-                    for kind in KINDS
-                    for factory in self.factories[kind].values()
-                    if self._factory_plugins[kind, factory.name] == name
-                ],
-                sorted({hook.name for hook in self._manager.get_hookcallers(plugin) or () if hook.has_spec()}),
-            )
-            for name, plugin in sorted(self._manager.list_name_plugin())
-        ]
+        plugins = []
+        for name, plugin in sorted(self._manager.list_name_plugin()):
+            backends = [
+                Backend(kind, factory.name, sorted(factory.capabilities))
+                for kind in KINDS
+                for factory in self.factories[kind].values()
+                if self._factory_plugins[kind, factory.name] == name
+            ]
+            hooks = {hook.name for hook in self._manager.get_hookcallers(plugin) or () if hook.has_spec()}
+            plugins.append(Plugin(name, self._distributions[name], backends, sorted(hooks)))
+
+        return plugins
 
     def explain_missing_table(self, table: str) -> str:
         """Return why a table of settings is unknown although its plugin is installed. "": no such plugin exists."""
-        if reasons := [str(broken) for broken in self.broken if _get_table(broken.name) == table]:
+        reasons = [str(broken) for broken in self.broken if _get_table(broken.name) == table]
+        if reasons:
             return "; ".join(reasons)
+
         for name in self._distributions:
             if _get_table(name) == table:
                 return f"the plugin {name!r} has no settings: remove the table, or add `kvcore_settings` with @hookimpl"
@@ -290,6 +307,7 @@ class PluginRegistry:
         while name in self._distributions:  # two distributions can use the same name for an entry point
             name = f"{name} ({distribution})"
         self._distributions[name] = distribution
+
         plugin = None
         try:
             plugin = source.load() if isinstance(source, EntryPoint) else source
@@ -311,7 +329,9 @@ class PluginRegistry:
 
     def _add_factory(self, plugin: str, section: Section, factory: Any) -> None:
         first_plugin = self._factory_plugins.setdefault((section, factory.name), plugin)
-        if self.factories[section].setdefault(factory.name, factory) is not factory:
+        first_factory = self.factories[section].setdefault(factory.name, factory)
+
+        if first_factory is not factory:
             plugins = " and ".join(sorted(map(repr, (first_plugin, plugin))))
             reason = f"two plugins provide the {section} name {factory.name!r}: {plugins}; remove one of them"
             self._conflicts[section, factory.name] = reason
@@ -360,6 +380,7 @@ def _register_alone(plugin: object, name: str) -> pluggy.PluginManager:
     manager = _create_manager()
     manager.register(plugin, name)
     manager.check_pending()
+
     for hook in manager.get_hookcallers(plugin) or ():
         if hook.has_spec() and any(_is_async(impl.function) for impl in hook.get_hookimpls()):
             advice = ": put @asynccontextmanager below @hookimpl" if hook.name == "kvcore_lifespan" else ""
@@ -375,7 +396,9 @@ def _list_protections(plugin: object) -> Iterator[str]:
     for name in dir(plugin):
         options = getattr(inspect.getattr_static(plugin, name, None), f"{hookspecs.PROJECT}_impl", None)
         options = options if isinstance(options, dict) else {}
-        hook, is_wrapper = options.get("specname") or name, options.get("wrapper") or options.get("hookwrapper")
+
+        hook = options.get("specname") or name
+        is_wrapper = options.get("wrapper") or options.get("hookwrapper")
         if hook in _PROTECTIVE_HOOKS or (hook == "kvcore_authenticators" and is_wrapper):
             yield hook
 
@@ -420,12 +443,17 @@ def _check_result(hook: str, result: object) -> object:
 def _check_item(hook: str, item: Any) -> None:
     if hook == "kvcore_routes" and isinstance(item, type) and issubclass(item, resolve_name("litestar:Controller")):
         return
+
     types = tuple(map(resolve_name, _ITEM_TYPES[hook]))
     if not isinstance(item, types):
         raise TypeError(f"expected a list of {types[0].__name__}, got an item of type {type(item).__name__}")
+
     if hook != "kvcore_routes":
         name = item.info.name if hook == "kvcore_commands" else item.name
         if not name or not isinstance(name, str):
             raise TypeError(f"each {type(item).__name__} needs a name")
-    if isinstance(item, BackendFactory) and (unknown := set(item.capabilities) - set(Capability)):
-        raise ValueError(f"unknown capabilities: {unknown}")
+
+    if isinstance(item, BackendFactory):
+        unknown = set(item.capabilities) - set(Capability)
+        if unknown:
+            raise ValueError(f"unknown capabilities: {unknown}")
