@@ -90,6 +90,7 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
             return [None] * len(keys)
         if len(keys) == 1:  # a plain GET, because a script would copy the value two more times
             return [_decode_entry(await self._monitor.master().get(keys[0]))]
+
         first_chunk = next(_chunks(keys, len))  # the core asks again for the remaining keys
         slots = await self._monitor.master().run(_READ, first_chunk, [MAX_READ_BYTES])
         return [_decode_entry(slot) for slot in slots]
@@ -97,11 +98,13 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
     async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
         if self._monitor.is_cluster:
             return [Reservation(granted=True)] * len(requests)
+
         reservations: list[Reservation] = []
         for chunk in _chunks(requests, lambda request: len(request.key)):
             arguments: list[Argument] = []
             for request in chunk:
                 arguments += (request.lease_id, "reader" if request.reader else "writer", request.ttl_ms)
+
             replies = await self._monitor.master().run(_RESERVE, [request.key for request in chunk], arguments)
             reservations += map(_parse_reservation, replies)
         return reservations
@@ -109,20 +112,25 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         if self._monitor.is_cluster:
             return [False] * len(installs)
+
         visible: list[bool] = []
         for chunk in _chunks(installs, lambda request: _size_bytes(request.key, request.entry)):
             arguments: list[Argument] = []
             for request in chunk:
                 arguments += (_encode(request.entry), request.lease_id, request.ttl_ms)
             arguments.append(bytes([request.accepted for request in chunk]))
+
             keys = [*[request.key for request in chunk], _CACHE_FLOOR_KEY]
-            visible += map(bool, await self._monitor.master().run(_INSTALL, keys, arguments))
+            replies = await self._monitor.master().run(_INSTALL, keys, arguments)
+            visible += map(bool, replies)
+
         self.limit.record_added(sum(1 for request in installs if request.lease_id))
         return visible
 
     async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
         if self._monitor.is_cluster:
             return [False] * len(refreshes)
+
         stale: list[bool] = []
         for chunk in _chunks(refreshes, lambda request: _size_bytes(request.key, request.entry)):
             arguments: list[Argument] = []
@@ -134,7 +142,10 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
                 for request in chunk:
                     entry = b"" if request.entry is None else _encode(request.entry)
                     arguments += (request.version, entry, request.lease_id, request.ttl_ms)
-            stale += map(bool, await self._monitor.master().run(script, [request.key for request in chunk], arguments))
+
+            replies = await self._monitor.master().run(script, [request.key for request in chunk], arguments)
+            stale += map(bool, replies)
+
         self.limit.record_added(sum(1 for request in refreshes if request.lease_id and request.entry))
         return stale
 
@@ -147,9 +158,11 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
         if self._monitor.is_cluster:
             return CachePage({}, None)
+
         master = self._monitor.master()
         pattern = master.prefix + _GLOB_CHARACTER.sub(r"\\\g<0>", prefix) + "*"
         next_cursor, slots = await master.run(_SCAN, [], [cursor or "0", pattern, _MAX_BYTES])
+
         versions = {slot.decode().removeprefix(master.prefix): Version(version.decode()) for slot, version in slots}
         return CachePage(versions, None if next_cursor == b"0" else next_cursor.decode())
 
@@ -183,6 +196,7 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
         with translate_errors(str(master), "unknown"), suppress(exceptions.ResponseError):
             info = await master.client.info()
         hits, misses, evictions = await master.add_counts()
+
         return CacheStats(
             keys_count=await count_keys(master),
             max_keys=self._settings.max_keys,
@@ -233,14 +247,17 @@ def _chunks(items: Sequence[T], size_bytes: Callable[[T], int]) -> Iterator[Sequ
         size = size_bytes(item)
         if position > start and (position - start == _MAX_SLOTS or total + size > _MAX_BYTES):
             yield items[start:position]
-            start, total = position, 0
+            start = position
+            total = 0
         total += size
+
     if items:
         yield items[start:]
 
 
 def _size_bytes(key: str, entry: Entry | None) -> int:
-    return len(key) + len(entry.value or b"" if entry else b"")
+    value = entry.value if entry else None
+    return len(key) + len(value or b"")
 
 
 def _parse_reservation(reply: int | bytes) -> Reservation:
@@ -262,6 +279,7 @@ async def open_redis(settings: RedisSettings, tracker: IdentityTracker | None = 
     monitor = MasterMonitor(settings, tracker)
     cache = RedisCache(monitor, settings)
     tasks = [asyncio.create_task(monitor.run()), asyncio.create_task(cache.limit.run())]
+
     try:
         await monitor.initialized.wait()
         yield cache

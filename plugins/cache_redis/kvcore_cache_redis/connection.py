@@ -35,6 +35,7 @@ class Connector:
         url = settings.parsed_url
         if url is None and not settings.sentinels:
             raise SettingsError("set cache.redis.sentinels, or cache.redis.url for a single server")
+
         self._options: dict[str, Any] = {
             "credential_provider": _Credentials(settings, to_sentinels=to_sentinels),
             "protocol": 2,  # version 2 needs no HELLO command, which a server may forbid
@@ -43,15 +44,18 @@ class Connector:
             "socket_timeout": None,
             "socket_connect_timeout": self.timeout_s,  # also limits how long closing takes
         }
+
         if not to_sentinels:
-            self._options["db"] = settings.database or (url and url.database) or 0
+            url_database = url.database if url else None
+            self._options["db"] = settings.database or url_database or 0
         if settings.tls or (url and url.tls):
             tls = ReloadedFiles(filter(None, _tls_files(settings)), partial(_tls_context, settings))
             self._options |= {"connection_class": _TlsConnection, "tls": tls}
 
     def client(self, address: Address) -> Redis:
         """Return a client, which connects when it is used. Close it with `close`."""
-        if not address.port:
+        is_unix_socket = not address.port
+        if is_unix_socket:
             options = self._options | {"connection_class": UnixDomainSocketConnection, "path": address.host}
             options.pop("tls", None)
             return Redis.from_pool(ConnectionPool(**options))
@@ -70,7 +74,9 @@ class _Credentials(CredentialProvider):
         settings = self._settings
         if self._to_sentinels:
             return settings.sentinel_username, settings.sentinel_password
-        if (url := settings.parsed_url) is None:
+
+        url = settings.parsed_url
+        if url is None:
             return settings.username, settings.password
         return url.username or settings.username, url.password or settings.password
 
@@ -79,7 +85,11 @@ class _Credentials(CredentialProvider):
         username, password = self._read()
         if password is None:
             return ()
-        return (username, password.reveal()) if username else tuple(filter(None, [password.reveal()]))
+
+        text = password.reveal()
+        if username:
+            return username, text
+        return (text,) if text else ()
 
 
 class _TlsConnection(SSLConnection):
@@ -97,18 +107,22 @@ class _TlsConnection(SSLConnection):
 def _tls_files(settings: RedisSettings) -> tuple[str | None, str | None, str | None]:
     """Return the files of the trusted certificates, of the client certificate, and of its key."""
     ca_file, cert_file, key_file = settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file
-    if url := settings.parsed_url:
+    url = settings.parsed_url
+    if url:
         return url.ca_file or ca_file, url.cert_file or cert_file, url.key_file or key_file
     return ca_file, cert_file, key_file
 
 
 def _tls_context(settings: RedisSettings) -> ssl.SSLContext:
-    url, context = settings.parsed_url, load_tls_context("cache.redis", *_tls_files(settings))
+    url = settings.parsed_url
+    context = load_tls_context("cache.redis", *_tls_files(settings))
+
     if url and not url.check_hostname:
         context.check_hostname = False
     if url and not url.verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
+
     return context
 
 
@@ -121,4 +135,7 @@ async def ensure_connected(client: Redis) -> None:
 async def close(connection: Redis | Connection) -> None:
     """Close a client or connection. Waits up to `connect_timeout_s` for a server that hangs."""
     with suppress(*DRIVER_ERRORS):
-        await (connection.aclose() if isinstance(connection, Redis) else connection.disconnect())
+        if isinstance(connection, Redis):
+            await connection.aclose()
+        else:
+            await connection.disconnect()

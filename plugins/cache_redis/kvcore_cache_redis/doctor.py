@@ -49,26 +49,32 @@ _Check = Callable[[_Examination, Redis, _Info, RedisSettings], Awaitable[None]]
 async def diagnose(settings: RedisSettings) -> Diagnosis:
     """Examine all Sentinels, the master, and the replicas that the Sentinels know."""
     try:
-        server_connector, sentinel_connector = Connector(settings), Connector(settings, to_sentinels=True)
+        server_connector = Connector(settings)
+        sentinel_connector = Connector(settings, to_sentinels=True)
     except SettingsError as error:
         remedy = "correct the settings in [cache.redis]"
         return Diagnosis(findings=[Finding(level="error", subject="settings", summary=str(error), remedy=remedy)])
+
     examinations = await asyncio.gather(
         *(
             _examine("Sentinel", address, sentinel_connector, settings, _check_sentinel)
             for address in settings.sentinel_addresses
         )
     )
+
     if settings.parsed_url is not None:
-        masters, replicas = {settings.parsed_url.address}, set[Address]()
+        masters = {settings.parsed_url.address}
+        replicas = set[Address]()
     else:
         masters = {examination.master for examination in examinations if examination.master is not None}
         replicas = {replica for examination in examinations for replica in examination.replicas} - masters
         examinations.append(_compare_sentinels(examinations, settings))
+
     examinations += await asyncio.gather(
         *(_examine("Redis", address, server_connector, settings, _check_master) for address in sorted(masters)),
         *(_examine("Redis", address, server_connector, settings, _check_replica) for address in sorted(replicas)),
     )
+
     return Diagnosis(
         findings=[finding for examination in examinations for finding in examination.findings],
         ahead_ms={
@@ -83,15 +89,19 @@ async def _examine(
     kind: str, address: Address, connector: Connector, settings: RedisSettings, check: _Check
 ) -> _Examination:
     """Ask a server for INFO, and let `check` add findings. A server that does not reply is an error."""
-    examination, client = _Examination(f"{kind} {address}"), connector.client(address)
+    examination = _Examination(f"{kind} {address}")
+    client = connector.client(address)
+
     try:
         async with asyncio.timeout(3 * connector.timeout_s):
             before_s = time.time()
             info = await _fetch_info(client)
-            local_ms = 500 * (before_s + time.time())
+            local_ms = (before_s + time.time()) / 2 * 1000  # the middle of the round trip
             if "server_time_usec" in info:
                 examination.ahead_ms = round(info["server_time_usec"] / 1000 - local_ms)
+
             await check(examination, client, info, settings)
+
         if not examination.findings and not info:
             examination.add("ok", "it works; its settings were not checked, because it forbids INFO", "")
         elif not examination.findings:
@@ -101,6 +111,7 @@ async def _examine(
         examination.add("error", explanation, describe(error), remedy)
     finally:
         await close(client)
+
     return examination
 
 
@@ -119,21 +130,27 @@ async def _check_sentinel(examination: _Examination, client: Redis, info: _Info,
         remedy = "set cache.redis.sentinels to the Sentinels (port 26379 by default), not to the servers"
         examination.add("error", "it is not a Sentinel", f"redis_mode {info.get('redis_mode')}", remedy)
         return
+
     masters: Any = await client.sentinel_masters()
     if name not in masters:
         remedy = "set cache.redis.master_name to the name in `sentinel monitor <name> ...`"
         examination.add("error", f"it does not know a master {name!r}", f"it knows: {', '.join(masters)}", remedy)
         return
+
     state = masters[name]
     examination.master = Address(state["ip"], state["port"])
     examination.replicas = [Address(replica["ip"], replica["port"]) for replica in await client.sentinel_slaves(name)]
+
     if state["is_sdown"] or state["is_odown"]:
         remedy = "start the master, or find out why no replica replaces it"
         examination.add("error", "it considers the master down", f"flags {', '.join(sorted(state['flags']))}", remedy)
-    if (others := state["num-other-sentinels"]) + 1 != len(settings.sentinels):
+
+    others = state["num-other-sentinels"]
+    if others + 1 != len(settings.sentinels):
         summary = f"it knows {others + 1} Sentinels, but {len(settings.sentinels)} are configured"
         remedy = "list all in cache.redis.sentinels; if one was removed, run `SENTINEL RESET *` on the others"
         examination.add("warning", summary, f"num-other-sentinels {others}", remedy)
+
     try:
         await client.sentinel_ckquorum(name)
     except exceptions.ResponseError as error:
@@ -149,16 +166,20 @@ def _compare_sentinels(sentinels: Sequence[_Examination], settings: RedisSetting
     if not named_masters:
         examination.add("error", "no Sentinel names it", "", "correct the errors of the Sentinels")
         return examination
+
     if len({sentinel.master for sentinel in sentinels} - {None}) > 1:
         remedy = "if this lasts longer than a failover, check that the Sentinels reach each other"
         examination.add("error", "the Sentinels name different servers", ", ".join(named_masters), remedy)
+
     if len(sentinels) < 3:
         remedy = "run three Sentinels, each on its own machine"
         summary = "no failover is possible while a Sentinel is down"
         examination.add("warning", summary, f"cache.redis.sentinels has {len(sentinels)}", remedy)
+
     if not any(sentinel.replicas for sentinel in sentinels):
         remedy = "start replicas with `replicaof`, and with the master's password as `masterauth`"
         examination.add("warning", "it has no replica that could replace it", "SENTINEL REPLICAS is empty", remedy)
+
     return examination
 
 
@@ -168,10 +189,12 @@ async def _check_master(examination: _Examination, client: Redis, info: _Info, s
         remedy = "set cache.redis.url to the master, or use cache.redis.sentinels to find it"
         examination.add("error", "it is a replica", f"role {info.get('role')}", remedy)
         return
+
     await check_commands(client, settings.namespace)
     if settings.sentinels and info.get("connected_slaves") == 0:
         remedy = "start the replicas; if they run, check that their `masterauth` is the master's password"
         examination.add("warning", "no replica is connected", "connected_slaves 0", remedy)
+
     if settings.sentinels and info and "min_slaves_good_slaves" not in info:
         remedy = "set `min-replicas-to-write 1` and `min-replicas-max-lag 10`"
         examination.add("warning", "it accepts writes while no replica gets them", "min-replicas-to-write 0", remedy)
@@ -179,18 +202,22 @@ async def _check_master(examination: _Examination, client: Redis, info: _Info, s
 
 async def _check_replica(examination: _Examination, client: Redis, info: _Info, settings: RedisSettings) -> None:
     _check_configuration(examination, info)
+
+    status = info.get("master_link_status", "up")
     if info.get("role") == "master":
         remedy = "wait until the Sentinels make it a replica; if this lasts, check that they reach it"
         examination.add("warning", "it considers itself a master", "role master", remedy)
-    elif (status := info.get("master_link_status", "up")) != "up":
+    elif status != "up":
         remedy = "check that it reaches the master, and that its `masterauth` is the master's password"
         examination.add("warning", "it has no connection to the master", f"master_link_status {status}", remedy)
 
 
 def _check_configuration(examination: _Examination, info: _Info) -> None:
-    version, policy = info.get("redis_version"), info.get("maxmemory_policy")
+    version = info.get("redis_version")
     if version and tuple(map(int, str(version).split(".")[:2])) < (6, 2):
         examination.add("error", "it is too old", f"redis_version {version}", "upgrade to Redis 6.2 or later")
+
+    policy = info.get("maxmemory_policy")
     if info.get("maxmemory") == 0:
         remedy = "set `maxmemory`, such as `maxmemory 1gb`, and `maxmemory-policy volatile-ttl`"
         examination.add("warning", "it has no `maxmemory`: the cache can fill the whole machine", "maxmemory 0", remedy)

@@ -84,9 +84,8 @@ _EXPLANATIONS: Final[dict[type[BaseException], tuple[str, str]]] = {
 
 def is_cluster(error: BaseException | None) -> bool:
     """Return True if this error shows that the server runs in cluster mode."""
-    return isinstance(
-        error, exceptions.ClusterCrossSlotError | exceptions.ClusterDownError | exceptions.AskError
-    ) or _reply_matches(error, "in cluster mode|CROSSSLOT")
+    cluster_errors = (exceptions.ClusterCrossSlotError, exceptions.ClusterDownError, exceptions.AskError)
+    return isinstance(error, cluster_errors) or _reply_matches(error, "in cluster mode|CROSSSLOT")
 
 
 def is_forbidden(error: BaseException | None) -> bool:
@@ -120,6 +119,7 @@ def explain(error: Exception) -> tuple[str, str]:
         return _FORBIDDEN
     if _reply_matches(error, "NOREPLICAS|MISCONF"):
         return _NO_WRITES
+
     # redis-py replaces TLS errors by its ConnectionError.
     cause = error.__context__ if isinstance(error.__context__, ssl.SSLError) else error
     return next(_EXPLANATIONS[kind] for kind in type(cause).__mro__ if kind in _EXPLANATIONS)

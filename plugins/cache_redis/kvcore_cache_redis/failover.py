@@ -58,9 +58,11 @@ class MasterMonitor:
         self._awaits_store = tracker is not None and tracker.newest is None
         if self._awaits_store:
             self._tracker.compared.clear()
+
         self._server_connector = Connector(settings)
         sentinel_connector = Connector(settings, to_sentinels=True)
         self._sentinels = {address: sentinel_connector.client(address) for address in settings.sentinel_addresses}
+
         self._master: Master | None = None
         self._latest_master: Master | None = None
         self._reason = _CLOSED
@@ -79,7 +81,9 @@ class MasterMonitor:
         Raises:
             UnavailableError: No usable server is available now.
         """
-        master, now_s = self._master, asyncio.get_running_loop().time()
+        master = self._master
+        now_s = asyncio.get_running_loop().time()
+
         if master is None:
             reason = (
                 self._reason if self.is_unusable or self._awaits_store else f"there is no Redis master: {self._reason}"
@@ -91,6 +95,7 @@ class MasterMonitor:
         else:
             master.check_store()
             return master
+
         raise UnavailableError(reason, outcome="not-applied")
 
     async def run(self) -> None:
@@ -99,7 +104,9 @@ class MasterMonitor:
             self._reason = STORE_UNKNOWN
             self.initialized.set()
             await self._tracker.known.wait()
-            self._awaits_store, self._reason = False, "the search has just begun"
+            self._awaits_store = False
+            self._reason = "the search has just begun"
+
         while True:
             requested_at = asyncio.get_running_loop().time()
             try:
@@ -110,6 +117,7 @@ class MasterMonitor:
             except Exception as error:  # the task must go on, or nothing would look for the master any more
                 logger.exception("unexpected error while watching the Redis master")
                 self._reason = f"unexpected {type(error).__name__}"
+
             self.initialized.set()
             self._tracker.compared.set()
             await asyncio.sleep(_UNUSABLE_RETRY_DELAY_S if self.is_unusable else _RETRY_DELAY_S)
@@ -127,16 +135,22 @@ class MasterMonitor:
         `requested_at` is when the Sentinels were asked for the address. The first check counts from that time, because
         a failover may have happened since.
         """
-        self._latest_master = master = Master(address, self._server_connector, self._settings, self._tracker)
+        master = Master(address, self._server_connector, self._settings, self._tracker)
+        self._latest_master = master
+
         try:
             await master.check()
             self._tracker.compared.set()
+
             master.checked_at = requested_at
-            self._master, self._reason = master, _CLOSED
+            self._master = master
+            self._reason = _CLOSED
             self.is_cluster = self.is_unusable = False
             logger.info("the cache is %s", master)
+
             # Add 10 ms, because a timer may fire 1 ms early.
             asyncio.get_running_loop().call_at(master.usable_at + 0.01, self.initialized.set)
+
             while True:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_INTERVAL_S):
@@ -161,9 +175,13 @@ class MasterMonitor:
             UnavailableError: The server has failed, or is not the master any more.
         """
         failure, addresses = await asyncio.gather(master.check(), self._find_master_addresses(), return_exceptions=True)
+
         now_s = asyncio.get_running_loop().time()
-        if failure is not None and not (is_timeout(failure.__cause__) and master.is_checked(now_s)):
-            raise failure
+        if failure is not None:
+            is_tolerated = is_timeout(failure.__cause__) and master.is_checked(now_s)
+            if not is_tolerated:
+                raise failure
+
         if isinstance(addresses, UnavailableError):
             return  # if no Sentinel replies, keep using the master
         if isinstance(addresses, BaseException):
@@ -177,12 +195,15 @@ class MasterMonitor:
         Raises:
             UnavailableError: No Sentinel replies.
         """
-        if (url := self._settings.parsed_url) is not None:
+        url = self._settings.parsed_url
+        if url is not None:
             return [url.address]
+
         replies = await asyncio.gather(*(self._query_sentinel(sentinel) for sentinel in self._sentinels))
         valid_replies = [reply for reply in replies if isinstance(reply, _SentinelReply)]
         if not valid_replies:
             raise UnavailableError("; ".join(map(str, replies)), outcome="not-applied")
+
         # Each failover increases the epoch. Ignore Sentinels with an older epoch, which may name a former master.
         newest = max(reply.epoch for reply in valid_replies)
         return list(dict.fromkeys(reply.master for reply in valid_replies if reply.epoch == newest))
@@ -197,6 +218,7 @@ class MasterMonitor:
             with translate_errors(f"Sentinel {sentinel}", "not-applied"):
                 async with asyncio.timeout(self._settings.connect_timeout_s):
                     await ensure_connected(self._sentinels[sentinel])
+
                 async with (
                     asyncio.timeout(self._settings.connect_timeout_s),
                     self._sentinels[sentinel].pipeline(transaction=False) as pipeline,
@@ -207,6 +229,7 @@ class MasterMonitor:
                     (host, port), state = await pipeline.execute()
         except UnavailableError as error:
             return error
+
         return _SentinelReply(state["config-epoch"], Address(host, port))
 
     def _set_unavailable_reason(self, reason: str) -> None:

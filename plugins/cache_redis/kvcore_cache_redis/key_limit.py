@@ -36,15 +36,18 @@ _PATIENCE_S: Final = 1.0
 
 async def count_keys(master: Master) -> int:
     """Return the number of slots. It is an estimate if the database has more than about 20,000 keys."""
-    cursor, total = b"0", 0
+    cursor = b"0"
+    total = 0
     for _ in range(_MAX_COUNTED_PAGES):
         cursor, count = await master.run(_COUNT, [], [cursor, f"{master.prefix}*"])
         total += int(count)
         if cursor == b"0":
             return total
+
     # Estimate the total from the part that was scanned. A SCAN cursor with its 64 bits reversed, divided by 2**64, is
     # the fraction of the hash table that the scan has covered.
-    return (total << 64) // int(f"{int(cursor):064b}"[::-1], 2)
+    reversed_cursor = int(f"{int(cursor):064b}"[::-1], 2)
+    return (total << 64) // reversed_cursor
 
 
 class KeyLimit:
@@ -82,6 +85,7 @@ class KeyLimit:
                 self._eviction_due.set()
             except Exception:  # the task must go on, or nothing would enforce the limit any more
                 logger.exception("unexpected error while evicting keys")
+
             await asyncio.sleep(max(_MIN_DELAY_S, delay_s))
 
     async def _evict_or_defer(self, master: Master) -> float:
@@ -94,7 +98,8 @@ class KeyLimit:
             return _PATIENCE_S
 
         self._eviction_due.clear()
-        self._added_count, started_at = 0, time.monotonic()
+        self._added_count = 0
+        started_at = time.monotonic()
         removed_count = await self._evict(master)
         duration_s = time.monotonic() - started_at
 
@@ -105,10 +110,12 @@ class KeyLimit:
     async def _evict(self, master: Master) -> int:
         """Count the entries in a first scan, and remove the excess in a second scan. Return how many were removed."""
         expiring = await _count_by_expiry(master)
-        remaining = excess = expiring.total() - self._max_keys
+        excess = expiring.total() - self._max_keys
         if excess <= 0:
             return 0
 
+        # Find the second by which the excess has expired.
+        remaining = excess
         for second in sorted(expiring):
             remaining -= expiring[second]
             if remaining <= 0:
@@ -121,7 +128,8 @@ class KeyLimit:
 
 async def _count_by_expiry(master: Master) -> Counter[int]:
     """Return how many entries expire in each second of the monotonic clock."""
-    expiring, cursor = Counter[int](), None
+    expiring = Counter[int]()
+    cursor = None
     while cursor != b"0":
         cursor, ttls_ms = await master.run(_TTLS, [], [cursor or b"0", f"{master.prefix}*"])
         now_s = time.monotonic()
@@ -131,7 +139,8 @@ async def _count_by_expiry(master: Master) -> Counter[int]:
 
 async def _remove_expiring(master: Master, second: int, max_count: int) -> int:
     """Remove up to `max_count` entries that expire by a second of the monotonic clock, and return their number."""
-    total, cursor = 0, None
+    total = 0
+    cursor = None
     while cursor != b"0" and total < max_count:
         max_ttl_ms = math.ceil(1000 * (second - time.monotonic()))
         cursor, count = await master.run(

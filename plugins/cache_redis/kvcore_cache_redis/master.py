@@ -114,6 +114,7 @@ class Master:
         self.checked_at = self.usable_at = 0.0
         self.check_requested = asyncio.Event()
         self.pool = Pool(self._connect, settings.max_connections, connector.timeout_s)
+
         self._tracker = tracker
         self._store = tracker.newest
         self.namespace = settings.namespace if self._store is None else f"{settings.namespace}:{self._store.id}"
@@ -121,7 +122,9 @@ class Master:
         self._generation = ""  # the server's generation at the first check
         self._name = ""  # a digest of that generation and the store's identity, which is part of `prefix`
         self._must_check_commands = True
-        self._generation_keys = _check_keys(self.namespace)[:2]
+
+        record_key, unused_key, _ = _check_keys(self.namespace)
+        self._generation_keys = (record_key, unused_key)
 
     def __str__(self) -> str:
         return f"Redis {self.address}"
@@ -135,6 +138,7 @@ class Master:
         loop = asyncio.get_running_loop()
         requested_at = loop.time()
         self.check_requested.clear()
+
         with translate_errors(str(self), "not-applied"):
             async with asyncio.timeout(self._timeout_s):
                 await ensure_connected(self.client)
@@ -142,11 +146,14 @@ class Master:
                 await check_commands(self.client, self.namespace, self._timeout_s)
                 self._must_check_commands = False
             generation, is_new = await self._current_generation(self.client.execute_command)
-        if not self._generation:
+
+        is_first_check = not self._generation
+        if is_first_check:
             self._generation = generation
             self._name = _digest(f"{generation} {self._store}")[:16]
             self.prefix = f"{self.namespace}:{self._name}:"
             self.usable_at = loop.time() + CHECK_VALID_S
+
         self._check_generation(generation)
         if not is_new:
             self.usable_at = min(self.usable_at, loop.time())
@@ -174,7 +181,8 @@ class Master:
 
     async def checkpoint(self) -> str:
         """Return the checkpoint of this generation, or an empty string."""
-        checkpoint: bytes | None = await self.execute("HGET", self._generation_keys[0], self._name)
+        record_key, _ = self._generation_keys
+        checkpoint: bytes | None = await self.execute("HGET", record_key, self._name)
         return (checkpoint or b"").decode()
 
     async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
@@ -209,7 +217,9 @@ class Master:
         Raises:
             UnavailableError: The server cannot be reached, or refuses the command.
         """
-        connection, is_reply_due = await self.pool.acquire(), False
+        connection = await self.pool.acquire()
+        is_reply_due = False
+
         try:
             # Bypass the client of redis-py. For a command with 256 keys, that takes 0.2 ms of CPU time instead of 1 ms.
             packed = pack_command(command)  # type: ignore[arg-type]  # its types allow one argument only
@@ -222,6 +232,8 @@ class Master:
         except BaseException as error:  # this includes a cancellation, which is how the core ends slow calls
             self._must_check_commands |= is_forbidden(error.__cause__)
             self.check_requested.set()
+
+            # The connection stays usable if its reply is still to come, or if the server has replied with an error.
             is_reply_due = isinstance(error, asyncio.CancelledError)
             if not (is_reply_due or isinstance(error.__cause__, exceptions.ResponseError)):
                 await connection.disconnect(nowait=True)
@@ -245,6 +257,7 @@ class Master:
         command: list[Argument] = ["EVAL", _GENERATION.text, 2, *self._generation_keys]
         command += (awaited_generation, str(self._store or ""))
         generation, is_new, needs_marker, store = await ask(*command)
+
         if needs_marker:
             try:
                 await ask("EVALSHA", _digest(_MARKER.format(generation)), 0)
@@ -252,6 +265,7 @@ class Master:
                 successor = secrets.token_hex(8)
                 await ask("EVAL", _MARKER.format(successor), 0)
                 generation, is_new, _, store = await ask(*command, generation, successor)
+
         if store:
             self._tracker.observe(StoreIdentity.parse(store))
         return generation, bool(is_new)
@@ -263,7 +277,9 @@ class Master:
 
     async def _connect(self) -> Connection:
         """Open a connection, and check that it leads to the same server and generation."""
-        connection: Connection = self.client.connection_pool.make_connection()  # type: ignore[no-untyped-call]  # of redis-py
+        driver_pool = self.client.connection_pool
+        connection: Connection = driver_pool.make_connection()  # type: ignore[no-untyped-call]  # of redis-py
+
         try:
             with translate_errors(str(self), "not-applied"):
                 async with asyncio.timeout(self._timeout_s):
@@ -274,6 +290,7 @@ class Master:
             self.check_requested.set()
             await connection.disconnect(nowait=True)
             raise
+
         return connection
 
 
@@ -318,18 +335,21 @@ class Pool:
                 connection = await self._free.get()
             finally:
                 self._waiter_count -= 1
+
             if connection is None:
                 self._free.put_nowait(None)  # wake the next waiting call too
                 raise UnavailableError(self._close_reason, outcome="not-applied")
             if not await connection.can_read():
                 return connection
+
             await connection.disconnect(nowait=True)  # an idle connection is readable only if the server has closed it
             self.release(connection)
 
     def release(self, connection: Connection, *, is_reply_due: bool = False) -> None:
         """Give a connection back, even a closed one. `is_reply_due`: its call was cancelled before the reply came."""
         if is_reply_due and connection.is_connected and not self._close_reason:
-            self._reclaiming.add(task := asyncio.create_task(self._reclaim(connection)))
+            task = asyncio.create_task(self._reclaim(connection))
+            self._reclaiming.add(task)
             task.add_done_callback(self._reclaiming.discard)
         elif connection.is_connected and not is_reply_due:
             self._free.put_nowait(connection)
@@ -338,6 +358,7 @@ class Pool:
             self._open_more()
 
     async def _reclaim(self, connection: Connection) -> None:
+        """Read and discard the reply to a cancelled call, then give its connection back."""
         with suppress(*DRIVER_ERRORS):  # redis-py closes the connection unless it has read the whole reply
             async with asyncio.timeout(self._timeout_s):
                 await connection.read_response(disable_decoding=True)
@@ -346,10 +367,16 @@ class Pool:
     async def aclose(self, reason: str) -> None:
         """Close all connections, including those in use. Waiting calls fail with `reason`."""
         self._close_reason = reason
-        await asyncio.gather(*(task for task in self._reclaiming if task.cancel()), return_exceptions=True)
+
+        pending = [task for task in self._reclaiming if not task.done()]
+        for task in pending:
+            task.cancel()
+        await asyncio.gather(*pending, return_exceptions=True)
+
         if self._opener is not None:
             self._opener.cancel()
             await asyncio.wait([self._opener])
+
         self._free.put_nowait(None)
         await asyncio.gather(*map(close, self._connections))
 

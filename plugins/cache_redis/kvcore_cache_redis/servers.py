@@ -47,9 +47,13 @@ class ServerSurvey:
         """
         replies = await asyncio.gather(*map(self._ask_sentinel, self._sentinels))
         layouts = [layout for _, layout in replies if layout is not None]
-        self._layout = layout = max(layouts, key=lambda layout: layout.epoch, default=self._layout)
+        layout = max(layouts, key=lambda layout: layout.epoch, default=self._layout)
+        self._layout = layout
         roles = {} if layout is None else dict.fromkeys(layout.others, "replica") | {layout.master: "master"}
-        await asyncio.gather(*(close(self._clients.pop(address)) for address in self._clients.keys() - roles.keys()))
+
+        unused_clients = [self._clients.pop(address) for address in self._clients.keys() - roles.keys()]
+        await asyncio.gather(*map(close, unused_clients))
+
         servers = await asyncio.gather(*(self._ask_server(address, role) for address, role in sorted(roles.items())))
         return [*servers, *(state for state, _ in replies)]
 
@@ -58,7 +62,8 @@ class ServerSurvey:
         await asyncio.gather(*map(close, (*self._sentinels.values(), *self._clients.values())))
 
     async def _ask_sentinel(self, address: Address) -> tuple[ServerState, _Layout | None]:
-        client, name = self._sentinels[address], self._master_name
+        client = self._sentinels[address]
+        name = self._master_name
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 info = await _read_info(client)
@@ -70,8 +75,10 @@ class ServerSurvey:
                     named, master, replicas = await pipeline.execute(raise_on_error=False)
         except DRIVER_ERRORS as error:
             return _down(address, "sentinel", error), None
+
         if not isinstance(named, tuple) or not isinstance(master, dict):
             return _state(address, "sentinel", info, f"it does not name the master {name!r}"), None
+
         known = [master, *(replicas if isinstance(replicas, list) else ())]  # an ACL may forbid listing the replicas
         others = frozenset(Address(server["ip"], server["port"]) for server in known)
         problem = "a failover is in progress" if "failover_in_progress" in master["flags"] else ""
@@ -80,13 +87,16 @@ class ServerSurvey:
     async def _ask_server(self, address: Address, role: str) -> ServerState:
         if address not in self._clients:
             self._clients[address] = self._connector.client(address)
+
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 info = await _read_info(self._clients[address])
         except DRIVER_ERRORS as error:
             return _down(address, role, error)
+
         problem = ""
-        if info.get("role") == ("slave" if role == "master" else "master"):
+        opposite_role = "slave" if role == "master" else "master"
+        if info.get("role") == opposite_role:
             problem = f"it does not act as a {role}"
         elif info.get("master_link_status") == "down":
             problem = "it is not connected to the master"
@@ -113,4 +123,5 @@ def _state(address: Address, role: str, info: dict[str, Any], problem: str) -> S
 
 
 def _down(address: Address, role: str, error: Exception) -> ServerState:
-    return ServerState(address=str(address), role=role, status="down", detail=explain(error)[0])
+    explanation, _ = explain(error)
+    return ServerState(address=str(address), role=role, status="down", detail=explanation)

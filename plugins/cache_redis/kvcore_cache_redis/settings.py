@@ -131,7 +131,8 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         Raises:
             SettingsError: The settings are invalid. The message quotes no address, which might contain a password.
         """
-        _ = self.sentinel_addresses
+        _ = self.sentinel_addresses  # raises if an address is malformed
+
         url = self.parsed_url
         if url is not None and self.sentinels:
             raise SettingsError("set either cache.redis.url or cache.redis.sentinels, not both")
@@ -165,11 +166,15 @@ def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
     """Split a URL. Raises `ValueError` if it is malformed, and `SettingsError` if a part would have no effect."""
     parts = urlsplit(text)
     if parts.scheme == "unix":
-        address, database = Address(unquote(parts.path), 0), ""
-        is_valid = address.host.startswith("/") and not parts.netloc.rpartition("@")[2]
+        address = Address(unquote(parts.path), 0)
+        database = ""
+        _, _, host_and_port = parts.netloc.rpartition("@")
+        is_valid = address.host.startswith("/") and not host_and_port
     else:
-        address, database = Address(unquote(parts.hostname or ""), parts.port or 6379), parts.path.removeprefix("/")
+        address = Address(unquote(parts.hostname or ""), parts.port or 6379)
+        database = parts.path.removeprefix("/")
         is_valid = bool(re.fullmatch("(redis|valkey)s?", parts.scheme) and re.fullmatch(r"[\w.:%-]+", address.host))
+
     # Check strictly. With an unescaped character in a password, a part of that password could otherwise become the
     # address, and appear in messages.
     if not is_valid or parts.port == 0 or "@" in parts.query or parts.fragment:
@@ -181,8 +186,10 @@ def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
         username, password = "", username  # as in redis-cli, "text" in redis://text@host is the password
 
     for name, value in {"db": database, "username": username, "password": password}.items():
-        if value and options.setdefault(name, value) != value:
-            raise SettingsError(f"cache.redis.url has two values for {name}: keep only one")
+        if value:
+            options.setdefault(name, value)
+            if options[name] != value:
+                raise SettingsError(f"cache.redis.url has two values for {name}: keep only one")
     if not options.get("db", "0").isdecimal():
         raise ValueError
 
@@ -224,8 +231,11 @@ def _check_tls_options(url: RedisUrl, options: dict[str, str], *, uses_tls: bool
 
 def _parse_sentinel(text: str) -> Address:
     match = _SENTINEL.fullmatch(text)
-    if match is None or not 0 < (port := int(match["port"] or 26379)) < 65536:
-        raise SettingsError(
-            "every item of cache.redis.sentinels must have the form host:port; a URL belongs in cache.redis.url"
-        )
-    return Address(match["host"].strip("[]"), port)
+    if match is not None:
+        port = int(match["port"] or 26379)
+        if 0 < port < 65536:
+            return Address(match["host"].strip("[]"), port)
+
+    raise SettingsError(
+        "every item of cache.redis.sentinels must have the form host:port; a URL belongs in cache.redis.url"
+    )

@@ -20,6 +20,7 @@ for _, command in ipairs({
     return {err = reply.err .. ': ' .. command[1]}
   end
 end
+
 local info = redis.pcall('INFO', 'server')
 if info.err and not redis.REDIS_VERSION then
   return {err = 'NOPERM before Redis 7.0, the cache also needs INFO'}

@@ -5,7 +5,9 @@
 -- Returns the next cursor and the number of removed entries.
 
 local page = redis.call('SCAN', ARGV[1], 'MATCH', ARGV[2], 'COUNT', '1000')
-local max_ttl_ms, max_removed, removed = tonumber(ARGV[3]), tonumber(ARGV[4]), 0
+local max_ttl_ms, max_removed = tonumber(ARGV[3]), tonumber(ARGV[4])
+
+local removed = 0
 for _, slot in ipairs(page[2]) do
   if removed < max_removed and redis.call('PTTL', slot) <= max_ttl_ms then
     local _, cached_version = read_head(slot)

@@ -11,6 +11,7 @@ info = info.err and '' or info
 if string.find(info, 'role:slave', 1, true) then
   return redis.error_reply('READONLY the server is a replica')
 end
+
 -- A server gets a new replication id when it starts and when it is promoted. A promoted server keeps its previous id as
 -- `master_replid2`, which is otherwise all zeros.
 local id = string.match(info, 'master_replid:(%x+)')
@@ -20,7 +21,8 @@ local may_be_promoted = not string.find(info, 'master_replid2:' .. string.rep('0
 -- see put.lua.
 redis.call('DEL', KEYS[2])
 
-local store, recorded_store = ARGV[2], redis.call('HGET', KEYS[1], 'store') or ARGV[2]
+local store = ARGV[2]
+local recorded_store = redis.call('HGET', KEYS[1], 'store') or store
 -- If another process has seen a newer identity of the store, only report that identity.
 if store < recorded_store then
   return {'', 0, 0, recorded_store}
@@ -29,15 +31,23 @@ end
 -- If INFO is allowed, the name comes from the replication id and not from the record. So all nodes stay in the same
 -- generation even if FLUSHALL or an eviction removes the record.
 local recorded_generation = redis.call('HGET', KEYS[1], 'id') or ''
-local generation = id and string.sub(id, 1, 16) or recorded_generation == ARGV[3] and ARGV[4] or recorded_generation
+local generation = recorded_generation
+if id then
+  generation = string.sub(id, 1, 16)
+elseif recorded_generation == ARGV[3] then -- its marker is gone
+  generation = ARGV[4]
+end
+
 if recorded_generation ~= generation or recorded_store ~= store then
   if recorded_generation ~= '' then
     redis.call('DEL', KEYS[1]) -- this also drops the checkpoint of the previous generation
   end
   -- The generation counts as new if there may have been a previous generation, which other nodes may still be using.
   -- The record has no TTL, so the `volatile-*` policies never evict it.
-  redis.call('HSET', KEYS[1], 'id', generation, 'store', store, 'new', (recorded_generation ~= '' or may_be_promoted) and '1' or '0')
+  local may_have_previous = recorded_generation ~= '' or may_be_promoted
+  redis.call('HSET', KEYS[1], 'id', generation, 'store', store, 'new', may_have_previous and '1' or '0')
 end
+
 local is_new = redis.call('HGET', KEYS[1], 'new') == '1'
 if is_new and generation == ARGV[1] then
   redis.call('HSET', KEYS[1], 'new', '0')

@@ -8,7 +8,7 @@ local stale = {}
 for i, slot in ipairs(KEYS) do
   local head, cached_version = read_head(slot)
   local is_stale = cached_version and cached_version < ARGV[i]
-  if is_stale or not cached_version and head ~= '' then
+  if is_stale or (not cached_version and head ~= '') then -- an older entry, or a lease
     redis.call('DEL', slot)
   end
   stale[i] = is_stale and 1 or 0

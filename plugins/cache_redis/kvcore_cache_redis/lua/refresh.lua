@@ -12,6 +12,7 @@ for i, slot in ipairs(KEYS) do
   local is_stale = cached_version and cached_version < stored
   local is_lease = not cached_version and head ~= ''
   local is_own_lease = is_lease and has_lease(slot, head, lease_id)
+
   if entry ~= '' and (is_stale or cached_version == stored or is_own_lease) then
     put(slot, entry, ttl_ms)
   elseif is_stale or is_own_lease or is_lease and stored ~= ZERO then

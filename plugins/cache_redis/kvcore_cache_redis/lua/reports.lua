@@ -8,7 +8,8 @@
 -- The age of a report is this TTL minus its remaining TTL. The TTL is long, so that `volatile-ttl` evicts cached
 -- entries before reports.
 local TTL_MS = 86400000
-local action, ids, reports = ARGV[1], {}, {}
+local action = ARGV[1]
+local ids, reports = {}, {}
 
 for id in string.gmatch(redis.call('GET', KEYS[1]) or '', '%S+') do
   local key = KEYS[1] .. '.' .. id
@@ -26,6 +27,7 @@ for id in string.gmatch(redis.call('GET', KEYS[1]) or '', '%S+') do
     end
   end
 end
+
 if action == 'read' then
   return reports
 end

@@ -2,7 +2,10 @@
 --
 -- ARGV: the cursor, the pattern, and a limit for the reply in bytes.
 
-local cursor, remaining_bytes, results = ARGV[1], tonumber(ARGV[3]), {}
+local cursor = ARGV[1]
+local remaining_bytes = tonumber(ARGV[3])
+local results = {}
+
 -- Scan about 5,000 keys. Do it in small steps and check the size after each, because a key may have 64 KiB.
 for _ = 1, 20 do
   local page = redis.call('SCAN', cursor, 'MATCH', ARGV[2], 'COUNT', '256')
@@ -14,6 +17,7 @@ for _ = 1, 20 do
     end
     remaining_bytes = remaining_bytes - #slot
   end
+
   if cursor == '0' or remaining_bytes < 0 then
     break
   end
