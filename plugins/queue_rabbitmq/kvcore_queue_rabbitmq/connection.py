@@ -100,7 +100,9 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
         queue again.
         """
         with translate_errors("not-applied"):
-            declaration = (await asyncio.shield(in_background(self.control.get_queue(queue)))).declaration_result
+            declared_queue = await asyncio.shield(in_background(self.control.get_queue(queue)))
+
+        declaration = declared_queue.declaration_result
         return declaration.message_count or 0, declaration.consumer_count or 0
 
 
@@ -122,6 +124,7 @@ async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | Non
             heartbeat=_AMQP_HEARTBEAT_S,
             name="kvcore",
         )
+
     try:
         connection.control = await connection.open_channel()
         connection.driver = (await connection.control.get_underlay_channel()).connection

@@ -82,6 +82,7 @@ class RabbitDelivery:
         if not refs:
             raise UnavailableError("this delivery is already settled")
         self._consumer.check()
+
         publisher = self._consumer.publisher
         rejected = [
             (f"{get_message_id(parent.message)}/{position}", pack([parent.mutations[position]]), result.reason)
@@ -89,6 +90,7 @@ class RabbitDelivery:
             if result.status is ApplyStatus.REJECTED
         ]
         await publisher.dead_letter(rejected)
+
         finished = []
         for parent, _ in refs:
             parent.remaining -= 1
@@ -96,6 +98,7 @@ class RabbitDelivery:
                 finished.append(parent.message)
                 if parent.message.reply_to:
                     await publisher.reply(parent.message)
+
         await self._consumer.acknowledge(finished)
 
 
@@ -123,16 +126,19 @@ class RabbitConsumer:
         Each maps to the time of its oldest write in Unix milliseconds. Until a message is unpacked, the time at which
         it was received is used instead.
         """
+
         self._connection = connection
         self._queue = queue
         self._limit = limit
         self.publisher = publisher
         self._idle_s = idle_s
+
         # This uses aiormq directly, because aio-pika leaks 4 KB for every closed channel, and an idle consumer replaces
         # its channel every few seconds.
         self._channel: DriverChannel | None = None
         self._tag = ""
         self._subscribe_task: asyncio.Task[None]
+
         self._received: deque[IncomingMessage] = deque()
         self._ready: deque[MutationRef] = deque()
         self._changed = asyncio.Event()
@@ -145,7 +151,8 @@ class RabbitConsumer:
         Raises `UnavailableError` if the server refuses or does not reply.
         """
         self._subscribe_task = in_background(self._subscribe())
-        if not (await asyncio.wait({self._subscribe_task}, timeout=_SUBSCRIBE_TIMEOUT_S))[0]:
+        done, _ = await asyncio.wait({self._subscribe_task}, timeout=_SUBSCRIBE_TIMEOUT_S)
+        if not done:
             self._fail(f"no reply within {_SUBSCRIBE_TIMEOUT_S:g} s")
         self.check()
 
@@ -154,8 +161,11 @@ class RabbitConsumer:
             with translate_errors("not-applied"):
                 # If the queue is missing, this ends the connection, and the next connection declares the queue.
                 await self._connection.inspect(self._queue)
+
                 if self._channel is not None:
                     await self._channel.basic_cancel(self._tag)
+
+                # Keep a channel that holds messages, because they can be acknowledged only on that channel.
                 if self._channel is None or not self.unacked:
                     previous_channel = self._channel
                     self._channel = await self._connection.driver.channel(publisher_confirms=False)
@@ -163,7 +173,9 @@ class RabbitConsumer:
                         in_background(previous_channel.close())
                     self._channel.closing.add_done_callback(self._on_close)
                     await self._channel.basic_qos(prefetch_count=min(self._limit, _PREFETCH))
-                self._tag = (await self._channel.basic_consume(self._queue, self._on_message)).consumer_tag or ""
+
+                subscription = await self._channel.basic_consume(self._queue, self._on_message)
+                self._tag = subscription.consumer_tag or ""
         except UnavailableError as error:
             self._fail(str(error))
         except Exception as error:  # the consumer fails, and the caller starts a new one
@@ -173,7 +185,8 @@ class RabbitConsumer:
     async def aclose(self) -> None:
         """Return all messages that are not acknowledged to the queue."""
         self._fail("the consumer was closed")
-        if not (await asyncio.wait({in_background(self._close())}, timeout=_CLOSE_TIMEOUT_S))[0]:
+        done, _ = await asyncio.wait({in_background(self._close())}, timeout=_CLOSE_TIMEOUT_S)
+        if not done:
             self._connection.abort(f"a consumer of {self._queue} could not be closed")
 
     async def _close(self) -> None:
@@ -199,14 +212,17 @@ class RabbitConsumer:
         return self
 
     async def __anext__(self) -> RabbitDelivery:
-        if (wait_s := self._next_delivery_at - time.monotonic()) > 0:
+        wait_s = self._next_delivery_at - time.monotonic()
+        if wait_s > 0:
             await asyncio.sleep(wait_s)  # see `_SMALL_DELIVERY_INTERVAL_S`
+
         while True:
             self.check()
             while self._received:
                 await self._unpack(self._received.popleft())
             if self._ready:
                 return self._take_delivery()
+
             self._changed.clear()
             try:
                 async with asyncio.timeout(self._idle_s):
@@ -217,7 +233,8 @@ class RabbitConsumer:
     def _take_delivery(self) -> RabbitDelivery:
         count = min(self._limit, len(self._ready))
         # Pause only after a small delivery. A large delivery means that there is a backlog, which must not wait.
-        if count < min(self._limit, _PREFETCH) // 4:
+        is_small = count < min(self._limit, _PREFETCH) // 4
+        if is_small:
             self._next_delivery_at = time.monotonic() + _SMALL_DELIVERY_INTERVAL_S
         return RabbitDelivery(self, [self._ready.popleft() for _ in range(count)])
 
@@ -244,14 +261,18 @@ class RabbitConsumer:
             self._ready.extend((parent, position) for position in range(len(parent.mutations)))
             if parent.mutations:
                 return
+
+        # The message is unreadable or empty, so no delivery will acknowledge it.
         await self.acknowledge([message])
 
     async def acknowledge(self, messages: Sequence[IncomingMessage]) -> None:
         """Acknowledge messages. If they are the oldest that this consumer holds, one call covers all of them."""
         self.check()
+
         oldest = list(islice(self.unacked, len(messages)))
         for message in messages:
             del self.unacked[message]
+
         with translate_errors("unknown"):
             if oldest and set(oldest) == set(messages):
                 await oldest[-1].ack(multiple=True)
@@ -283,6 +304,7 @@ class UnackedCounter:
         consumers: Iterable[RabbitConsumer],
         warnings: Callable[[], Sequence[str]],
     ) -> None:
+
         self._warnings = warnings
         self._reported_warnings: set[str] = set()
         self._connection = connection
@@ -309,7 +331,13 @@ class UnackedCounter:
                 logger.warning("the messages that workers hold are not counted yet: %s", error)
             except Exception:  # the queue works without these counts
                 logger.exception("unexpected error: the messages that workers hold are not counted yet")
-            if self._exchange is not None or (await asyncio.wait({closed}, timeout=delay_s))[0]:
+
+            is_subscribed = self._exchange is not None
+            if is_subscribed:
+                return
+
+            done, _ = await asyncio.wait({closed}, timeout=delay_s)
+            if done:
                 return
 
     async def _subscribe(self) -> None:
@@ -328,6 +356,7 @@ class UnackedCounter:
             except Exception:  # the next attempt opens another channel
                 in_background(self._channel.close())  # type: ignore[arg-type]  # aio-pika returns a coroutine
                 raise
+
         self._exchange = workers
 
     async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:
@@ -337,14 +366,17 @@ class UnackedCounter:
         """
         if self._exchange is None:
             return None, 0
+
         counts: list[UnackedCount] = []
         correlation_id = secrets.token_hex(8)
         replies = self._replies[correlation_id] = asyncio.Queue()
+
         try:
             async with asyncio.timeout(_REPLY_TIMEOUT_S):
                 with translate_errors("not-applied"):
                     request = OutgoingMessage(b"", correlation_id=correlation_id, reply_to=REPLY_TO)
                     await self._exchange.publish(request, "", mandatory=False)
+
                 # Wait until each channel has as many replies as consumers. A total would not do: the reply of a node
                 # that has just begun to consume "refreshes" could take the place of a worker's missing reply.
                 while Counter(consumers) - Counter(count.channel for count in counts):
@@ -353,6 +385,7 @@ class UnackedCounter:
             return None, 0
         finally:
             del self._replies[correlation_id]
+
         unacked = {name: sum(count.count for count in counts if count.channel == name) for name in consumers}
         times = [count.oldest_ms for count in counts if count.channel == "writes" and count.oldest_ms is not None]
         return unacked, min(times, default=None)
@@ -370,18 +403,23 @@ class UnackedCounter:
     async def _on_request(self, request: AbstractIncomingMessage) -> None:
         if request.correlation_id == _WARNINGS:
             reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
-        elif unacked := [
-            UnackedCount(consumer.channel, len(consumer.unacked), min(consumer.unacked.values(), default=None))
-            for consumer in self._consumers
-        ]:
-            reply = OutgoingMessage(msgspec.msgpack.encode(unacked), correlation_id=request.correlation_id)
         else:
-            return
+            unacked = [
+                UnackedCount(consumer.channel, len(consumer.unacked), min(consumer.unacked.values(), default=None))
+                for consumer in self._consumers
+            ]
+            if not unacked:
+                return
+            reply = OutgoingMessage(msgspec.msgpack.encode(unacked), correlation_id=request.correlation_id)
+
         with suppress(UnavailableError), translate_errors("unknown"):
             await self._channel.default_exchange.publish(reply, request.reply_to or "", mandatory=False)
 
     async def _on_reply(self, reply: AbstractIncomingMessage) -> None:
         if reply.type == _WARNINGS:
             self._reported_warnings |= msgpack_decoder(set[str]).decode(reply.body)
-        elif replies := self._replies.get(reply.correlation_id or ""):
+            return
+
+        replies = self._replies.get(reply.correlation_id or "")
+        if replies:
             replies.put_nowait(msgpack_decoder(list[UnackedCount]).decode(reply.body))

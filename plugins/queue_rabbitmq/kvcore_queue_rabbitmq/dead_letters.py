@@ -49,11 +49,14 @@ class DeadLetterQueue:
                 size_bytes += len(message.body)
                 if len(letters_by_id) >= limit or size_bytes >= _MAX_LISTED_BYTES:
                     break
+
         return list(letters_by_id.values())[:limit]
 
     async def remove(self, ids: Sequence[str], *, replay: bool) -> int:
         """Remove dead letters, and publish their mutations again if `replay` is set. Return how many were found."""
-        requested_ids, removed_ids = set(ids), set[str]()
+        requested_ids = set(ids)
+        removed_ids = set[str]()
+
         try:
             async with self._messages() as messages:
                 while removed_ids < requested_ids and (message := await anext(messages, None)):
@@ -62,10 +65,12 @@ class DeadLetterQueue:
                     # An unreadable message has the version ZERO, and cannot be replayed.
                     if not matches or (replay and matches[0].mutation.version == ZERO):
                         continue
+
                     if replay:
                         mutations = [replace(letter.mutation, restored=True) for letter in matches]
                         await self._publisher.publish(self._settings.queue("writes"), mutations)
                     removed_ids |= {letter.id for letter in matches}
+
                     # A message can only be removed as a whole, so publish its other dead letters again first.
                     others = [letter for letter in letters if letter.id not in requested_ids]
                     await self._publisher.dead_letter(
@@ -75,6 +80,7 @@ class DeadLetterQueue:
                         await message.ack()
         except UnavailableError as error:
             raise error.after(may_have_applied=bool(removed_ids)) from error.__cause__
+
         return len(removed_ids)
 
     @asynccontextmanager
@@ -86,7 +92,8 @@ class DeadLetterQueue:
             while message := await asyncio.shield(in_background(queue.get(fail=False))):
                 # A `nack` with `multiple` returns all earlier messages too. So keep only the new message and the last
                 # unacknowledged message before it, and let the others be freed.
-                fetched[:] = [*[earlier for earlier in fetched if not earlier.processed][-1:], message]
+                last_unacked = [earlier for earlier in fetched if not earlier.processed][-1:]
+                fetched[:] = [*last_unacked, message]
                 yield message
 
         async def requeue() -> None:
@@ -102,7 +109,8 @@ class DeadLetterQueue:
                 try:
                     yield messages()
                 finally:
-                    if not (await asyncio.wait({in_background(requeue())}, timeout=_REQUEUE_TIMEOUT_S))[0]:
+                    done, _ = await asyncio.wait({in_background(requeue())}, timeout=_REQUEUE_TIMEOUT_S)
+                    if not done:
                         self._connection.abort("dead letters could not be returned to their queue")
 
 
@@ -119,6 +127,7 @@ def _parse_dead_letters(message: AbstractIncomingMessage) -> list[DeadLetter]:
     except DecodeError:
         content = Entry(ZERO, message.body, "application/octet-stream")
         mutations = [Mutation(f"(unreadable message {message_id})", content)]
+
     if REASON_HEADER in message.headers:
         return [DeadLetter(message_id, mutation, str(message.headers[REASON_HEADER])) for mutation in mutations]
     reason = f"removed by RabbitMQ: {message.headers.get(REMOVED_HEADER)!s}"

@@ -37,19 +37,24 @@ async def diagnose(settings: RabbitSettings) -> Diagnosis:
         setting = str(error).partition(":")[0]
         remedy = "use readable PEM files, and for tls_cert_file also the matching key"
         return Diagnosis(findings=[_error(setting, "the file cannot be used", error, remedy)])
+
     async with AsyncExitStack() as stack:
         checks = await asyncio.gather(*(_check_host(settings, host, tls, stack) for host in settings.hosts))
         findings = [finding for finding, _ in checks]
+
         connection = next((connection for _, connection in checks if connection is not None), None)
         if connection is not None:
             try:
                 async for finding in _check_queues(connection, settings):
-                    findings.append(finding)  # noqa: PERF401 - if the connection is lost, the first findings still count
+                    findings.append(finding)  # noqa: PERF401 - the first findings still count after an error
             except UnavailableError as error:
-                subject, remedy = connection.server, "see the server's log, then check again"
+                subject = connection.server
+                remedy = "see the server's log, then check again"
                 if isinstance(error.__cause__, ChannelAccessRefused):
-                    subject, remedy = f"user {_username(settings)}", _permissions_remedy(settings)
+                    subject = f"user {_username(settings)}"
+                    remedy = _permissions_remedy(settings)
                 findings.append(_error(subject, "the check failed", error, remedy))
+
     return Diagnosis(findings=findings)
 
 
@@ -63,7 +68,9 @@ async def _check_host(
     except (TimeoutError, UnavailableError) as error:
         evidence = str(error) or f"no reply within {settings.connect_timeout_s:g} s"
         return _error(subject, "cannot connect", evidence, _remedy(error, settings)), None
-    if tuple(int(number) for number in re.findall(r"\d+", connection.server)[:2]) < (3, 10):
+
+    major_and_minor = tuple(int(number) for number in re.findall(r"\d+", connection.server)[:2])
+    if major_and_minor < (3, 10):
         return _error(subject, "it is too old", connection.server, "upgrade to RabbitMQ 3.10 or later"), connection
     return Finding(level="ok", subject=subject, summary=f"connected to {connection.server}"), connection
 
@@ -86,13 +93,16 @@ def _remedy(error: Exception, settings: RabbitSettings) -> str:
             "For a limit, see `rabbitmqctl list_vhost_limits --global` and `rabbitmqctl list_user_limits --global`: "
             "each node and worker needs two connections"
         )
+
     # In TLS 1.3 the server checks the client certificate after the handshake, and may only close the connection.
     tls_errors = (ssl.SSLError, ConnectionResetError, BrokenPipeError, EOFError)
-    if settings.tls and (isinstance(cause, tls_errors) or isinstance(cause and cause.__cause__, tls_errors)):
+    root_cause = cause.__cause__ if cause else None
+    if settings.tls and (isinstance(cause, tls_errors) or isinstance(root_cause, tls_errors)):
         return (
             "queue.rabbitmq.tls_ca_file must contain the authority of the server's certificate, and queue.rabbitmq.hosts the name in "
             "the certificate and the TLS port. The server may also require queue.rabbitmq.tls_cert_file: see its log"
         )
+
     return "start it, check the firewall, or correct the URL or queue.rabbitmq.hosts. With `pause_minority`, a majority of nodes must run"
 
 
@@ -105,6 +115,7 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
             await _declare(connection, name, arguments)
         except UnavailableError as error:
             yield _unusable_queue_finding(settings, name, error)
+
     publisher = await Publisher(connection, settings).open()
     try:
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
@@ -116,7 +127,8 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
         remedy = "see `rabbitmq-diagnostics alarms`, then add memory or disk space. Workers still drain the queues"
         yield _error(connection.server, "publishing is blocked", error, remedy)
         return
-    unacked_counter = UnackedCounter(connection, f"{settings.prefix}.workers", (), tuple)
+
+    unacked_counter = UnackedCounter(connection, f"{settings.prefix}.workers", consumers=(), warnings=tuple)
     with suppress(TimeoutError):
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
             await asyncio.shield(in_background(unacked_counter.start()))
@@ -124,9 +136,11 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
         yield _error(
             "policies", warning, "a node or worker saw this in the last 10 minutes", format_policy_remedy(settings)
         )
+
     members = f"`rabbitmqctl list_queues -p {shlex.quote(settings.virtual_host)} name members`"
     summary = f"not checked, because AMQP hides them: see {members}, {format_policy_commands(settings)}"
     yield Finding(level="ok", subject="replicas and policies", summary=summary)
+
     writes = settings.queue("writes")
     if writes in queues:
         finding = await _check_confirms(settings, publisher, writes)
@@ -156,18 +170,22 @@ def _permissions_remedy(settings: RabbitSettings) -> str:
 
 
 def _unusable_queue_finding(settings: RabbitSettings, name: str, error: UnavailableError) -> Finding:
-    subject, virtual_host = f"queue {name}", shlex.quote(settings.virtual_host)
+    subject = f"queue {name}"
+    virtual_host = shlex.quote(settings.virtual_host)
     if isinstance(error.__cause__, ChannelNotFoundEntity):
         return Finding(
             level="ok", subject=subject, summary="it does not exist yet; the next node that starts declares it"
         )
-    if mismatch := _ARGUMENT_MISMATCH.search(str(error)):
+
+    mismatch = _ARGUMENT_MISMATCH.search(str(error))
+    if mismatch:
         remedy = (
             "set queue.rabbitmq.* to the value that the queue has, or choose another queue.rabbitmq.prefix. Or stop the nodes,"
             f" wait until `rabbitmqctl list_queues -p {virtual_host} name messages` shows 0, stop the workers, and run"
             f" `rabbitmqctl delete_queue -p {virtual_host} {shlex.quote(name)}`; the next node that starts declares it again"
         )
         return _error(subject, f"it was declared with a different {mismatch[1]}", error, remedy)
+
     return _error(subject, "it cannot be used", error, _permissions_remedy(settings))
 
 
@@ -188,17 +206,24 @@ async def _check_confirms(settings: RabbitSettings, publisher: Publisher, writes
             remedy += f". If all run, start more workers, or {format_policy_remedy(settings)}"
             return _error(subject, "it refuses messages", evidence, remedy)
         return _error(subject, "a majority of its replicas is not available", evidence, remedy)
+
     return Finding(level="ok", subject=subject, summary="it confirms messages")
 
 
 def _check_statistics(settings: RabbitSettings, queues: dict[str, AbstractQueue]) -> Iterator[Finding]:
     for name, queue in queues.items():
-        messages, consumers = queue.declaration_result.message_count, queue.declaration_result.consumer_count
+        messages = queue.declaration_result.message_count
+        consumers = queue.declaration_result.consumer_count
+        is_for_dead_letters = name in (settings.removed_queue, settings.dead_letter_queue)
+
         summary = remedy = ""
-        if name not in (settings.removed_queue, settings.dead_letter_queue) and not consumers:
-            summary, remedy = "it has no consumer", "start a worker: `kvctl worker`"
-        if name in (settings.removed_queue, settings.dead_letter_queue) and messages:
-            summary, remedy = "there are dead letters", "see `kvctl dead-letters list`, then replay or discard them"
+        if not is_for_dead_letters and not consumers:
+            summary = "it has no consumer"
+            remedy = "start a worker: `kvctl worker`"
+        if is_for_dead_letters and messages:
+            summary = "there are dead letters"
+            remedy = "see `kvctl dead-letters list`, then replay or discard them"
+
         if summary:
             evidence = f"{messages} messages, {consumers} consumers"
             yield Finding(level="warning", subject=f"queue {name}", summary=summary, evidence=evidence, remedy=remedy)

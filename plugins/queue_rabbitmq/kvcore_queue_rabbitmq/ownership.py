@@ -62,8 +62,11 @@ async def accept(settings: RabbitSettings, tracker: IdentityTracker) -> str:
     """
     if tracker.newest is None:
         raise UnavailableError(STORE_UNKNOWN)
+
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs a traceback for every lost connection
-    settings, problems = settings.expanded(), []
+    settings = settings.expanded()
+
+    problems = []
     for host in settings.hosts:
         try:
             async with (
@@ -79,6 +82,7 @@ async def accept(settings: RabbitSettings, tracker: IdentityTracker) -> str:
             problems.append(f"{host}: {str(error) or 'no reply'}")
         else:
             return f"the queues {settings.prefix}.* belong to this database"
+
     raise UnavailableError(
         f"the database is accepted, but not yet by RabbitMQ, so run this again: {'; '.join(problems)}"
     )
@@ -88,6 +92,7 @@ async def _take_over(connection: RabbitConnection, settings: RabbitSettings, sto
     """Claim the queues. If another store has them, wait until its processes have left, and remove its claim."""
     loop = asyncio.get_running_loop()
     deadline_at = loop.time() + _CONSUMER_TIMEOUT_S
+
     while True:
         try:
             await claim(await connection.channel(), settings, store_id)
@@ -111,7 +116,8 @@ async def _is_in_use(connection: RabbitConnection, settings: RabbitSettings) -> 
         async with connection.channel() as channel:
             # Ask several times, because a consumer disappears for a moment while it renews its subscription.
             for _ in range(3):
-                if (await channel.get_queue(settings.removed_queue)).declaration_result.consumer_count:
+                queue = await channel.get_queue(settings.removed_queue)
+                if queue.declaration_result.consumer_count:
                     return True
                 await asyncio.sleep(_POLL_INTERVAL_S)
     return False

@@ -85,16 +85,20 @@ class PolicyGuard:
         try:
             with translate_errors("not-applied"):
                 channel = await connection.open_channel(publisher_confirms=False)
-                await (await channel.get_underlay_channel()).basic_qos(prefetch_count=_PREFETCH)
-                dead = await channel.get_queue(self._settings.removed_queue, ensure=False)
+                driver_channel = await channel.get_underlay_channel()
+                await driver_channel.basic_qos(prefetch_count=_PREFETCH)
+                removed_queue = await channel.get_queue(self._settings.removed_queue, ensure=False)
                 closed = asyncio.ensure_future(channel.closed())
+
                 unacked_write: AbstractIncomingMessage | None = None
                 while True:
-                    tag = await dead.consume(partial(self._on_removed, publisher))
-                    if (await asyncio.wait({closed}, timeout=_RENEW_INTERVAL_S))[0]:
+                    tag = await removed_queue.consume(partial(self._on_removed, publisher))
+                    done, _ = await asyncio.wait({closed}, timeout=_RENEW_INTERVAL_S)
+                    if done:
                         return
+
                     unacked_write = await self._keep_idle_queues_alive(channel, publisher, unacked_write)
-                    await dead.cancel(tag)  # renew the subscription, because RabbitMQ can lose it silently
+                    await removed_queue.cancel(tag)  # renew the subscription, because RabbitMQ can lose it silently
         except UnavailableError:
             connection.abort()
         except Exception:  # the next connection starts a new guard
@@ -110,9 +114,12 @@ class PolicyGuard:
         towards its delivery limit. If that fails because the queue is full, return the write: the caller holds it, and
         passes it to the next call as `unacked_write`.
         """
-        if letter := await self._get_if_idle(channel, self._settings.dead_letter_queue):
+        letter = await self._get_if_idle(channel, self._settings.dead_letter_queue)
+        if letter:
             await letter.nack()
-        if write := unacked_write or await self._get_if_idle(channel, self._writes):
+
+        write = unacked_write or await self._get_if_idle(channel, self._writes)
+        if write:
             try:
                 await publisher.move(write, self._writes, {})
             except UnavailableError:
@@ -128,21 +135,29 @@ class PolicyGuard:
         """Return a write that a policy has removed to its queue. Keep all other messages as dead letters."""
         source = str(message.headers.get("x-first-death-queue"))
         reason = str(message.headers.get("x-first-death-reason", "unknown"))
+
         target = self._settings.dead_letter_queue
         headers = {REMOVED_HEADER: reason} | {
             name: str(message.headers[name]) for name in (REASON_HEADER, REMOVED_HEADER) if name in message.headers
         }
+
         if reason in _POLICIES:
             self._warn(f"a policy with {_POLICIES[reason]} removes messages from the queue {source}")
             if source == self._writes:
-                target, headers = source, {}
+                target = source
+                headers = {}
                 self._refuse_until = time.monotonic() + _REFUSE_WRITES_FOR_S
+
         while not message.processed and not publisher.connection.driver.is_closed:
             # Wait before each attempt. The queue may refuse the message, or make space for it by removing another
             # message at once, and either would cause a busy loop.
             await asyncio.sleep(_RETRY_DELAY_S)
             with suppress(UnavailableError), translate_errors("unknown"):
-                await (message.ack() if message.body == pack([]) else publisher.move(message, target, headers))
+                is_ping = message.body == pack([])
+                if is_ping:
+                    await message.ack()
+                else:
+                    await publisher.move(message, target, headers)
 
     def _warn(self, warning: str) -> None:
         if warning not in self.warnings():

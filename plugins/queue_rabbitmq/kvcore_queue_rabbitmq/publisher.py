@@ -62,7 +62,9 @@ def unpack(body: bytes) -> list[Mutation]:
 
 def get_message_id(message: AbstractIncomingMessage) -> str:
     """Return the id of a message. If kvcore did not publish it, return a new id, since its own may not be unique."""
-    return (message.content_type == _CONTENT_TYPE and message.message_id) or secrets.token_hex(12)
+    if message.content_type == _CONTENT_TYPE and message.message_id:
+        return message.message_id
+    return secrets.token_hex(12)
 
 
 class Publisher:
@@ -85,6 +87,7 @@ class Publisher:
         self._confirm_channel = await self.connection.open_channel(on_return_raises=True)
         self._reply_channel = await self.connection.open_channel(publisher_confirms=False)
         self._confirm_channel.close_callbacks.add(self._on_close)
+
         with translate_errors("not-applied"):
             replies = await self._confirm_channel.get_queue(REPLY_TO, ensure=False)
             await replies.consume(self._on_reply, no_ack=True)
@@ -99,9 +102,11 @@ class Publisher:
         """Publish a mutation and wait until it is settled. Raises the errors of `QueueAdministration.probe`."""
         message_id = secrets.token_hex(12)
         reply = self._replies[message_id] = asyncio.Future()
+
         try:
             await self._publish(queue, pack([mutation]), message_id=message_id, reply_to=REPLY_TO)
-            if not await reply:
+            is_settled = await reply
+            if not is_settled:
                 raise UnavailableError("the connection to RabbitMQ was lost before a worker replied")
         finally:
             del self._replies[message_id]
@@ -142,6 +147,7 @@ class Publisher:
     async def _publish(self, queue: str, body: bytes, *, mandatory: bool = True, **properties: Any) -> None:
         """Publish a message and wait until it is confirmed."""
         await self.connection.check()
+
         message = Message(
             body,
             content_type=_CONTENT_TYPE,
@@ -149,13 +155,20 @@ class Publisher:
             timestamp=datetime.now(UTC),
             **{"message_id": secrets.token_hex(12)} | properties,
         )
+
         delivery = in_background(self._deliver(queue, message, mandatory))
         self.unconfirmed.add(delivery)
         delivery.add_done_callback(self.unconfirmed.discard)
-        while not (await asyncio.wait({delivery}, timeout=_ALARM_CHECK_INTERVAL_S))[0]:
+
+        while True:
+            done, _ = await asyncio.wait({delivery}, timeout=_ALARM_CHECK_INTERVAL_S)
+            if done:
+                break
+
             # Stop waiting if an alarm has begun. The outcome is unknown, because the server may still read the message
             # when the alarm is over.
             await self.connection.check("unknown")
+
         delivery.result()
 
     async def _deliver(self, queue: str, message: Message, mandatory: bool) -> None:
@@ -180,7 +193,8 @@ class Publisher:
             await self.connection.check("unknown")
             problem = f"did not confirm a message within {_CONFIRM_TIMEOUT_S:g} s"
         elif isinstance(error, PublishError):
-            problem, outcome = "is missing", "not-applied"
+            problem = "is missing"
+            outcome = "not-applied"
         else:
             # The broker has refused the message without giving a reason. Only a full queue has certainly not kept it,
             # so look at the length of the queue.
@@ -188,11 +202,13 @@ class Publisher:
                 queue_length, _ = await self.connection.inspect(queue)
             except UnavailableError as failure:
                 return failure.after(may_have_applied=True)
+
             if queue_length >= self._settings.max_length:
                 return OverloadedError(f"the queue {queue} is full")
             if queue_length >= _ALMOST_FULL_RATIO * self._settings.max_length:
                 return UnavailableError(f"the queue {queue} is almost full, and refuses messages")
             problem = "refuses messages below queue.rabbitmq.max_length: it has lost its leader, or a policy limits it"
+
         self.connection.abort(f"the queue {queue} {problem}")
         return UnavailableError(f"the queue {queue} {problem}", outcome=outcome)
 

@@ -81,6 +81,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         self._settings = settings = settings.expanded()
         files = (settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file) if settings.tls else ()
         self._tls = ReloadedFiles(filter(None, files), partial(tls_context, settings))
+
         self._idle_s = idle_s
         self._consumers: set[RabbitConsumer] = set()
         self._session: Session | None = None
@@ -111,18 +112,22 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         if self._tracker is not None and self._store_id is None:
             self.opened.set()
             await self._tracker.known.wait()
+
         hosts = random.sample(self._settings.hosts, len(self._settings.hosts))
         refused: set[str] = set()
-        for self._attempts, host in enumerate(itertools.cycle(hosts)):
-            if self._attempts == len(hosts):
+        for attempt, host in enumerate(itertools.cycle(hosts)):
+            self._attempts = attempt
+            if attempt == len(hosts):  # every host has been tried once
                 self.opened.set()
                 if self._tracker is not None and self._tracker.objection == _NOT_ASKED:
                     self._object_to_store("")  # no broker replies, and a process can work without its queue
+
             try:
                 await self._run_session(host)
             except (UnavailableError, TimeoutError) as error:
                 self._record_failure(host, error)
-                if not (isinstance(error, ForeignQueueError) or is_refusal(error)):
+                is_refused = isinstance(error, ForeignQueueError) or is_refusal(error)
+                if not is_refused:
                     refused.discard(host)
                 elif host in refused:  # a first refusal may come from a server that is still starting
                     self.opened.set()
@@ -131,6 +136,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
                     refused.add(host)
             except Exception:  # the task must go on, or nothing would connect any more
                 logger.exception("unexpected error of the connection to RabbitMQ at %s", host)
+
             await asyncio.sleep(random.uniform(0, _MAX_RECONNECT_DELAY_S))  # noqa: S311 - spreads the load
 
     def _record_failure(self, host: str, error: Exception) -> None:
@@ -139,6 +145,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         if problem != self._host_errors[host]:
             logger.warning("no connection to RabbitMQ at %s: %s", host, problem)
             self._host_errors[host] = problem
+
         if isinstance(error, ForeignQueueError):
             self._object_to_store(problem)
 
@@ -151,8 +158,11 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
         This never returns normally: it ends with `UnavailableError` or `TimeoutError`.
         """
-        settings, tls, loop = self._read_settings(), self._tls.content(), asyncio.get_running_loop()
+        settings = self._read_settings()
+        tls = self._tls.content()
+        loop = asyncio.get_running_loop()
         store_id = self._store_id
+
         async with asyncio.timeout(settings.connect_timeout_s) as deadline, AsyncExitStack() as stack:
 
             async def run_step(step: Awaitable[T]) -> T:
@@ -164,6 +174,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             if store_id is not None:
                 await run_step(claim(publisher_connection.control, settings, store_id))
                 self._object_to_store("")
+
             consumer_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
             if self._has_declared:
                 await run_step(self._guard.warn_about_deleted_queues(consumer_connection))
@@ -173,10 +184,12 @@ class RabbitQueue(Queue, QueueAdministration, Status):
                         consumer_connection.control.declare_queue(name, durable=True, arguments=dict(arguments))
                     )
             self._has_declared = True
+
             publisher = await run_step(Publisher(publisher_connection, settings).open())
             deadline.reschedule(None)
             logger.info("connected to %s", publisher_connection.server)
             self._host_errors[host] = ""
+
             unacked_counter = UnackedCounter(
                 publisher_connection, f"{settings.prefix}.workers", self._consumers, self._guard.warnings
             )
@@ -188,6 +201,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
                 unacked_counter,
                 DeadLetterQueue(consumer_connection, publisher, settings),
             )
+
             self.opened.set()
             try:
                 await self._run_heartbeat(publisher_connection, consumer_connection, store_id)
@@ -206,19 +220,26 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             asyncio.ensure_future(open_channel.closed()) for open_channel in (publisher_connection.control, channel)
         }
         interval_s = self._settings.heartbeat_s
-        while not (await asyncio.wait(close_futures, timeout=interval_s, return_when=asyncio.FIRST_COMPLETED))[0]:
+
+        while True:
+            closed, _ = await asyncio.wait(close_futures, timeout=interval_s, return_when=asyncio.FIRST_COMPLETED)
+            if closed:
+                break
             if store_id != self._store_id:
                 raise UnavailableError("the database was replaced")
+
             # AMQP has no ping, so send a command that has no effect and needs a reply.
             reply = in_background(channel.set_qos(prefetch_count=1))
             # Wait in two halves. If this process was suspended, the first wait times out before the event loop has read
             # the reply, which must not count against the server.
             for _ in range(2):
                 await asyncio.wait({reply}, timeout=interval_s / 2)
+
             if not reply.done():
                 publisher_connection.abort()
                 consumer_connection.abort()
                 raise UnavailableError(f"no reply within {interval_s:g} s (queue.rabbitmq.heartbeat_s)")
+
         raise UnavailableError("the connection was lost")
 
     def pool(self) -> PoolStats:
@@ -243,6 +264,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         publisher, connection, *_ = self.session
         consumer = RabbitConsumer(connection, publisher, channel, self._settings.queue(channel), limit, self._idle_s)
         self._consumers.add(consumer)
+
         try:
             await consumer.subscribe()
             yield consumer
@@ -253,14 +275,17 @@ class RabbitQueue(Queue, QueueAdministration, Status):
     async def ping(self) -> str:
         publisher, connection, *_ = self.session
         await publisher.connection.check()
+
         if time.monotonic() - publisher.confirmed_at > _CONFIRM_VALID_S:
             queue = self._settings.queue("writes")
-            if (await connection.inspect(queue))[0] < _MAX_PING_BACKLOG:
+            backlog, _ = await connection.inspect(queue)
+            if backlog < _MAX_PING_BACKLOG:
                 await publisher.ping(queue)
         return connection.server
 
     async def servers(self) -> Sequence[ServerState]:
-        settings, tls = self._read_settings(), self._tls.content()
+        settings = self._read_settings()
+        tls = self._tls.content()
         return await asyncio.gather(*(ask_broker(settings, host, tls) for host in settings.hosts))
 
     async def stats(self) -> QueueStats:
@@ -269,6 +294,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         waiting = {channel: messages for channel, (messages, _) in queues.items()}
         consumers = {channel: consumers for channel, (_, consumers) in queues.items()}
         dead, _ = await connection.inspect(self._settings.dead_letter_queue)
+
         unacked, oldest_ms = await unacked_counter.total(consumers)
         return QueueStats(
             waiting=waiting, unacked=unacked, consumers=consumers, dead_letters=dead, oldest_unacked_ms=oldest_ms
@@ -295,6 +321,7 @@ async def open_rabbitmq(
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs a traceback for every lost connection
     queue = RabbitQueue(settings, idle_s, tracker)
     connect_task = asyncio.create_task(queue.stay_connected())
+
     try:
         with suppress(TimeoutError):
             async with asyncio.timeout(_OPEN_TIMEOUT_S):

@@ -117,7 +117,8 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             # was parsed as the host. Refuse that, because messages show the host.
             is_valid = url.scheme in _PORTS and url.host and url.port != 0 and "@" not in url.raw_path_qs
         except ValueError:
-            url, is_valid = URL(), False
+            url = URL()
+            is_valid = False
         if not is_valid or url.raw_fragment:
             raise SettingsError(
                 "queue.rabbitmq.url must have the form amqp://user:password@host:port/vhost, or amqps://... for TLS."
@@ -178,6 +179,7 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             "x-dead-letter-routing-key": self.removed_queue,
             "x-dead-letter-strategy": "at-least-once",
         }
+
         return {
             self.removed_queue: quorum | {"x-delivery-limit": _NO_LIMIT},
             # Dead letters have no delivery limit, because each listing counts as a delivery.
