@@ -67,8 +67,10 @@ class BatchWriter:
         """
         limits = (await self._database.get_server()).limits
         for mutation in mutations:
-            if reason := limits.size_error(mutation):
+            reason = limits.size_error(mutation)
+            if reason:
                 self._results[mutation.key] = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
+
         try:
             # All writers lock rows in the same order. Otherwise two of them could wait for each other.
             valid = sorted(self._undecided(mutations), key=attrgetter("key"))
@@ -76,14 +78,20 @@ class BatchWriter:
                 alike = [mutation for mutation in valid if mutation.restored == is_restored]
                 for group in split(alike, attrgetter("size_bytes"), _MAX_STATEMENT_BYTES):
                     await self._upsert(group)
-            if unwritten := self._undecided(valid):
+
+            unwritten = self._undecided(valid)
+            if unwritten:
                 await self._evaluate(unwritten)
-            if newer := self._undecided(unwritten):
-                for mutation, result in zip(newer, await self._apply_in_transaction(newer), strict=True):
+
+            newer = self._undecided(unwritten)
+            if newer:
+                results = await self._apply_in_transaction(newer)
+                for mutation, result in zip(newer, results, strict=True):
                     self._record(mutation, result)
         except UnavailableError as error:
             applied = any(result.status is ApplyStatus.APPLIED for result in self._results.values())
             raise error.after(may_have_applied=applied or bool(self._in_doubt)) from error.__cause__
+
         return [self._results[mutation.key] for mutation in mutations]
 
     def _undecided(self, mutations: Sequence[Mutation]) -> list[Mutation]:
@@ -94,11 +102,13 @@ class BatchWriter:
         parameters = build_entry_parameters(mutations, next(self._database.partitions))
         parameters["restored"] = mutations[0].restored
         parameters["fences_after"] = NO_FENCES if mutations[0].restored else min(parameters["versions"])
+
         rows = await self._database.run(
             "upsert",
             parameters,
             on_in_doubt=lambda: self._in_doubt.update(mutation.key for mutation in mutations if not mutation.is_probe),
         )
+
         written = {key for (key,) in rows}
         for mutation in mutations:
             if mutation.key in written:
@@ -107,10 +117,13 @@ class BatchWriter:
     async def _evaluate(self, mutations: Sequence[Mutation]) -> None:
         """Run step 2: decide the mutations whose key already has the same version or a newer one."""
         rows = await self._database.run("get_metadata", {"keys": TextArray(mutation.key for mutation in mutations)})
-        entries, now_ms = {key: Entry(*entry) for key, *entry in rows}, time.time_ns() // 1_000_000
+        entries = {key: Entry(*entry) for key, *entry in rows}
+        now_ms = time.time_ns() // 1_000_000
+
         for mutation in mutations:
             stored = entries.get(mutation.key)
             result = evaluate_mutation(mutation, stored, now_ms)
+            # APPLIED is final only if the key has this very version. Otherwise step 3 must still write the mutation.
             if result.status is not ApplyStatus.APPLIED or (stored is not None and stored.version == mutation.version):
                 self._record(mutation, result)
 
@@ -147,8 +160,11 @@ def split(items: Iterable[T], get_size: Callable[[T], int], max_bytes: int) -> I
         item_bytes = get_size(item)
         if group and group_bytes + item_bytes > max_bytes:
             yield group
-            group, group_bytes = [], 0
+            group = []
+            group_bytes = 0
+
         group.append(item)
         group_bytes += item_bytes
+
     if group:
         yield group

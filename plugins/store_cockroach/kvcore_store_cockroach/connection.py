@@ -38,6 +38,8 @@ _FREE_CONNECTION_TIMEOUT_S: Final = 15.0
 """How long a command of kvctl waits for a free connection."""
 _SCRIPT_PARTS: Final = ("lock_keys", "snapshot", "delete_placeholders", "insert_results", "write_locked")
 """The statements that a transaction can use. They are prepared together."""
+_TEMPORARY_SQLSTATES: Final = ("08", "53", "57", "58", "42704")
+"""A lost connection, a lack of resources, a cancellation, a system error, or a pooler that has switched servers."""
 _LIMITS: Final = {
     # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings
     # below 64 KB and values below 1 MB: https://www.cockroachlabs.com/docs/stable/bytes#size
@@ -84,7 +86,9 @@ class Server(msgspec.Struct, frozen=True):
         return self.version >= {"CockroachDB": (21, 2, 2), "PostgreSQL": (15,)}[self.kind]
 
     def __str__(self) -> str:
-        return f"{self.kind} {'v' if self.kind == 'CockroachDB' else ''}{'.'.join(map(str, self.version))}"
+        prefix = "v" if self.kind == "CockroachDB" else ""
+        number = ".".join(map(str, self.version))
+        return f"{self.kind} {prefix}{number}"
 
 
 class Connection(AsyncConnection[TupleRow]):
@@ -139,7 +143,9 @@ class Connection(AsyncConnection[TupleRow]):
         """
         # Windows has no poll(). Other systems need it, because select() fails for high descriptor numbers.
         if not hasattr(select, "poll"):
-            return bool(select.select([self], [], [], 0)[0])
+            readable, _, _ = select.select([self], [], [], 0)
+            return bool(readable)
+
         poll = select.poll()
         poll.register(self.pgconn.socket, select.POLLIN)
         return bool(poll.poll(0))
@@ -176,8 +182,10 @@ class Connection(AsyncConnection[TupleRow]):
 
         With `prepare`, the first use on a connection takes one more round trip, and later uses are faster.
         """
+        # A PostgreSQL server whose timeline is unknown forbids the WAL functions.
         if name == "log_watermarks" and self.started_at and not self.timeline:
             name = "log_watermarks_without_wal"
+
         text = statement(name, self.server.kind)
         if parameters and self.server.kind == "PostgreSQL":
             parameters = with_index_keys(parameters)
@@ -223,10 +231,12 @@ class Connection(AsyncConnection[TupleRow]):
         return await self._read_results()
 
     async def _read_results(self) -> list[TupleRow]:
-        *_, last = results = await self.wait(generators.execute(self.pgconn))
+        results = await self.wait(generators.execute(self.pgconn))
+        *_, last = results
         for result in results:
             if result.status == ExecStatus.FATAL_ERROR:
                 raise psycopg.errors.error_from_result(result)
+
         if not last.ntuples:
             return []
         transformer = Transformer(self)  # not reused, because it would keep the last result in memory
@@ -240,6 +250,7 @@ class Connection(AsyncConnection[TupleRow]):
         """
         if name not in self.templates:
             await self._add_templates(name)
+
         if self.server.kind == "PostgreSQL":
             parameters = with_index_keys(parameters)
 
@@ -259,8 +270,10 @@ class Connection(AsyncConnection[TupleRow]):
             names = list(types)
             if not self.is_behind_pooler:
                 script += f"PREPARE kvcore_{name} AS\n{_number_parameters(text, names)}"
-                text = f"EXECUTE kvcore_{name}({', '.join(f'%({each})b{types[each]}' for each in names)});"
+                arguments = ", ".join(f"%({parameter})b{types[parameter]}" for parameter in names)
+                text = f"EXECUTE kvcore_{name}({arguments});"
             self.templates[name] = text.encode(), names
+
         if script:
             try:
                 await self.send(script.encode())
@@ -275,6 +288,7 @@ class Connection(AsyncConnection[TupleRow]):
         """
         if self.server.kind == "CockroachDB":
             return b"BEGIN; SET LOCAL idle_in_transaction_session_timeout = '%dms';" % idle_timeout_ms
+
         script = b"BEGIN;"
         if self.is_behind_pooler:
             script += _BEGIN.encode() + await self.render("session", self._session)
@@ -291,6 +305,7 @@ class Connection(AsyncConnection[TupleRow]):
 
 
 def _number_parameters(text: str, names: list[str]) -> str:
+    """Replace named parameters with numbered parameters for PREPARE: `%(keys)b::text[]` becomes `$1::text[]`."""
     return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}{match[2]}", text)
 
 
@@ -314,7 +329,9 @@ async def connect_to_any(
                 return await connect(settings, address, check)
             except psycopg.Error as error:
                 reasons.append(f"{address}: {format_error(error)}")
-        if is_full := any(re.search(NO_FREE_CONNECTION, reason) for reason in reasons):
+
+        is_full = any(re.search(NO_FREE_CONNECTION, reason) for reason in reasons)
+        if is_full:
             await asyncio.sleep(random.uniform(0.5, 1.5) * _FULL_RETRY_DELAY_S)  # noqa: S311 - not used for security
         if not (is_full and should_retry()):
             raise unavailable("; ".join(reasons))
@@ -329,15 +346,20 @@ async def connect_to_primaries(settings: PgwireSettings) -> AsyncIterator[list[C
     """
     addresses = await Target.from_settings(settings).resolve()
     deadline_at = time.monotonic() + _FREE_CONNECTION_TIMEOUT_S
+
     async with AsyncExitStack() as stack:
         first = await connect_to_any(settings, addresses, None, lambda: time.monotonic() < deadline_at)
         stack.push_async_callback(first.close)
+
         primaries = {first.started_at: first}
-        for address in addresses[addresses.index(first.address) + 1 :] if first.started_at else ():
+        is_postgresql = bool(first.started_at)
+        untried = addresses[addresses.index(first.address) + 1 :] if is_postgresql else []
+        for address in untried:
             with suppress(psycopg.Error):
                 other = await connect(settings, address)
                 stack.push_async_callback(other.close)
                 primaries.setdefault(other.started_at, other)
+
         yield sorted(primaries.values(), key=lambda connection: -connection.timeline)
 
 
@@ -351,14 +373,19 @@ async def connect(settings: PgwireSettings, address: ServerAddress | str, check:
     address = ServerAddress(address) if isinstance(address, str) else address
     target = Target.from_settings(settings)
     parameters = target.parameters_for(*address)
+
     try:
         async with time_limit(settings):
             connection = await Connection.connect(autocommit=True, context=ADAPTERS, **parameters)
     except UnicodeError as error:
         raise psycopg.OperationalError(f"failed to resolve host {address.host!r}: {error}") from error
-    connection.address, connection.opened_at = address, time.monotonic()
-    connection.templates, connection.quoter = {}, Transformer(connection)
+
+    connection.address = address
+    connection.opened_at = time.monotonic()
+    connection.templates = {}
+    connection.quoter = Transformer(connection)
     connection.add_notice_handler(partial(_on_notice, weakref.proxy(connection)))
+
     try:
         async with time_limit(settings):
             await _prepare(connection, target)
@@ -367,6 +394,7 @@ async def connect(settings: PgwireSettings, address: ServerAddress | str, check:
     except BaseException:  # close it after a cancellation too; the error is raised again
         await connection.close()
         raise
+
     return connection
 
 
@@ -399,20 +427,23 @@ async def _prepare(connection: Connection, target: Target) -> None:
         query = f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {query}"
     [[row]] = await connection.run_script(query)
     version, connection.database, database_count, encoding, pid, path, migrated_schemas = row
+
     database = connection.info.dbname
     if not database_count:  # CockroachDB accepts connections to a database that does not exist
         raise psycopg.errors.InvalidCatalogName(f'database "{database}" does not exist')
     if encoding not in ("UTF8", "UTF-8"):
         raise psycopg.NotSupportedError(f'database "{database}" has the encoding {encoding}, not UTF8')
+
     connection.server = Server.parse(version)
     if not (target.schema or path) and "search_path" in connection.info.options:
         raise psycopg.errors.InvalidSchemaName("no schema of the URL's search_path exists: create it, or set `schema`")
+
     # Use the configured schema, or else the first schema in the search path that has kvcore's tables, or else the first
     # schema in the path. The session then searches only that schema, so it never uses a table with the same name in
     # another schema.
-    connection.schema = target.schema or next(
-        (name for name in path if name in migrated_schemas), path[0] if path else "public"
-    )
+    first_schema = path[0] if path else "public"
+    connection.schema = target.schema or next((name for name in path if name in migrated_schemas), first_schema)
+
     if connection.server.kind == "CockroachDB":
         if target.has_pooler:
             raise psycopg.OperationalError("kvcore does not support pgbouncer=true on CockroachDB: connect directly")
@@ -437,6 +468,7 @@ async def _prepare_postgresql(connection: Connection) -> None:
         await connection.configure()
     else:
         ((connection.limit,),) = await connection.configure(statement("connection_limit"))
+
     connection.timeline = await _ask_if_allowed(connection, "timeline")
     connection.system_id = await _ask_if_allowed(connection, "system_id")
 
@@ -446,9 +478,9 @@ async def _ask_if_allowed(connection: Connection, name: str) -> int:
     try:
         ((number,),) = await connection.run(name, prepare=False)
     except psycopg.Error as error:
-        # These errors are temporary, and so do not mean that the statement is forbidden: a lost connection, a lack of
-        # resources, a cancellation, or a pooler that switched to another server.
-        if connection.closed or (error.sqlstate or "08").startswith(("08", "53", "57", "58", "42704")):
+        # A temporary error does not mean that the statement is forbidden. Errors of the driver have no SQLSTATE.
+        is_temporary = not error.sqlstate or error.sqlstate.startswith(_TEMPORARY_SQLSTATES)
+        if connection.closed or is_temporary:
             raise
         return 0
     return int(number)

@@ -93,6 +93,7 @@ async def diagnose(settings: PgwireSettings) -> Diagnosis:
             level="error", subject="database", summary=summary, evidence="it cannot be parsed", remedy=remedy
         )
         return Diagnosis(findings=[finding])
+
     return await _Doctor(settings, target).run()
 
 
@@ -106,7 +107,10 @@ def _by_host(servers: Mapping[ServerAddress, Finding]) -> Iterator[Finding]:
         findings = [finding for address, finding in servers.items() if address.host == host]
         listening = [each for each in findings if "connection refused" not in each.evidence.lower()]
         first, *others = listening or findings[:1]
-        yield from (first, *others) if others else [replace(first, subject=f"database server {host}")]
+        if others:
+            yield from (first, *others)
+        else:
+            yield replace(first, subject=f"database server {host}")
 
 
 class _Doctor:
@@ -121,6 +125,7 @@ class _Doctor:
         self._standbys: set[ServerAddress] = set()
         self._primaries: dict[str, str] = {}  # the address of each primary by its start time, which identifies it
         self._findings: list[Finding] = []  # findings about the database as a whole, not about one server
+
         table = f"store.{settings.backend}"
         self._placeholders = {
             "backend": settings.backend,
@@ -134,14 +139,18 @@ class _Doctor:
 
     async def run(self) -> Diagnosis:
         addresses = await self._target.resolve()
-        servers = dict(zip(addresses, await asyncio.gather(*map(self._check_server, addresses)), strict=True))
+        server_findings = await asyncio.gather(*map(self._check_server, addresses))
+        servers = dict(zip(addresses, server_findings, strict=True))
+
         if self._ahead_ms:  # a primary was reached
             for address in self._standbys:
                 servers[address] = Finding(
                     level="ok", subject=servers[address].subject, summary="a standby, used once promoted"
                 )
+
         for address, connection in self._reached.items():
-            if problem := describe_mismatch(connection.identity, self._tracker):
+            problem = describe_mismatch(connection.identity, self._tracker)
+            if problem:
                 summary, _, remedy = problem.partition(": ")
                 remedy = _STOP_ONE if len(self._primaries) > 1 else remedy
                 evidence = f"its identity is {connection.identity}, and the newest is {self._tracker.newest}"
@@ -149,9 +158,12 @@ class _Doctor:
                 servers[address] = Finding(
                     level="error", subject=subject, summary=summary, evidence=evidence, remedy=remedy
                 )
+
         if len(self._primaries) > 1:
-            summary, hosts = "several servers are primaries, so their data diverges", sorted(self._primaries.values())
+            summary = "several servers are primaries, so their data diverges"
+            hosts = sorted(self._primaries.values())
             self._add_finding("error", "database", summary, ", ".join(hosts), _STOP_ONE)
+
         return Diagnosis(findings=[*_by_host(servers), *dict.fromkeys(self._findings)], ahead_ms=self._ahead_ms)
 
     def _set_table_placeholders(self, schema: str, server: Server) -> None:
@@ -181,34 +193,44 @@ class _Doctor:
         except psycopg.Error as error:
             if isinstance(error, StandbyError):
                 self._standbys.add(address)
+
             failure = classify_error(error)
-            evidence, patterns = failure.evidence, _CONNECTION_ERRORS if error.sqlstate is None else _STATEMENT_ERRORS
+            evidence = failure.evidence
+            patterns = _CONNECTION_ERRORS if error.sqlstate is None else _STATEMENT_ERRORS
             reasons = (reason for pattern, reason in patterns if re.search(pattern, evidence, re.IGNORECASE))
             summary, _, remedy = next(reasons, failure.reason).format_map(self._placeholders).partition(": ")
         else:
             if connection.server.is_supported:
                 path = ", through a pooler" if connection.is_behind_pooler else ""
                 return Finding(level="ok", subject=subject, summary=f"{connection.server} reads and writes{path}")
-            summary, remedy = "the server is too old", "update to CockroachDB 21.2.2, PostgreSQL 15 or later"
+
+            summary = "the server is too old"
+            remedy = "update to CockroachDB 21.2.2, PostgreSQL 15 or later"
             return Finding(
                 level="warning", subject=subject, summary=summary, evidence=str(connection.server), remedy=remedy
             )
+
         return Finding(
             level="error", subject=subject, summary=summary, evidence=evidence, remedy=remedy or "see the server's log"
         )
 
     async def _check_database(self, connection: Connection) -> None:
         self._set_table_placeholders(connection.schema, connection.server)
+
         started_at = time.time()
         ((server_ms,),) = await connection.run("now")
-        self._ahead_ms[connection.address.host] = int(server_ms - (started_at + time.time()) / 2 * 1000)
+        local_ms = (started_at + time.time()) / 2 * 1000  # the middle of the round trip
+        self._ahead_ms[connection.address.host] = int(server_ms - local_ms)
+
         await identify(connection)
         observe(connection, self._tracker)
         self._reached[connection.address] = connection
+
         await check_privileges(connection)
         ((_, names, _),) = await connection.run("ping")
         for danger in describe_dangers(self._settings, names):
             self._add_finding(danger.level, danger.subject, danger.summary, danger.evidence, danger.remedy)
+
         if connection.server.kind == "PostgreSQL":
             await self._check_postgresql(connection)
         else:
@@ -217,6 +239,7 @@ class _Doctor:
     async def _check_cockroachdb(self, connection: Connection) -> None:
         self._findings.append(_LICENCE_REMINDER)
         await connection.run("log_watermarks")
+
         # https://www.cockroachlabs.com/docs/stable/show-zone-configurations. Some hosted plans forbid the statement.
         with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.FeatureNotSupported):
             cursor = await connection.execute("SHOW ZONE CONFIGURATION FROM TABLE kvcore_entries")
@@ -242,14 +265,14 @@ class _Doctor:
                 "if you fail over to them, run `ALTER SYSTEM SET synchronous_standby_names = '*'` and "
                 "`SELECT pg_reload_conf()`; writes then wait while no standby runs",
             )
+
         for pid, user, application, age_s, locked_tables in await connection.run("long_transactions"):
-            self._add_finding(
-                "warning",
-                "change feed",
-                f"a transaction holds locks on {locked_tables}, so writes and their events may wait"
-                if locked_tables
-                else "a long transaction keeps the log from being vacuumed, but does not delay events",
-                f"process {pid} of user {user}, application {application!r}"
-                + (f", open for {age_s:.0f} s" if age_s else ""),
-                f"let it finish, or end it with `SELECT pg_terminate_backend({pid})`",
-            )
+            if locked_tables:
+                summary = f"a transaction holds locks on {locked_tables}, so writes and their events may wait"
+            else:
+                summary = "a long transaction keeps the log from being vacuumed, but does not delay events"
+
+            age = f", open for {age_s:.0f} s" if age_s else ""
+            evidence = f"process {pid} of user {user}, application {application!r}{age}"
+            remedy = f"let it finish, or end it with `SELECT pg_terminate_backend({pid})`"
+            self._add_finding("warning", "change feed", summary, evidence, remedy)

@@ -112,10 +112,10 @@ _BY_STATE: Final = {state: (retry, reason) for retry, reason, states in _SQLSTAT
 
 def classify_error(error: psycopg.Error) -> Failure:
     """Return what an error means."""
-    # Errors that the driver raises itself have no SQLSTATE, so choose a class of codes by the type of the exception.
-    is_unsent = isinstance(error, (psycopg.ProgrammingError, psycopg.NotSupportedError))
-    state = error.sqlstate or ("22" if isinstance(error, psycopg.DataError) else "42" if is_unsent else "08")
-    retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state[:2]) or _BY_STATE["42"]
+    state = error.sqlstate or _guess_state_class(error)
+    state_class = state[:2]
+    retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state_class) or _BY_STATE["42"]
+
     if state == "57P05" or format_error(error) in _UNSENT_MESSAGES:
         retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
     # PostgreSQL and CockroachDB both report an outdated prepared statement as "not supported", with this message.
@@ -131,8 +131,18 @@ def classify_error(error: psycopg.Error) -> Failure:
         retry, reason = Retry.SAME_CONNECTION, "this node was too slow to finish a transaction"
     elif error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
         retry = Retry.IN_DOUBT
+
     name = " ".join(filter(None, (type(error).__name__, error.sqlstate)))
     return Failure(retry, reason, f"{name}: {format_error(error)}")
+
+
+def _guess_state_class(error: psycopg.Error) -> str:
+    """Return a class of SQLSTATEs for an error that has no code, because the driver has raised it."""
+    if isinstance(error, psycopg.DataError):
+        return "22"  # the data is wrong
+    if isinstance(error, (psycopg.ProgrammingError, psycopg.NotSupportedError)):
+        return "42"  # the statement is wrong, and was not sent
+    return "08"  # the connection has failed
 
 
 def format_error(error: psycopg.Error) -> str:

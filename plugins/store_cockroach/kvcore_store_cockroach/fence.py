@@ -18,10 +18,12 @@ async def fence(database: Database, prefix: str, version: Version) -> None:
     """Add a fence: see `kvcore.backends.PrefixFences.add_prefix_fence`."""
     server = await database.get_server()
     ((server_ms,),) = await database.run("now")
-    if (ahead_ms := version_ms(version) - server_ms) > _MAX_FENCE_AHEAD_MS:
+    ahead_ms = version_ms(version) - server_ms
+    if ahead_ms > _MAX_FENCE_AHEAD_MS:
         raise ClockSkewError(
             f"the clock of this node is {ahead_ms / 1000:.0f} s ahead of the database's: synchronize the clocks with NTP"
         )
+
     may_exist = asyncio.Event()
     try:
         await database.run("fence", {"prefix": prefix, "version": version}, on_in_doubt=may_exist.set)

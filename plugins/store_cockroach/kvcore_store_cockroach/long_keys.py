@@ -55,7 +55,9 @@ def highest_index_key(key: str) -> str:
 
 def to_index_range(key_range: KeyRange) -> KeyRange:
     """Return the index keys of a range. If a bound is long, the result includes all keys with the same head."""
-    end = key_range.end and highest_index_key(key_range.end)
+    end = key_range.end
+    if end:
+        end = highest_index_key(end)
     return KeyRange(head(key_range.start), end, key_range.reverse)
 
 
@@ -74,4 +76,5 @@ def with_index_keys(parameters: dict[str, Any]) -> dict[str, Any]:
     long_keys = TextArray()
     if "keys" in changed:
         long_keys.extend(key if _is_long(key) else None for key in parameters["keys"])
+
     return {**parameters, **changed, "long_keys": long_keys}

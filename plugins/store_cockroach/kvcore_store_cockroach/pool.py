@@ -81,6 +81,7 @@ class Database:
         self._reply_timeout_s = _REPLY_SHARE * Target.from_settings(settings).timeout_s
         self._rotation = count(random.randrange(1 << 16))  # noqa: S311 - spreads the processes over the servers
         self._tasks: set[asyncio.Task[None]] = set()
+
         # True after a statement has timed out on PostgreSQL. The next write then checks for a missing standby.
         self._commits_may_wait = False
         self._failed_at: dict[ServerAddress, float] = {}  # when a server last failed a call
@@ -91,6 +92,7 @@ class Database:
         self._retries = 0
         self.partitions = cycle(map(Int8, random.sample(range(_PARTITIONS), _PARTITIONS)))
         """Yields the partition of the change log for each write on CockroachDB. PostgreSQL's trigger chooses itself."""
+
         self._pool: AsyncConnectionPool[Connection] = AsyncConnectionPool(
             connection_class=_PooledConnection,
             kwargs={"connector": self._connect},
@@ -115,7 +117,11 @@ class Database:
     async def aclose(self) -> None:
         """Close all connections. Those in use are closed after their statement."""
         await self._pool.close()
-        await asyncio.gather(*(task for task in self._tasks if task.cancel()), return_exceptions=True)
+
+        pending = [task for task in self._tasks if not task.done()]
+        for task in pending:
+            task.cancel()
+        await asyncio.gather(*pending, return_exceptions=True)
 
     def stats(self) -> PoolStats:
         """Return the state of the connections."""
@@ -125,8 +131,10 @@ class Database:
 
     async def states(self) -> Sequence[ServerState]:
         """Return the current state of each server. If there is only one address, ask it through the pool."""
-        if states := await self.servers.states():
+        states = await self.servers.states()
+        if states:
             return states
+
         target = Target.from_settings(self._settings)
         host = target.hosts[0]
         try:
@@ -135,6 +143,7 @@ class Database:
         except (TimeoutError, UnavailableError) as error:
             detail = str(error).removeprefix(f"{host}: ") or f"no reply within {target.timeout_s:g} s"
             return [ServerState(address=host, role="server", status="down", detail=detail)]
+
         server = Server.parse(version)
         return [ServerState(address=host, role=server.role, status="up", version=str(server))]
 
@@ -172,12 +181,16 @@ class Database:
         `on_in_doubt` may raise an exception to prevent the retry. `writes` says whether `action` may change rows.
         """
         if writes and self._commits_may_wait:
-            if await self.run("stalled") == [(True,)]:
+            is_stalled = await self.run("stalled") == [(True,)]
+            if is_stalled:
                 raise ReadOnlyError(_STALLED, outcome="not-applied")
             self._commits_may_wait = False
-        attempt, delays = 0, exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
+
+        attempt = 0
+        delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         while True:
-            attempt, delay_s = attempt + 1, next(delays)
+            attempt += 1
+            delay_s = next(delays)
             try:
                 async with self._connection() as connection:
                     return await action(connection)
@@ -185,12 +198,14 @@ class Database:
                 raise RejectedByStoreError(f"text cannot be written as UTF-8 ({error})") from error
             except psycopg.Error as error:
                 failure = classify_error(error)
+
             if failure.retry is Retry.REFUSED:
                 raise RejectedByStoreError(str(failure))
             if failure.retry is Retry.IN_DOUBT:
                 on_in_doubt()
             if failure.retry is Retry.NEVER or attempt == _MAX_ATTEMPTS:
                 raise unavailable(failure)
+
             # The first retry on another connection often works, so it starts without a delay.
             if failure.retry is Retry.SAME_CONNECTION or attempt > 1:
                 await asyncio.sleep(random.uniform(0.5, 1.5) * delay_s)  # noqa: S311 - not used for security
@@ -202,11 +217,13 @@ class Database:
         task = asyncio.current_task()
         cancellations = task.cancelling() if task else 0
         connection = await self._acquire()
+
         try:
             if task and task.cancelling() > cancellations:
                 # The pool uses `asyncio.wait_for`, which on Python 3.11 can swallow a cancellation. Raise it again.
                 raise asyncio.CancelledError
             yield connection
+
             # If a failover became known during the call, discard the reply. It may have data that the new primary
             # lacks, and must not get into the cache.
             if not self.servers.is_current(connection):
@@ -222,9 +239,10 @@ class Database:
             if not connection.is_busy:
                 # If `putconn` is cancelled while it hands the connection to a waiting call, the pool loses the
                 # connection. So shield it whenever calls are waiting.
-                await (
-                    asyncio.shield(self._pool.putconn(connection)) if self._waiters else self._pool.putconn(connection)
-                )
+                if self._waiters:
+                    await asyncio.shield(self._pool.putconn(connection))
+                else:
+                    await self._pool.putconn(connection)
             elif self._pool.closed:
                 await connection.close()
             else:
@@ -253,7 +271,8 @@ class Database:
         await connection.close()
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        self._tasks.add(task := asyncio.create_task(coroutine))
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def _get_addresses(self) -> list[ServerAddress]:
@@ -284,6 +303,7 @@ class Database:
                     and not connection.was_dropped
                 ):
                     return connection
+
                 await connection.close()
                 await self._pool.putconn(connection)
             finally:
@@ -295,9 +315,9 @@ class Database:
         addresses = await self._order_addresses()
 
         def should_retry() -> bool:
-            return bool(self._waiters) and (
-                self.stats().open > 0 or time.monotonic() < started_at + _FREE_CONNECTION_TIMEOUT_S
-            )
+            if not self._waiters:
+                return False
+            return self.stats().open > 0 or time.monotonic() < started_at + _FREE_CONNECTION_TIMEOUT_S
 
         try:
             connection = await connect_to_any(self._settings, addresses, self.servers.admit, should_retry)
@@ -305,13 +325,16 @@ class Database:
             if self._succeeded_at > started_at and self.stats().open:
                 # Other connections still work, so the server is only busy. The waiting calls go on waiting for them.
                 raise
+
             self._connect_failure = (started_at, str(error))
             while self._waiters:
-                self._waiters.pop().reschedule(0)
+                self._waiters.pop().reschedule(0)  # wakes a call that waits in `_acquire`
             raise
+
         connection.is_pooled = True
         self._connections.add(connection)
         self.server = connection.server
+
         # Use at most half of the server's connection limit, so that other nodes and kvctl can connect too.
         share = max(connection.limit // 2, 1) if connection.limit else self._settings.max_connections
         await self._pool.resize(1, min(share, self._settings.max_connections))
@@ -320,8 +343,12 @@ class Database:
     async def _order_addresses(self) -> list[ServerAddress]:
         """Return all addresses, those most likely to work first. Among equals, the order rotates with each call."""
         addresses = await Target.from_settings(self._settings).resolve()
-        now_s, first = time.monotonic(), next(self._rotation) % len(addresses)
+        first = next(self._rotation) % len(addresses)
+
+        # Forget the failures that are older than any connection.
+        now_s = time.monotonic()
         self._failed_at = {key: at for key, at in self._failed_at.items() if at > now_s - 2 * _MAX_CONNECTION_AGE_S}
+
         return sorted(
             addresses[first:] + addresses[:first],
             key=lambda address: (
@@ -335,5 +362,7 @@ class _PooledConnection(Connection):
     """Makes the pool connect with `Database._connect`."""
 
     @classmethod
-    async def connect(cls, conninfo: str, *, connector: Callable[[], Awaitable[Connection]]) -> Connection:  # type: ignore[override]  # for the pool
+    async def connect(  # type: ignore[override]  # for the pool
+        cls, conninfo: str, *, connector: Callable[[], Awaitable[Connection]]
+    ) -> Connection:
         return await connector()

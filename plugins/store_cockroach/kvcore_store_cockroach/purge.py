@@ -60,8 +60,10 @@ class Purger:
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         """Free or remove up to `limit` rows."""
-        now_ms, before_ms = time.time_ns() // 1_000_000, version_ms(before)
+        now_ms = time.time_ns() // 1_000_000
+        before_ms = version_ms(before)
         now_s = asyncio.get_running_loop().time()
+
         is_sweep = now_s >= self._next_sweep_at
         lower = _LowerBounds() if is_sweep else self._lower_bounds
         bounds = {
@@ -72,28 +74,40 @@ class Purger:
             "before": version_at(before_ms),
             "before_ms": Int8(before_ms),
         }
+
         result = await self._purge_between(bounds, min(limit, _MAX_ROWS))
-        if is_sweep and not result.more and not self._writers:  # otherwise the next call continues the sweep
-            self._lower_bounds, self._last_sweep_end = self._last_sweep_end, _LowerBounds(now_ms, before_ms)
+
+        is_finished = not result.more and not self._writers
+        if is_sweep and is_finished:  # otherwise the next call continues the sweep
+            self._lower_bounds = self._last_sweep_end
+            self._last_sweep_end = _LowerBounds(now_ms, before_ms)
             self._next_sweep_at = now_s + _SWEEP_INTERVAL_S
         return result
 
     async def _purge_between(self, bounds: dict[str, Any], limit: int) -> PurgeResult:
-        ((removed, expired_count),) = await self._database.run(
-            "expire",
-            bounds
-            | {"limit": Int8(limit), "max_bytes": Int8(_MAX_BYTES), "partition": next(self._database.partitions)},
-        )
+        partition = next(self._database.partitions)
+        parameters = bounds | {"limit": Int8(limit), "max_bytes": Int8(_MAX_BYTES), "partition": partition}
+        ((removed, expired_count),) = await self._database.run("expire", parameters)
         has_expired_left = removed < expired_count
+
         removed += await self._remove("purge_results", bounds, limit - removed)
+
         async with self._lock:
             removed += await self._remove_settled(bounds, limit - removed)
-            if removed < limit and await self._advance(bounds):
-                removed += await self._remove_settled(bounds, limit - removed)
+            if removed < limit:
+                has_advanced = await self._advance(bounds)
+                if has_advanced:
+                    removed += await self._remove_settled(bounds, limit - removed)
+
         return PurgeResult(removed, more=has_expired_left or removed == limit)
 
     async def _remove(self, name: str, parameters: dict[str, Any], limit: int) -> int:
-        return len(await self._database.run(name, parameters | {"limit": Int8(limit)})) if limit else 0
+        """Run the statement `<name>.sql`, which removes up to `limit` rows. Return how many it has removed."""
+        if not limit:
+            return 0
+
+        rows = await self._database.run(name, parameters | {"limit": Int8(limit)})
+        return len(rows)
 
     async def _remove_settled(self, bounds: dict[str, Any], limit: int) -> int:
         parameters = bounds | {"horizon": self._settled}
@@ -112,11 +126,15 @@ class Purger:
         else:
             ((stored, *stamps),) = await run("next_horizon", bounds | {"limit": Int8(_ROWS_PER_RAISE)})
             self._settled = min(self._settled, stored)  # restoring a backup may have lowered the horizon
-            if (wanted := max(filter(None, stamps), default=ZERO)) <= self._settled:
+            wanted = max(filter(None, stamps), default=ZERO)
+            if wanted <= self._settled:
                 return False
+
             await run("raise_horizon", {"horizon": wanted})
             is_serializable = (await self._database.get_server()).kind == "CockroachDB"
-            self._writers, self._raised = set(() if is_serializable else await run("writers")), wanted
+            self._writers = set() if is_serializable else set(await run("writers"))
+            self._raised = wanted
+
         if not self._writers:
             self._settled = self._raised
         return not self._writers

@@ -28,25 +28,32 @@ _LONG_KEY_ROWS: Final = 128
 
 async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
     """List keys: see `kvcore.backends.Listing.scan`."""
-    deadline_at, now_ms = time.monotonic() + _MAX_CALL_S, time.time_ns() // 1_000_000
+    deadline_at = time.monotonic() + _MAX_CALL_S
+    now_ms = time.time_ns() // 1_000_000
+
     items: list[KeyMetadata] = []
-    after, read_bytes = "", 0
+    after = ""
+    read_bytes = 0
     extra_rows = 1  # rows to read beyond those that the page needs, to learn whether more keys follow
     count = min(limit + extra_rows, _LONG_KEY_ROWS)
+
     while True:
         rows, may_have_more = await _next_rows(database, key_range, count)
         for row in rows:
             if len(items) == limit:
                 return ScanPage(items, after)
+
             after, _, size_bytes, _, expires_at_ms = row
             read_bytes += len(after)
             # Another program may have removed a value without setting `deleted_at_ms`.
             if size_bytes is not None and (expires_at_ms is None or expires_at_ms > now_ms):
                 items.append(KeyMetadata(*row))
+
         if not may_have_more:
             return ScanPage(items, None)
         if time.monotonic() > deadline_at or read_bytes > MAX_READ_BYTES:
             return ScanPage(items, after)
+
         key_range = key_range.after(after)
         extra_rows = min(extra_rows * 10, _STEP_ROWS)  # take larger steps through expired keys
         count = limit - len(items) + extra_rows
@@ -60,6 +67,7 @@ async def _next_rows(database: Database, key_range: KeyRange, count: int) -> tup
     """
     has_index_keys = (await database.get_server()).kind == "PostgreSQL"
     index_range = to_index_range(key_range) if has_index_keys else key_range
+
     while True:
         rows = await _read_index(database, index_range, count)
         index_keys = [row[0] for row in rows]
@@ -68,7 +76,8 @@ async def _next_rows(database: Database, key_range: KeyRange, count: int) -> tup
 
         limit = min(count, _LONG_KEY_ROWS)
         part = index_keys[:limit]
-        lowest, highest = head(min(part)), highest_index_key(max(part))
+        lowest = head(min(part))
+        highest = highest_index_key(max(part))
         rows = await database.run(
             "scan_long_keys_reverse" if key_range.reverse else "scan_long_keys",
             {
@@ -79,6 +88,7 @@ async def _next_rows(database: Database, key_range: KeyRange, count: int) -> tup
                 "limit": Int8(limit),
             },
         )
+
         if rows:
             index_may_have_more = len(part) == limit
             part_may_have_more = len(rows) == limit

@@ -52,8 +52,10 @@ _MAX_ATTEMPTS: Final = 3
 _LOCK_RETRY_DELAY_S: Final = 1.0
 _CONFLICT_SQLSTATES: Final = ("40", "55", "CR000")
 """Class 40 asks for a retry. CockroachDB uses class 55 for a table or index that is still being changed."""
+_SERVER_SQLSTATES: Final = ("25006", "53", "XXC02")
+"""The server is read-only, lacks resources, or lacks a licence."""
 _CONFLICT_TIMEOUT_S: Final = 3.0
-"""This and `_MAX_ATTEMPTS` are small, because the caller repeats the migration for as long as it wants to wait."""
+"""This time and `_MAX_ATTEMPTS` are small, because the caller repeats the migration for as long as it wants to wait."""
 _MAX_OTHER_ERRORS: Final = 6
 _REFUSED_CONNECTION: Final = re.compile(
     "password|authentication failed|does not exist|no such (database|user)|permission|not permitted|pg_hba|certificate"
@@ -68,12 +70,13 @@ T = TypeVar("T")
 @cache
 def migrations(server: Server) -> dict[str, LiteralString]:
     """Return the migrations for a server by name, in their order."""
-    scripts = {
-        name: sql.statement(f"{folder}/{name}", server.kind)
-        for folder in ("migrations", f"migrations/{server.kind.lower()}")
-        for file in resources.files(sql).joinpath(folder).iterdir()
-        if (name := file.name.removesuffix(".sql")) != file.name
-    }
+    scripts: dict[str, LiteralString] = {}
+    for folder in ("migrations", f"migrations/{server.kind.lower()}"):
+        for file in resources.files(sql).joinpath(folder).iterdir():
+            if file.name.endswith(".sql"):
+                name = file.name.removesuffix(".sql")
+                scripts[name] = sql.statement(f"{folder}/{name}", server.kind)
+
     return dict(sorted(scripts.items()))
 
 
@@ -93,6 +96,7 @@ async def check(connection: Connection) -> None:
     except psycopg.errors.UndefinedTable:
         await _check_usage(connection)
         missing = migrations(connection.server)
+
     if missing:
         raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(missing)}: {MIGRATE_REMEDY}")
 
@@ -108,18 +112,20 @@ async def check_privileges(connection: Connection) -> None:
         missing.append("UPDATE on kvcore_partitions")
     if missing:
         raise psycopg.errors.InsufficientPrivilege(f"missing: {', '.join(missing)}")
+
     with suppress(psycopg.errors.InsufficientPrivilege):  # row security, which the ping reports with its remedy
         await connection.run("layout", prepare=False)
 
 
 async def _find_missing(connection: Connection) -> dict[str, LiteralString]:
-    """Return the migrations that have not been applied. Raise if this release cannot use one that has been."""
+    """Return the migrations that have not been applied. Raise if an applied migration needs a later release."""
     scripts = migrations(connection.server)
     applied = sorted(await connection.run("applied_migrations", prepare=False))
     for name, oldest_version in applied:
         if name not in scripts and not may_use_schema(oldest_version):
             target = f" to {oldest_version} or later" if oldest_version else ""
             raise psycopg.errors.InvalidTableDefinition(f"the schema has {name}: update kvcore{target}")
+
     names = {name for name, _ in applied}
     return {name: script for name, script in scripts.items() if name not in names}
 
@@ -151,7 +157,8 @@ async def migrate(settings: PgwireSettings) -> Sequence[str]:
         except psycopg.Error as error:
             step = "".join(f" in {note}" for note in getattr(error, "__notes__", ()))
             message = f"the migration failed on {connection.server}{step}: {_explain(error, settings)}"
-            raise (NotReadyError if _may_pass(error) else UnavailableError)(message) from error
+            error_type = NotReadyError if _may_pass(error) else UnavailableError
+            raise error_type(message) from error
 
 
 @contextmanager
@@ -180,13 +187,17 @@ def _may_pass(error: psycopg.Error) -> bool:
     """Return True after a conflict, and if the server has failed, is stopping, or cannot reach its cluster yet."""
     if error.sqlstate == "XX000":  # a bug in the server
         return False
-    return _is_conflict(error) or error.sqlstate == "57P03" or classify_error(error).retry is Retry.IN_DOUBT
+
+    is_starting_or_stopping = error.sqlstate == "57P03"
+    return _is_conflict(error) or is_starting_or_stopping or classify_error(error).retry is Retry.IN_DOUBT
 
 
 def _explain(error: psycopg.Error, settings: PgwireSettings) -> str:
     """Say why a migration failed. Some reasons of `classify_error` would mislead, because they are about requests."""
-    message, setting = format_error(error), f"store.{settings.backend}.schema"
+    message = format_error(error)
+    setting = f"store.{settings.backend}.schema"
     failure = classify_error(error)
+
     if error.sqlstate in _DUPLICATE_NAME_SQLSTATES:
         return f'{message}, and kvcore did not create it: set {setting} to a new name, such as "kvcore_data"'
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
@@ -197,7 +208,7 @@ def _explain(error: psycopg.Error, settings: PgwireSettings) -> str:
         return f"it conflicts with another transaction or schema change ({failure.evidence})"
 
     is_in_step = hasattr(error, "__notes__")
-    is_about_server = _may_pass(error) or (error.sqlstate or "").startswith(("25006", "53", "XXC02"))
+    is_about_server = _may_pass(error) or (error.sqlstate or "").startswith(_SERVER_SQLSTATES)
     if is_in_step and not is_about_server:
         return (
             f"the server refuses the statement ({failure.evidence}): remove the cause and run it again, or report this"
@@ -225,16 +236,20 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
         await connection.execute("SELECT pg_advisory_xact_lock(%s)", [_ADVISORY_LOCK_ID])
         missing = await _prepare_schema(connection, settings)
         (visible_before,) = await connection.run_script(sql.statement("visible"), names)
+
         for name, script in missing.items():
             # Changing a large table may take long, but waiting for its lock must not.
             await connection.configure("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '200ms'")
             with _step(name):
                 await connection.execute(script)
                 await _record(connection, name, script)
+
         (visible,) = await connection.run_script(sql.statement("visible"), names)
-        if hidden := set(visible_before) - set(visible):
+        hidden = set(visible_before) - set(visible)
+        if hidden:
             raise psycopg.errors.DuplicateTable(f"a new table would hide {min(hidden)[0]} in the user's search path")
         await connection.configure(sql.statement("layout"))  # "visible" has changed the search path
+
     return list(missing)
 
 
@@ -246,7 +261,8 @@ async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings)
     applied = []
     for name, script in missing.items():
         for statement in _split_statements(script):
-            first_line = re.sub("--.*", "", statement).strip().splitlines()[0].removesuffix(" (")
+            without_comments = re.sub("--.*", "", statement).strip()
+            first_line = without_comments.splitlines()[0].removesuffix(" (")
             with _step(f"{name}, at `{first_line}`"):
                 await _retry(connection, partial(connection.execute, statement))
 
@@ -265,7 +281,9 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
         "columns", {"schema": connection.schema, "names": sql.TextArray(tables(connection.server))}
     )
     existing_tables = {table: set(columns) for table, columns in rows if table}
-    if existing_tables.get("kvcore_migrations", set()) >= _COLUMNS["kvcore_migrations"]:
+
+    has_migrations_table = existing_tables.get("kvcore_migrations", set()) >= _COLUMNS["kvcore_migrations"]
+    if has_migrations_table:
         await _check_usage(connection)
         if not await _find_missing(connection):  # so all tables are ours, even if their layout has changed
             return {}
@@ -273,6 +291,7 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
     for table, columns in existing_tables.items():
         if "kvcore_migrations" not in existing_tables or not columns >= _COLUMNS[table]:
             raise psycopg.errors.DuplicateTable(f'relation "{table}" already exists in the schema {connection.schema}')
+
     if not existing_tables and not Target.from_settings(settings).schema:
         # The user's search path may have changed since the tables were created. New, empty tables in another schema
         # would then make it look as if all keys were gone.
@@ -282,9 +301,11 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
                 f"the schema {others[0]} has tables of kvcore, but is not in the search_path: "
                 f'set store.{settings.backend}.schema to "{others[0]}", or to "{connection.schema}" for new tables'
             )
+
     # Only if the schema is missing, because this statement needs a privilege even with IF NOT EXISTS.
     if not rows:
         await connection.execute(SQL("CREATE SCHEMA IF NOT EXISTS {}").format(Identifier(connection.schema)))
+
     await _check_usage(connection)
     return await _find_missing(connection) if existing_tables else migrations(connection.server)
 
@@ -309,6 +330,7 @@ async def _retry(connection: Connection, step: Callable[[], Awaitable[T]]) -> T:
     deadline_at = time.monotonic() + _CONFLICT_TIMEOUT_S
     delays = exponential_delays(0.02, 0.5)
     other_errors = 0
+
     while True:
         try:
             return await step()
@@ -317,4 +339,5 @@ async def _retry(connection: Connection, step: Callable[[], Awaitable[T]]) -> T:
                 other_errors += 1
             if connection.closed or other_errors > _MAX_OTHER_ERRORS or time.monotonic() > deadline_at:
                 raise
+
         await asyncio.sleep(random.uniform(0.5, 1.5) * next(delays))  # noqa: S311 - not used for security

@@ -71,10 +71,11 @@ class Servers:
             while self._chosen is None or self._chosen.server.kind == "PostgreSQL":
                 await asyncio.wait([self._start_survey()])
                 await asyncio.sleep(_SURVEY_INTERVAL_S)  # not more often, because a survey connects to every server
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # until cancelled
         finally:
             self._is_closed = True
-            if self._survey is not None and self._survey.cancel():
+            if self._survey is not None and not self._survey.done():
+                self._survey.cancel()
                 await asyncio.wait([self._survey])
 
     def rank(self, address: ServerAddress) -> int:
@@ -91,7 +92,8 @@ class Servers:
 
         A connection reads its identity only once, so a process with open connections would not notice the command.
         """
-        if (newest := self._tracker.newest) is not None:
+        newest = self._tracker.newest
+        if newest is not None:
             self._tracker.observe(replace(newest, accepted_at_ms=accepted_at_ms))
 
     def expect_failover(self) -> None:
@@ -111,19 +113,27 @@ class Servers:
         """
         async with time_limit(self._settings):
             await identify(connection)
-        chosen = self._chosen
+
         # Before switching to a server, compare it with all other primaries that a survey finds.
-        if connection.server.kind == "PostgreSQL" and (chosen is None or chosen.started_at != connection.started_at):
+        chosen = self._chosen
+        is_switch = chosen is None or chosen.started_at != connection.started_at
+        if connection.server.kind == "PostgreSQL" and is_switch:
             is_promoted = chosen is not None and connection.identity.replaces(chosen.identity)
-            if not (self._survey and self._survey.done() and connection.started_at in self._find_primaries()):
+            has_survey = self._survey is not None and self._survey.done()
+            is_surveyed = has_survey and connection.started_at in self._find_primaries()
+            if not is_surveyed:
                 timeout_s = _PROMOTION_WAIT_S if is_promoted else _SURVEY_WAIT_S
                 await asyncio.wait([self._start_survey()], timeout=timeout_s)
             self._check_rivals(connection)
+
         async with time_limit(self._settings):
             await _observe_and_mark(connection, self._tracker)
+
         await self._tracker.compared.wait()
-        if problem := describe_mismatch(connection.identity, self._tracker):
+        problem = describe_mismatch(connection.identity, self._tracker)
+        if problem:
             raise WrongServerError(problem)
+
         if self._chosen is not None and self._chosen.identity != connection.identity:
             logger.info("the store is now %s, on timeline %d", connection.address, connection.timeline)
         self._chosen = connection
@@ -132,10 +142,12 @@ class Servers:
         """Return a warning for each primary besides the one in use."""
         if self._chosen is None or not self.is_current(self._chosen):
             return []
+
         primaries = self._find_primaries()
         # The only primary is the one in use, even if a restart has changed its start time.
         if len(primaries) == 1 and self.is_current(*primaries.values()):
             return []
+
         return [
             f"{other.address} is a second primary, which this process does not use: stop it, or make it a standby"
             for started_at, other in primaries.items()
@@ -148,24 +160,31 @@ class Servers:
         This starts a survey, or joins the one that is running. So a state can be as old as the start of that survey.
         """
         await asyncio.shield(self._start_survey())
+
         states: list[ServerState] = []
         for host in Target.from_settings(self._settings).hosts:
             replies = [reply for address, reply in self._replies.items() if address.host == host]
+
             # A host name often has an address that nothing listens on, or two addresses of the same server. Show each
             # server once.
-            distinct = {
-                reply.connection.started_at if reply.connection and reply.connection.started_at else id(reply): reply
-                for reply in replies
-                if reply.state.status != "down"
-            }
-            found = [self._describe(reply) for reply in list(distinct.values()) or replies[:1]]
+            distinct: dict[str | int, _Reply] = {}
+            for reply in replies:
+                if reply.state.status != "down":
+                    started_at = reply.connection.started_at if reply.connection else ""
+                    distinct[started_at or id(reply)] = reply  # without a start time, each reply counts as a server
+
+            shown = list(distinct.values()) or replies[:1]
+            found = [self._describe(reply) for reply in shown]
             states += found if len(found) > 1 else [replace(state, address=host) for state in found]
         return states
 
     def _describe(self, reply: _Reply) -> ServerState:
-        if reply.connection and (problem := describe_mismatch(reply.connection.identity, self._tracker)):
-            return replace(reply.state, role="second primary", status="degraded", detail=problem.partition(": ")[0])
-        return reply.state
+        problem = describe_mismatch(reply.connection.identity, self._tracker) if reply.connection else ""
+        if not problem:
+            return reply.state
+
+        summary, _, _ = problem.partition(": ")
+        return replace(reply.state, role="second primary", status="degraded", detail=summary)
 
     def _find_primaries(self) -> dict[str, Connection]:
         """Return the primaries of the last survey by their start times, because a server may have several addresses."""
@@ -181,12 +200,15 @@ class Servers:
         others = [other for other in self._find_primaries().values() if other.address != connection.address]
         newest = connection
         for other in others:
-            newest = other if other.identity.replaces(newest.identity) else newest
+            if other.identity.replaces(newest.identity):
+                newest = other
+
         for other in (connection, *others):
             if other.started_at != newest.started_at and not newest.identity.replaces(other.identity):
                 raise WrongServerError(
                     f"{other.address} is a primary too, and neither has replaced the other: stop one"
                 )
+
         self._tracker.observe(newest.identity)
 
     def _start_survey(self) -> asyncio.Task[None]:
@@ -197,20 +219,25 @@ class Servers:
     async def _run_survey(self) -> None:
         # Include the addresses in use, because a host name may now lead to another server while our connections to the
         # former server are still open.
-        addresses = dict.fromkeys([*await Target.from_settings(self._settings).resolve(), *self._in_use()])
+        configured = await Target.from_settings(self._settings).resolve()
+        addresses = dict.fromkeys([*configured, *self._in_use()])
         if len(addresses) == 1:
             # With one address there is nothing to compare, and an extra connection might be the last that the server
             # allows.
             addresses = {}
         self._replies = {address: reply for address, reply in self._replies.items() if address in addresses}
-        warnings, newest = self.warnings(), self._tracker.newest
+
+        warnings_before = self.warnings()
+        newest_before = self._tracker.newest
         await asyncio.gather(*map(self._ask, addresses))
+
         # A former primary that replied before its successor was not marked, so ask it again.
-        if self._tracker.newest is not newest:
+        if self._tracker.newest is not newest_before:
             replaced = [other.address for other in self._find_primaries().values() if not self.is_current(other)]
             await asyncio.gather(*map(self._ask, replaced))
+
         for warning in self.warnings():
-            if warning not in warnings:
+            if warning not in warnings_before:
                 logger.warning("%s", warning)
 
     async def _ask(self, address: ServerAddress) -> None:
@@ -229,6 +256,7 @@ class Servers:
             reply = _Reply(
                 ServerState(address=str(address), role=server.role, status="up", version=str(server)), connection
             )
+
         self._replies[address] = reply
 
 
@@ -240,6 +268,7 @@ async def identify(connection: Connection) -> None:
     """
     await check(connection)
     ((seed, accepted_at_ms, replaced_by),) = await connection.run("identity", prepare=False)
+
     # A dump copies the seed, so the id also includes the cluster, the database and the schema. A copy then counts as
     # another store, unless it is restored in the place of the original.
     store_id = derive_store_id(seed, connection.system_id, connection.database, connection.schema)
@@ -261,6 +290,7 @@ def observe(connection: Connection, tracker: IdentityTracker) -> None:
 async def _observe_and_mark(connection: Connection, tracker: IdentityTracker) -> None:
     """Call `observe`. If the server has been replaced, mark it, so that other processes refuse it too."""
     observe(connection, tracker)
+
     newest = tracker.newest or connection.identity
     is_unmarked = str(newest) > max(str(connection.identity), connection.replaced_by)
     if newest.id == connection.identity.id and is_unmarked and connection.server.kind == "PostgreSQL":
@@ -295,6 +325,7 @@ async def accept(settings: PgwireSettings, tracker: IdentityTracker) -> str:
             raise UnavailableError(
                 f"{connection.address} and {others[0].address} are both primaries: name only one of them with --store"
             )
+
         try:
             await identify(connection)
             observe(connection, tracker)
@@ -302,6 +333,7 @@ async def accept(settings: PgwireSettings, tracker: IdentityTracker) -> str:
             ((accepted_at_ms,),) = await connection.run("accept", {"seen_ms": seen_ms})
         except psycopg.Error as error:
             raise UnavailableError(f"cannot accept the database: {classify_error(error)}") from error
+
     tracker.observe(replace(connection.identity, accepted_at_ms=accepted_at_ms))
     return (
         f"accepted the database {connection.database} at {connection.address}. Nodes and workers whose settings lead"

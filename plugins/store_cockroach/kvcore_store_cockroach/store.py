@@ -87,9 +87,12 @@ class PgwireStore(Store, Status):
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         if not keys:
             return []
+
         # The sizes of the values are not known yet. So give each key an equal share of the limit: for a larger value,
         # the statement returns only the size.
-        rows = await self._rows(keys, _MAX_STATEMENT_BYTES // len(keys) if len(keys) > 1 else _UNLIMITED)
+        max_value_bytes = _MAX_STATEMENT_BYTES // len(keys) if len(keys) > 1 else _UNLIMITED
+        rows = await self._rows(keys, max_value_bytes)
+
         omitted_sizes = {key: size for key, size, _, value, *_ in rows if value is None and size is not None}
         if omitted_sizes:
             # Read the omitted values with a second statement, but only for the first keys, up to `MAX_READ_BYTES`.
@@ -97,6 +100,7 @@ class PgwireStore(Store, Status):
             keys = [key for key, total in zip(keys, totals, strict=True) if total <= MAX_READ_BYTES] or keys[:1]
             rows = [row for row in rows if row[0] not in omitted_sizes]
             rows += await self._rows([key for key in keys if key in omitted_sizes], _UNLIMITED)
+
         entries = {key: Entry(*entry) for key, _, *entry in rows}
         return [entries.get(key) for key in keys]
 
@@ -139,8 +143,11 @@ class PgwireStore(Store, Status):
 
     async def _by_id(self, name: str, ids: Sequence[RecordId]) -> list[TupleRow | None]:
         """Run a statement on rows of `kvcore_changes`. Return each row without its id, or None if it is missing."""
+        if not ids:
+            return []
+
         row_ids = Int8Array(partition * _IDS_PER_PARTITION + number for partition, number in ids)
-        rows = {row[0]: row[1:] for row in await self._database.run(name, {"ids": row_ids})} if ids else {}
+        rows = {row[0]: row[1:] for row in await self._database.run(name, {"ids": row_ids})}
         return [rows.get(id_) for id_ in row_ids]
 
     async def save_report(self, process_id: str, data: bytes) -> None:
@@ -167,6 +174,7 @@ class PgwireStore(Store, Status):
         if not self._has_privileges:
             await self._database.call(check_privileges, on_in_doubt=lambda: None, writes=False)
             self._has_privileges = True
+
         ((version, self._dangers, accepted_at_ms),) = await self._database.run("ping")
         self._database.servers.observe_acceptance(accepted_at_ms)
         return str(Server.parse(version))

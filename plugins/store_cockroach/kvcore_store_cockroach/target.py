@@ -91,12 +91,13 @@ class Target(msgspec.Struct, frozen=True):
             "port": settings.port,
             "dbname": settings.database,
             "user": settings.username,
-            "password": settings.password and settings.password.reveal(),
+            "password": settings.password.reveal() if settings.password else None,
             "sslmode": settings.tls or os.environ.get("PGSSLMODE") or "prefer",
             "sslrootcert": settings.tls_ca_file or os.environ.get("PGSSLROOTCERT"),
             "sslcert": settings.tls_cert_file,
             "sslkey": settings.tls_key_file,
         }
+
         try:
             hosts, url_parameters = _parse(settings.url.reveal(), settings) if settings.url else ((), {})
         except (psycopg.Error, ValueError):  # their messages may quote the URL with its password
@@ -108,22 +109,24 @@ class Target(msgspec.Struct, frozen=True):
         timeout_s = float(url_parameters.pop("connect_timeout", settings.connect_timeout_s))
         schema = url_parameters.pop("schema", settings.schema)
         has_pooler = url_parameters.pop("pgbouncer", "false") == "true"
+
         parameters["application_name"] = url_parameters.get("fallback_application_name", "kvcore")
         parameters |= url_parameters | _REQUIRED
         _check_tls(settings, url_parameters, parameters)
         _check_options(settings, url_parameters.get("options", ""), schema)
 
-        has_roots = parameters["sslrootcert"] or os.access(
-            Path(os.environ.get("HOME", "/"), ".postgresql/root.crt"), os.R_OK
-        )
+        default_roots_file = Path(os.environ.get("HOME", "/"), ".postgresql/root.crt")
+        has_roots = parameters["sslrootcert"] or os.access(default_roots_file, os.R_OK)
         if parameters["sslrootcert"] == "system" or (parameters["sslmode"] == "verify-full" and not has_roots):
             parameters["sslmode"] = "verify-full"
             # The OpenSSL that is bundled with the driver may not know where this system keeps its trusted certificates.
             parameters["sslrootcert"] = ssl.get_default_verify_paths().cafile or "system"
-        if settings.url and not hosts and settings.hosts == type(settings)().hosts:
+
+        if settings.url and not hosts and _has_default_hosts(settings):
             # As in libpq, a URL without a host means the local Unix socket. Look for its folder here, because the libpq
             # that is bundled with the driver does not know where this system has it.
             hosts = (os.environ.get("PGHOST") or next(filter(os.path.isdir, _SOCKET_FOLDERS), "localhost"),)
+
         return cls(hosts or settings.hosts, timeout_s, parameters, schema, has_pooler)
 
     def parameters_for(self, host: str, ip: str = "") -> dict[str, Any]:
@@ -135,11 +138,14 @@ class Target(msgspec.Struct, frozen=True):
 
     async def resolve(self) -> list[ServerAddress]:
         """Return every address of every host. The driver would stop at the first that replies, even a standby."""
-        return [address for found in await asyncio.gather(*map(self._resolve, self.hosts)) for address in found]
+        addresses_by_host = await asyncio.gather(*map(self._resolve, self.hosts))
+        return [address for addresses in addresses_by_host for address in addresses]
 
     async def _resolve(self, host: str) -> list[ServerAddress]:
         name = self.parameters_for(host)["host"]
-        if not ("hostaddr" in self.parameters or name.startswith(("/", "@")) or _is_ip_address(name)):
+        is_socket = name.startswith(("/", "@"))
+        needs_lookup = not ("hostaddr" in self.parameters or is_socket or _is_ip_address(name))
+        if needs_lookup:
             with suppress(OSError, UnicodeError):  # the attempt to connect will report the error
                 async with asyncio.timeout(self.timeout_s):
                     found = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
@@ -148,6 +154,11 @@ class Target(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"Target({self.hosts})"  # without the password
+
+
+def _has_default_hosts(settings: PgwireSettings) -> bool:
+    defaults = type(settings)()
+    return settings.hosts == defaults.hosts
 
 
 def _is_ip_address(name: str) -> bool:
@@ -168,23 +179,26 @@ def _parse(url: str, settings: PgwireSettings) -> tuple[tuple[str, ...], dict[st
 
     url_parameters = _read_parameters(rest, settings)
     has_only_port = "port" in url_parameters and not url_parameters.keys() & {"host", "hostaddr"}
-    if has_only_port and settings.hosts != type(settings)().hosts:
+    if has_only_port and not _has_default_hosts(settings):
         raise _refusal(settings, f"has a port, but no host: give the ports in store.{settings.backend}.hosts")
 
     names = url_parameters.pop("host", url_parameters.get("hostaddr", "")).split(",")
     ports = [int(port or default_port) for port in url_parameters.get("port", "").split(",")]
     url_parameters["port"] = ports[0]
-    pairs = zip(names, ports * len(names) if len(ports) == 1 else ports, strict=True)
-    return tuple(
-        f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name, port in pairs if name
-    ), url_parameters
+
+    if len(ports) == 1:  # a single port applies to all hosts
+        ports *= len(names)
+    pairs = zip(names, ports, strict=True)
+    hosts = tuple(f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name, port in pairs if name)
+    return hosts, url_parameters
 
 
 def _read_parameters(url_without_scheme: str, settings: PgwireSettings) -> dict[str, Any]:
     """Return all parts of a URL by the names of libpq, and `schema` and `pgbouncer` if the URL has them."""
     # For libpq, a question mark in the user or the password does not begin the query.
-    query = re.sub("^[^/@]*@", "", url_without_scheme).partition("?")[2]
+    _, _, query = re.sub("^[^/@]*@", "", url_without_scheme).partition("?")
     given = parse_url_query(f"store.{settings.backend}.url", query, _URL_PARAMETERS, _URL_REMEDIES)
+
     if not re.fullmatch("[1-9][0-9]*", given.get("connect_timeout", "1")):
         raise _refusal(settings, "has an unsupported value for connect_timeout: use a whole number of seconds above 0")
     if "schema" in given and not re.fullmatch(SCHEMA_PATTERN, given["schema"]):
@@ -196,7 +210,8 @@ def _read_parameters(url_without_scheme: str, settings: PgwireSettings) -> dict[
         # Let libpq decode its own parameters, because it does not read "+" as a space.
         decoded = {key: given[key]} if key in ("schema", "pgbouncer") else conninfo_to_dict(f"postgresql:///?{item}")
         for name, value in decoded.items():
-            if parameters.setdefault(name, value) != value:
+            parameters.setdefault(name, value)
+            if parameters[name] != value:
                 raise _refusal(settings, f"has two values for {name}: keep only one")
 
     if settings.schema and parameters.get("schema", settings.schema) != settings.schema:

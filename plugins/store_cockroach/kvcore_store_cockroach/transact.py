@@ -43,9 +43,11 @@ class TransactionRunner:
         self._database = database
         self._transaction = transaction
         self._decide = decide
+
         timeout_ms = int(1000 * _IDLE_SHARE * transaction.deadline_s)
         self._idle_timeout_ms = max(min(timeout_ms, _MAX_IDLE_TIMEOUT_MS), _MIN_IDLE_TIMEOUT_MS)
         self._has_sent_commit = False
+
         self._snapshot_parameters = {
             "value_keys": TextArray(transaction.value_keys),
             "other_keys": TextArray(key for key in transaction.keys if key not in transaction.value_keys),
@@ -57,7 +59,8 @@ class TransactionRunner:
     async def run(self) -> None:
         """Run the transaction. See `kvcore.backends.Store.transact` for its errors."""
         if self._transaction.read_only:
-            self._decide(self._parse_snapshot(await self._database.run("snapshot", self._snapshot_parameters)))
+            snapshot = self._parse_snapshot(await self._database.run("snapshot", self._snapshot_parameters))
+            self._decide(snapshot)
         else:
             await self._database.call(self._attempt, on_in_doubt=self._check_not_committed, writes=True)
 
@@ -71,9 +74,11 @@ class TransactionRunner:
             script = await connection.render_begin(self._idle_timeout_ms)
             # The node may be merely slow, so its next attempt gets more time.
             self._idle_timeout_ms = min(self._idle_timeout_ms * 2, _MAX_IDLE_TIMEOUT_MS)
+
             script += await connection.render("lock_keys", {"keys": TextArray(self._transaction.keys)})
             script += await connection.render("snapshot", self._snapshot_parameters)
             snapshot = self._parse_snapshot(await _send(connection, script))
+
             commit = self._decide(snapshot)
             # Commit even without writes if the snapshot has a saved result. After a restart, a primary can show a
             # result that has not reached the standby, and that a failover could still lose. Our commit waits for the
@@ -84,7 +89,9 @@ class TransactionRunner:
             await connection.release_locks()
 
     def _parse_snapshot(self, rows: Sequence[TupleRow]) -> Snapshot:
-        entries, results, fences, purge_horizon = {}, {}, {}, ZERO
+        entries, results, fences = {}, {}, {}
+        purge_horizon = ZERO
+
         for key, version, value, media_type, expires_at_ms, fence, total_bytes, digest, result in rows:
             self._transaction.check_size(total_bytes)
             if version:
@@ -95,12 +102,15 @@ class TransactionRunner:
                 purge_horizon = fence
             if digest:
                 results[digest] = result
+
         return Snapshot(entries, results, fences, purge_horizon)
 
     async def _commit(self, connection: Connection, snapshot: Snapshot, commit: Commit) -> None:
         for mutation in commit.writes:
-            if reason := connection.server.limits.size_error(mutation):
+            reason = connection.server.limits.size_error(mutation)
+            if reason:
                 raise RejectedByStoreError(reason)
+
         script = b""
         for name, parameters in self._build_statements(snapshot, commit):
             script += await connection.render(name, parameters)
@@ -109,6 +119,7 @@ class TransactionRunner:
             if len(script) > _MESSAGE_BYTES or connection.was_dropped:
                 await _send(connection, script)
                 script = b""
+
         self._has_sent_commit = True
         await _send(connection, script + b"COMMIT")
 
@@ -118,8 +129,11 @@ class TransactionRunner:
         Every transaction takes its locks in the same order: its keys, then its digests in sorted order, and last a
         partition of the change log. So two transactions cannot deadlock.
         """
-        if unused := set(self._transaction.keys).difference(snapshot.entries, (write.key for write in commit.writes)):
+        written_keys = (write.key for write in commit.writes)
+        unused = set(self._transaction.keys).difference(snapshot.entries, written_keys)
+        if unused:
             yield "delete_placeholders", {"keys": TextArray(unused)}
+
         for results in split(sorted(commit.results.items()), lambda item: len(item[1].data), _MESSAGE_BYTES):
             parameters = {
                 "digests": ByteaArray([digest for digest, _ in results]),
@@ -127,6 +141,7 @@ class TransactionRunner:
                 "ttls_ms": Int8Array([1000 * result.ttl_s for _, result in results]),
             }
             yield "insert_results", parameters
+
         # Use one partition for all statements. Two commits that each lock several partitions could deadlock.
         partition = next(self._database.partitions)
         for writes in split(commit.writes, attrgetter("size_bytes"), _MESSAGE_BYTES):

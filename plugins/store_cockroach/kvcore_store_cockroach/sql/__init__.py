@@ -120,7 +120,8 @@ class Int8Array(list[int | None]):
 class _TextArrayDumper(Dumper):
     def dump(self, obj: TextArray) -> bytes:
         items = ["NULL" if item is None else '"' + item.replace("\\", "\\\\").replace('"', '\\"') + '"' for item in obj]
-        if "\0" in (text := ",".join(items)):  # quoting would cut the text off there
+        text = ",".join(items)
+        if "\0" in text:  # quoting would cut the text off there
             raise psycopg.DataError("text cannot contain NUL")
         return b"{%b}" % text.encode()
 
