@@ -79,6 +79,7 @@ class JwtAuthenticator:
         self._clock = clock
         self._monotonic_clock = monotonic_clock
         self._warned_at: dict[str, float] = {}  # by reason
+
         try:
             self._file = ReloadedFile(
                 settings.keys,
@@ -88,11 +89,13 @@ class JwtAuthenticator:
             )
         except SettingsError as error:
             raise SettingsError(f"auth.jwt.keys: {error}") from None
+
         if not self._file.content():
             algorithms = ", ".join(settings.algorithms)
             raise SettingsError(
                 f"auth.jwt.keys: the file {settings.keys} has no key for {algorithms} (auth.jwt.algorithms)"
             )
+
         self._keys: KeySet | None = None
         self._verified: dict[bytes, _VerifiedToken] = {}
 
@@ -178,7 +181,8 @@ class JwtAuthenticator:
             raise _RefusalError("it is malformed (%s)", type(error).__name__) from None
 
     def _find_key(self, header: dict[str, Any], keys: KeySet) -> jwt.PyJWK:
-        kid, algorithm = header.get("kid"), header["alg"]
+        kid = header.get("kid")
+        algorithm = header["alg"]
         if algorithm not in self._settings.algorithms:
             raise _RefusalError("its algorithm %.20r is not in auth.jwt.algorithms", str(algorithm))
         if kid is None and len(keys) > 1:
@@ -206,15 +210,14 @@ class JwtAuthenticator:
             reason = "its claim %s (auth.jwt.name_claim) is missing, or is not a name of 1 to %d printable characters"
             raise _RefusalError(reason, self._settings.name_claim, _MAX_NAME_CHARS)
 
-        grant = Grant(
-            name, frozenset(scope for scope in _SCOPES if self._has_scope(claims, scope)), self._prefixes(claims)
-        )
+        scopes = frozenset(scope for scope in _SCOPES if self._has_scope(claims, scope))
+        grant = Grant(name, scopes, self._prefixes(claims))
         return _VerifiedToken(grant, times["exp"] + self._settings.leeway_s)
 
     def _has_scope(self, claims: dict[str, Any], scope: str) -> bool:
         claim = claims.get(self._settings.scope_claim)
-        values = claim.split(" ") if isinstance(claim, str) else claim if isinstance(claim, list) else ()
-        return self._settings.scope_prefix + scope in values
+        values = claim.split(" ") if isinstance(claim, str) else claim
+        return isinstance(values, list) and self._settings.scope_prefix + scope in values
 
     def _prefixes(self, claims: dict[str, Any]) -> tuple[str, ...]:
         if self._settings.prefix_claim is None or self._has_scope(claims, _ALL_KEYS):

@@ -57,6 +57,7 @@ def build_key_parser(algorithms: Collection[str], file: str) -> Callable[[bytes]
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError, jwt.PyJWTError) as error:
             # The error message could quote a private key from the file.
             raise SettingsError(f"the key file {file} is not a valid JWK Set: {type(error).__name__}") from None
+
         keys = [(kid, usable) for kid, usable in candidates if usable]
         if len({kid for kid, _ in keys}) < len(keys):
             raise SettingsError(f"the key file {file} has two keys with the same id")
@@ -74,15 +75,18 @@ def _get_key_id(jwk: dict[str, Any]) -> str | None:
 
 def _keys_by_algorithm(jwk: dict[str, Any], algorithms: Collection[str]) -> dict[str, jwt.PyJWK]:
     """Map each allowed algorithm to the key. The result is empty if the key is too weak or has another purpose."""
-    # "d" is a part of a private key, which does not belong in this file.
-    if jwk.get("use", "sig") != "sig" or "verify" not in jwk.get("key_ops", ["verify"]) or "d" in jwk:
+    is_for_signatures = jwk.get("use", "sig") == "sig" and "verify" in jwk.get("key_ops", ["verify"])
+    is_private = "d" in jwk  # a private key does not belong in this file
+    if not is_for_signatures or is_private:
         return {}
+
     supported = (
         _RSA_ALGORITHMS if jwk["kty"] == "RSA" else _ALGORITHMS_BY_CURVE.get((jwk["kty"], jwk.get("crv", "")), ())
     )
     allowed = [
         algorithm for algorithm in supported if algorithm in algorithms and jwk.get("alg", algorithm) == algorithm
     ]
+
     keys = {algorithm: jwt.PyJWK(jwk, algorithm) for algorithm in allowed}
     return {algorithm: key for algorithm, key in keys.items() if not _is_weak(key.key)}
 

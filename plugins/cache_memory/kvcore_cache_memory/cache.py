@@ -88,6 +88,7 @@ class MemoryCache(Cache, AcceptedWrites):
             if entry is None:
                 misses += 1
             entries.append(entry)
+
         self._misses += misses
         self._hits += len(keys) - misses
         return entries
@@ -101,6 +102,7 @@ class MemoryCache(Cache, AcceptedWrites):
             if after is not before:
                 self._put(request.key, after, now_s, request.ttl_ms)
             reservations.append(reservation)
+
         self._evict(now_s, len(requests))
         return reservations
 
@@ -114,7 +116,10 @@ class MemoryCache(Cache, AcceptedWrites):
             if after is not before:
                 self._put(request.key, after, now_s, request.ttl_ms)
             visible.append(slots.has_at_least(after, request.entry.version))
+
         self._evict(now_s, len(installs))
+
+        # An entry that was too large, or has just been evicted, is not visible.
         return [
             is_visible and request.key in self._items for request, is_visible in zip(installs, visible, strict=True)
         ]
@@ -126,10 +131,12 @@ class MemoryCache(Cache, AcceptedWrites):
             before = self._slot(request.key, now_s)
             stale.append(slots.is_stale(before, request.version))
             after = slots.refresh(before, request.version, request.entry, request.lease_id)
+
             # A refresh with the entry that the slot already has must renew its TTL. In this cache the two can be the
             # same object, so `after is not before` alone would miss that case.
             if after is not before or (after is not None and after is request.entry):
                 self._put(request.key, after, now_s, request.ttl_ms)
+
         self._evict(now_s, len(refreshes))
         return stale
 
@@ -207,6 +214,7 @@ class MemoryCache(Cache, AcceptedWrites):
             is_expired = oldest.expires_at <= now_s
             if not is_over_limit and not (is_expired and cleanup_budget > 0):
                 return
+
             self._remove(key)
             if is_expired:
                 cleanup_budget -= 1

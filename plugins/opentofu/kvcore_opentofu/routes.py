@@ -96,7 +96,8 @@ async def _read(request: AnyRequest, remote_state: NamedDependency[State]) -> Re
     if _is_lock_address(request):
         raise _refuse(f"the address of a state cannot end in {_LOCK_SUFFIX}, because that is the address of a lock")
 
-    if (value := await remote_state.read()) is None:
+    value = await remote_state.read()
+    if value is None:
         raise KeyNotFoundError("this state does not exist yet")
     return Response(value, media_type=JSON, headers={"cache-control": "no-store"})
 

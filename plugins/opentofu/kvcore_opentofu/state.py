@@ -63,8 +63,10 @@ class State:
     """
 
     def __init__(self, service: Service, grant: Grant, folder: str) -> None:
-        self._service, self._grant = service, grant
-        self._state_key, self._lock_key = f"{folder}/state", f"{folder}/lock"
+        self._service = service
+        self._grant = grant
+        self._state_key = f"{folder}/state"
+        self._lock_key = f"{folder}/lock"
 
     def check_access(self, *, may_change: bool) -> None:
         """Raise `ForbiddenError` unless the caller may read both keys and, with `may_change`, write them."""
@@ -91,9 +93,11 @@ class State:
                 raise LockError(None)
             if lock is not None:
                 _check_holder(lock, lock_id)
+
             # The lock can change hands after the read above. So the transaction checks that it has not.
-            is_unchanged = Check(self._lock_key, ABSENT if lock is None else Condition(lock.version))
-            if await self._commit(is_unchanged, Write(self._state_key, value)):
+            lock_check = Check(self._lock_key, ABSENT if lock is None else Condition(lock.version))
+            is_written = await self._commit(lock_check, Write(self._state_key, value))
+            if is_written:
                 return
 
     async def lock(self, document: bytes, lock_id: str) -> bool:
@@ -103,8 +107,10 @@ class State:
             LockError: another run holds the lock.
         """
         while (lock := await self._get(self._lock_key)) is None:
-            if await self._commit(Write(self._lock_key, document, condition=ABSENT)):
+            is_taken = await self._commit(Write(self._lock_key, document, condition=ABSENT))
+            if is_taken:
                 return True
+
         _check_holder(lock, lock_id)
         return False
 
@@ -134,10 +140,12 @@ class State:
         Raises:
             LockError: the lock has another ID.
         """
-        if (lock := await self._get(self._lock_key)) is None:
+        lock = await self._get(self._lock_key)
+        if lock is None:
             return False
         if lock_id is not None:
             _check_holder(lock, lock_id)
+
         # If the condition fails, this lock is already gone, and the lock of the next run must stay.
         await self._commit(Write(self._lock_key, condition=Condition(lock.version)))
         return True

@@ -72,6 +72,7 @@ class ChannelQueue:
         while not self.waiting and not self.closed:
             self._changed.clear()
             await self._changed.wait()
+
         if self.closed:
             raise UnavailableError("the queue is closed", outcome="not-applied")
         return [self.waiting.popleft() for _ in range(min(limit, len(self.waiting)))]
@@ -80,6 +81,7 @@ class ChannelQueue:
         """Raise `UnavailableError` in all waiting calls."""
         self.closed = True
         self._changed.set()
+
         unacked = [
             pending for consumer in self.consumers for delivery in consumer.unacked for pending in delivery.pending
         ]
@@ -98,11 +100,13 @@ class MemoryDelivery:
     async def settle(self, results: Sequence[ApplyResult]) -> None:
         if self not in self._consumer.unacked:
             raise UnavailableError("this delivery was already settled or put back")
+
         pairs = list(zip(self.pending, results, strict=True))
         for pending, result in pairs:
             if result.status is ApplyStatus.REJECTED:
                 self._consumer.on_rejected(pending.message.mutation, result.reason)
             pending.resolve()
+
         self._consumer.unacked.remove(self)
 
 

@@ -64,6 +64,7 @@ class MemoryQueue(Queue, QueueAdministration):
         channel_queue = self._channels[channel]
         consumer = MemoryConsumer(channel_queue, limit, self._dead_letter)
         channel_queue.consumers.add(consumer)
+
         try:
             yield consumer
         finally:
@@ -104,11 +105,12 @@ class MemoryQueue(Queue, QueueAdministration):
         channel_queue = self._channels[channel]
         if channel_queue.closed:
             raise UnavailableError("the queue is closed", outcome="not-applied")
-        count = len(self._dead_letters) + sum(
-            len(channel_queue.waiting) + channel_queue.unacked for channel_queue in self._channels.values()
-        )
+
+        queued_count = sum(len(queue.waiting) + queue.unacked for queue in self._channels.values())
+        count = len(self._dead_letters) + queued_count
         if count + len(pending) > self._max_messages:
             raise OverloadedError(f"the queue is full: it has {count} of {self._max_messages} messages")
+
         channel_queue.put(pending)
 
     def _dead_letter(self, mutation: Mutation, reason: str) -> None:

@@ -69,6 +69,7 @@ def status(connection: Connection, as_json: AsJson = False) -> None:
     """
     with connection.open() as client:
         processes, gap = _list_processes(client)
+
     rows = [(item.role, item.address, item.status, " ".join(item.key_ids) or "off") for item in processes]
     show(processes, format_table([("ROLE", "ADDRESS", "STATUS", "KEYS"), *rows]), as_json=as_json)
     if gap:
@@ -82,21 +83,26 @@ def rewrite(connection: Connection, as_json: AsJson = False) -> None:
     Versions and TTLs do not change, and no concurrent write is lost. You can stop the command, and run it again. The
     token needs the scope admin. If a value cannot be rewritten, the exit code is 1.
     """
-    rewritten, total = 0, _Pass()
+    rewritten = 0
+    total = _Pass()
     with connection.open() as client:
         key_id = _find_common_key(client)
+
         # Repeat until a pass finds no old value. That last pass verifies the work of the earlier passes.
         for _ in range(_MAX_PASSES):
             total = _run_pass(client, key_id)
             rewritten += total.rewritten
             if not total.old:
                 break
+
         if total.old or _find_common_key(client) != key_id:
             raise KvcoreError("a process still writes with another key: see `kvctl encryption status`")
+
     if total.failed:
         for failure in total.failures:
             print_message(failure)
         raise KvcoreError(f"rewrote {rewritten:,} values, but {total.failed:,} failed: do not remove a key yet")
+
     # The saved results of idempotency keys cannot be rewritten, so the old keys are needed until these results have
     # expired. Writes in the queue are not encrypted, so they need no old key.
     remove_at = datetime.now(UTC).replace(second=0, microsecond=0) + timedelta(seconds=RESULT_TTL_S, minutes=2)
@@ -107,6 +113,7 @@ def rewrite(connection: Connection, as_json: AsJson = False) -> None:
     )
     result = {"key_id": key_id, "values": total.checked, "rewritten": rewritten, "remove_other_keys_at": remove_at}
     show(result, text, as_json=as_json)
+
     # Perhaps the operator has not made the new key the first yet. "The other keys" would then include the new key.
     if not rewritten:
         print_message(f"no value had another key: check with `kvctl encryption status` that {key_id} is your new key")
@@ -128,6 +135,7 @@ def _find_common_key(client: Client) -> str:
     processes, gap = _list_processes(client)
     if gap:
         print_message(f"check yourself that all processes have the same first key: {gap}")
+
     first_ids = {process.key_ids[0] if process.key_ids else "" for process in processes}
     if first_ids == {""}:
         raise KvcoreError("encryption is off: set plugins.store_encryption.keys_file, and restart all processes")
@@ -136,15 +144,18 @@ def _find_common_key(client: Client) -> str:
             "the nodes and workers do not have the same first key, so some would write old values again: see"
             " `kvctl encryption status`. A process that is gone counts for five minutes"
         )
+
     return first_ids.pop()
 
 
 def _run_pass(client: Client, key_id: str) -> _Pass:
     """Go through all values once."""
-    total, after = _Pass(), None
+    total = _Pass()
+    after = None
     with progress_bar("values checked") as advance:
         while True:
             page = client.admin.post("/encryption/rewrite", RewriteRequest(key_id=key_id, after=after), RewritePage)
+
             total.checked += page.checked
             total.old += page.old
             total.rewritten += page.rewritten
@@ -152,5 +163,7 @@ def _run_pass(client: Client, key_id: str) -> _Pass:
             total.failures += [f"{key[:200]!r}: {reason}" for key, reason in page.failures.items()]
             del total.failures[_MAX_PRINTED_FAILURES:]
             advance(total.checked)
-            if (after := page.after) is None:
+
+            after = page.after
+            if after is None:
                 return total

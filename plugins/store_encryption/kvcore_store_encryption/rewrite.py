@@ -75,17 +75,22 @@ async def rewrite_page(store: EncryptedStore, request: RewriteRequest) -> Rewrit
         UnavailableError: the store does not respond.
     """
     page = await require(store.inner, Capability.LISTING).scan(KeyRange().after(request.after), _PAGE_KEYS)
+
     keys = [item.key for item in page.items]
     totals = accumulate(len(item.key) + item.size_bytes for item in page.items)
     wanted = [key for key, total in zip(keys, totals, strict=True) if total <= _PAGE_BYTES] or keys[:1]
     entries = dict(zip(wanted, await store.inner.get(wanted), strict=False))
+
     if store.current_key_id != request.key_id:
         raise RequestError(f"a node encrypts with {store.current_key_id}, not {request.key_id}: run the command again")
+
     writes, failures = _reencode(store, entries)
+    rewritten = await _write_if_unchanged(store.inner, writes) if writes else 0
+
     return RewritePage(
         checked=len(entries),
         old=len(writes),
-        rewritten=await _write_if_unchanged(store.inner, writes) if writes else 0,
+        rewritten=rewritten,
         failures=failures,
         after=page.after if len(entries) == len(keys) else keys[len(entries) - 1],
     )
@@ -97,15 +102,18 @@ def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tup
     for key, stored in entries.items():
         if stored is None or stored.value is None:
             continue
+
         entry = store.decode_entry(key, stored)
         if isinstance(entry, UnreadableEntry):
             failures[key] = entry.reason
         elif store.get_key_id(stored) != store.current_key_id:
             write = Mutation(key, store.encode_entry(key, entry))
-            if reason := store.inner.limits.size_error(write):
+            reason = store.inner.limits.size_error(write)
+            if reason:
                 failures[key] = f"once it is encrypted, {reason}"
             else:
                 writes.append(write)
+
     return writes, failures
 
 

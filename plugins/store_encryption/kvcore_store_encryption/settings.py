@@ -50,15 +50,19 @@ def parse_keys(text: str) -> dict[str, bytes]:
     words = text.replace(",", " ").split()
     if not words:
         raise ValueError(f"keys is empty: {_ADVICE}")
+
     keys: dict[str, bytes] = {}
     for number, word in enumerate(words, 1):
         key = b""
         with suppress(ValueError):
             key = b64decode(word, validate=True)
+
         if word == PLAINTEXT:
             keys[PLAINTEXT] = b""
         elif len(key) == _KEY_BYTES:
-            keys[hmac.digest(key, b"kvcore key id", "sha256")[:KEY_ID_BYTES].hex()] = key
+            key_id = hmac.digest(key, b"kvcore key id", "sha256")[:KEY_ID_BYTES].hex()
+            keys[key_id] = key
         else:
             raise ValueError(f"entry {number} of keys is neither 32 bytes in base64 nor `{PLAINTEXT}`: {_ADVICE}")
+
     return keys

@@ -65,6 +65,7 @@ class EncryptedStore(StoreWrapper):
         key_id, secret = next(iter(self._load_keys().items()))
         if key_id == PLAINTEXT:
             return None
+
         header = _FORMAT + bytes.fromhex(key_id) + os.urandom(_SALT_BYTES + _NONCE_BYTES)
         cipher, nonce = _derive_cipher(secret, header)
         return header + cipher.encrypt(nonce, value, _associated_data(key, media_type))
@@ -72,11 +73,14 @@ class EncryptedStore(StoreWrapper):
     def decode(self, key: str, data: bytes, media_type: str) -> bytes:
         if len(data) < self.max_growth_bytes or not data.startswith(_FORMAT):
             raise UnreadableValueError(_DAMAGED)
-        keys, key_id = self._load_keys(), _read_key_id(data)
+
+        keys = self._load_keys()
+        key_id = _read_key_id(data)
         if key_id not in keys:
             raise UnreadableValueError(
                 f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {_SETTING}"
             )
+
         cipher, nonce = _derive_cipher(keys[key_id], data[:_HEADER_BYTES])
         try:
             return cipher.decrypt(nonce, memoryview(data)[_HEADER_BYTES:], _associated_data(key, media_type))
@@ -93,7 +97,9 @@ class EncryptedStore(StoreWrapper):
             )
 
     def _load_keys(self) -> dict[str, bytes]:
-        if (text := self._secret.reveal()) != self._text:
+        """Return the encryption keys by id. Parse them again if their file has changed."""
+        text = self._secret.reveal()
+        if text != self._text:
             self._text = text
             try:
                 self._keys = parse_keys(text)

@@ -24,6 +24,7 @@ class ExpiryHeap(Generic[T]):
         else:
             self._times[item] = at_ms
             heapq.heappush(self._heap, (at_ms, item))
+
         # An item's previous time stays in the heap, and `take` skips it. Rebuild the heap when most of it is outdated.
         if len(self._heap) > 2 * len(self._times):
             self._heap = [(due_ms, member) for member, due_ms in self._times.items()]

@@ -89,13 +89,16 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         results, writes = [], []
         for mutation in mutations:
             stored = self._entries.get(mutation.key)
-            if reason := self.limits.size_error(mutation):
+            reason = self.limits.size_error(mutation)
+            if reason:
                 result = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
             else:
                 result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation), self._purge_horizon)
+
             if result.status is ApplyStatus.APPLIED and (stored is None or stored.version != mutation.version):
                 writes.append(mutation)
             results.append(result)
+
         self._commit(Commit(writes))
         return results
 
@@ -124,7 +127,8 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
 
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:
         index = bisect_left(self._prefix_fences, (version, prefix))
-        if self._prefix_fences[index : index + 1] != [(version, prefix)]:
+        exists = self._prefix_fences[index : index + 1] == [(version, prefix)]
+        if not exists:
             self._prefix_fences.insert(index, (version, prefix))
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
@@ -134,17 +138,25 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
             self._set_entry(key, msgspec.structs.replace(entry, value=None), entry)
         self._append({key: entry.version for key, entry in expired.items()})
         removed = len(expired)
+
         for key in self._tombstones.take(before_ms, limit - removed):
-            self._purge_horizon = max(self._purge_horizon, version_stamp(self._entries.pop(key).version))
+            tombstone = self._entries.pop(key)
+            self._purge_horizon = max(self._purge_horizon, version_stamp(tombstone.version))
             removed += 1
+
         for digest in self._result_times.take(self._now_ms() + 1, limit - removed):
             del self._results[digest]
             removed += 1
-        fences = min(bisect_left(self._prefix_fences, (version_at(before_ms), "")), limit - removed)
-        if fences:
-            self._purge_horizon = max(self._purge_horizon, self._prefix_fences[fences - 1][0])
-            del self._prefix_fences[:fences]
-        return PurgeResult(removed + fences, more=removed + fences == limit)
+
+        old_fence_count = bisect_left(self._prefix_fences, (version_at(before_ms), ""))
+        fence_count = min(old_fence_count, limit - removed)
+        if fence_count:
+            highest_fence, _ = self._prefix_fences[fence_count - 1]
+            self._purge_horizon = max(self._purge_horizon, highest_fence)
+            del self._prefix_fences[:fence_count]
+            removed += fence_count
+
+        return PurgeResult(removed, more=removed == limit)
 
     async def now_ms(self) -> int:
         return self._now_ms()
@@ -162,12 +174,17 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         return [self._log[number][1] if number in self._log else None for _, number in ids]
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
-        self._log_bytes -= sum(_memory_bytes(*self._log.pop(number)) for _, number in ids if number in self._log)
+        for _, number in ids:
+            if number in self._log:
+                header, record = self._log.pop(number)
+                self._log_bytes -= _memory_bytes(header, record)
 
     def _read_snapshot(self, transaction: Transaction) -> Snapshot:
         entries = {key: self._entries[key] for key in transaction.keys if key in self._entries}
         transaction.check_size(sum(len(entries[key].value or b"") for key in transaction.value_keys if key in entries))
         results = {digest: self._results[digest] for digest in transaction.digests if digest in self._results}
+
+        # A fence matters only for a key that is missing or can expire. The fences are sorted, so the highest wins.
         fences = {
             key: fence
             for key in (() if transaction.read_only else transaction.keys)
@@ -181,6 +198,7 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         for mutation in commit.writes:
             self._set_entry(mutation.key, mutation.entry, self._entries.get(mutation.key))
         self._append(build_change_record(commit.writes))
+
         for digest, result in commit.results.items():
             self._results[digest] = result.data
             self._result_times.set(digest, self._now_ms() + 1000 * result.ttl_s)
@@ -188,8 +206,11 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
     def _append(self, record: ChangeRecord) -> None:
         if not record:
             return
+
         while self._log_bytes > _MAX_LOG_BYTES:
-            self._log_bytes -= _memory_bytes(*self._log.popitem(last=False)[1])
+            _, (oldest_header, oldest_record) = self._log.popitem(last=False)
+            self._log_bytes -= _memory_bytes(oldest_header, oldest_record)
+
         self._total_changes += len(record)
         header = ChangeRecordHeader(self._now_ms() * 1000, sum(map(len, record)), self._total_changes)
         self._high_watermark += 1
@@ -198,7 +219,8 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
 
     def _later_fences(self, mutation: Mutation) -> Iterator[Version]:
         """Yield the versions of the prefix fences that cover a mutation's key and are not older than the mutation."""
-        for version, prefix in self._prefix_fences[bisect_left(self._prefix_fences, (mutation.version, "")) :]:
+        start = bisect_left(self._prefix_fences, (mutation.version, ""))
+        for version, prefix in self._prefix_fences[start:]:
             if mutation.key.startswith(prefix):
                 yield version
 
@@ -210,11 +232,13 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
                 self._live_keys.add(key)
         elif deleted:
             self._live_keys.remove(key)
+
         self._expiring.set(key, None if deleted else entry.expires_at_ms)
         self._tombstones.set(key, max(version_ms(entry.version), entry.expires_at_ms or 0) if deleted else None)
 
 
 def _memory_bytes(header: ChangeRecordHeader, record: ChangeRecord) -> int:
+    """Estimate the memory of a record: the Python objects of the record and of each key, and the keys' text."""
     return 400 + 200 * len(record) + header.size_bytes
 
 

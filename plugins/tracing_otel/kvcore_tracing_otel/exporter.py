@@ -54,6 +54,7 @@ async def open_tracer(settings: OtelSettings, node: str) -> AsyncIterator[OtelTr
             session=_build_session(settings),
         )
     )
+
     release = version("kvcore")
     attributes = {"service.name": settings.service_name, "service.instance.id": node, "service.version": release}
     provider = TracerProvider(
@@ -69,6 +70,7 @@ async def open_tracer(settings: OtelSettings, node: str) -> AsyncIterator[OtelTr
             schedule_delay_millis=_INTERVAL_MS,
         )
     )
+
     _EXPORTER_LOG.addFilter(exporter.capture_log)
     try:
         yield OtelTracer(provider.get_tracer("kvcore", release), settings.sample_ratio)
@@ -84,6 +86,7 @@ def _build_session(settings: OtelSettings) -> Session | None:
     is_local = urlsplit(settings.endpoint).hostname in ("localhost", "127.0.0.1", "::1")
     if not (is_local or settings.headers):
         return None
+
     headers = parse_headers(settings)
 
     def add_headers(request: PreparedRequest) -> PreparedRequest:
@@ -96,7 +99,8 @@ def _build_session(settings: OtelSettings) -> Session | None:
         return request
 
     session = Session()
-    session.trust_env, session.auth = not is_local, add_headers
+    session.trust_env = not is_local
+    session.auth = add_headers
     return session
 
 
@@ -137,11 +141,14 @@ class _LogOnceExporter(SpanExporter):
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         if self._is_shut_down:
             return SpanExportResult.FAILURE
+
         self._reason = ""
         try:
             result = self._exporter.export(spans)
         except (OSError, ValueError) as error:  # invalid proxy or certificate settings in the environment
-            self._reason, result = str(error), SpanExportResult.FAILURE
+            self._reason = str(error)
+            result = SpanExportResult.FAILURE
+
         is_failing = result is not SpanExportResult.SUCCESS
         if is_failing and not self._is_failing:
             logger.warning("span export failed, dropping spans until it recovers: %s", self._reason)

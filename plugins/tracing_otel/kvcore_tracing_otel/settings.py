@@ -58,6 +58,7 @@ def _check_endpoint(endpoint: str) -> None:
         is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
     except ValueError:
         raise SettingsError("tracing.otel.endpoint: this is not a URL") from None
+
     if "@" in parts.netloc:
         raise SettingsError(
             "tracing.otel.endpoint: the URL contains a user name or password; set credentials in tracing.otel.headers"
@@ -72,8 +73,10 @@ def parse_headers(settings: OtelSettings) -> dict[str, str]:
     Raises:
         SettingsError: a header is malformed. The message omits its content.
     """
+    pairs = settings.headers.reveal().split(",") if settings.headers else []
+
     headers: dict[str, str] = {}
-    for number, pair in enumerate(settings.headers.reveal().split(",") if settings.headers else (), 1):
+    for number, pair in enumerate(pairs, 1):
         name, equals, value = pair.partition("=")
         name, value = unquote(name).strip(), unquote(value).strip()
         if not equals or not _NAME.fullmatch(name) or not _VALUE.fullmatch(value):

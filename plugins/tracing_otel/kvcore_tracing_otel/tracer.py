@@ -67,5 +67,7 @@ class OtelTracer:
 
 def _parse_traceparent(traceparent: str) -> trace.SpanContext:
     """Parse a version 00 traceparent that kvcore has already validated."""
+    trace_id = int(traceparent[3:35], 16)
+    span_id = int(traceparent[36:52], 16)
     flags = trace.TraceFlags(int(traceparent[53:55], 16))
-    return trace.SpanContext(int(traceparent[3:35], 16), int(traceparent[36:52], 16), is_remote=True, trace_flags=flags)
+    return trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=flags)

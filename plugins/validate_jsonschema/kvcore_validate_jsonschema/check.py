@@ -25,6 +25,7 @@ def build_check(files: Mapping[str, str]) -> Callable[[ProposedWrite], None]:
         prefix = next((prefix for prefix in validators if write.key.startswith(prefix)), None)
         if prefix is None or write.value is None:
             return
+
         reason = _find_mismatch(validators[prefix], write.value) if write.media_type == JSON else f"it must be {JSON}"
         if reason:
             raise RefusedByPluginError(f"the value does not match the schema of {prefix!r}: {reason}")
