@@ -73,6 +73,7 @@ def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) 
     """
     app = build_routes(plugins, node.resolved)
     plugin_paths = app.route_handler_method_map.keys() - _get_core_litestar().route_handler_method_map.keys()
+
     dependencies = {
         "node": node,
         "service": node.service,
@@ -96,9 +97,12 @@ def build_routes(plugins: PluginRegistry, resolved: ResolvedSettings) -> Litesta
         routes.setdefault(plugin, []).append(route)
     if not routes:
         return _get_core_litestar()
+
     with suppress(Exception):  # building is slow, so look for the faulty plugin only if there is one
         return _build_with_plugins([route for provided in routes.values() for route in provided])
-    app, accepted = _get_core_litestar(), list[ControllerRouterHandler]()
+
+    app = _get_core_litestar()
+    accepted: list[ControllerRouterHandler] = []
     for plugin, provided in routes.items():
         try:
             app = _build_with_plugins([*accepted, *provided])
@@ -157,6 +161,7 @@ def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAP
         logging_config=None,
     )
     app.get_logger = logging.getLogger  # for `request.logger`, which otherwise needs Litestar to configure logging
+
     for route in app.routes:
         if route.path == KEY_PATH:
             route.path_format = RAW_PREFIX + "{key}"  # the path in the OpenAPI document
@@ -179,14 +184,19 @@ def _provide_grant(scope: Scope) -> Any:
 def _build_with_plugins(plugin_handlers: Sequence[ControllerRouterHandler]) -> Litestar:
     """Return the application of a node. Raise PluginError for a path of kvcore, or an unknown access rule."""
     app = _build_node_litestar(plugin_handlers)
-    core_routes, rules = _get_core_litestar().route_handler_method_map, get_args(AccessRule)
+    core_routes = _get_core_litestar().route_handler_method_map
+    rules = get_args(AccessRule)
+
     for path, handlers in app.route_handler_method_map.items():
         is_reserved = path in core_routes or path.startswith(RAW_PREFIX)
         if is_reserved and handlers.keys() != core_routes.get(path, {}).keys():
             raise PluginError(f"the path {path} belongs to kvcore")
+
         if "websocket" in handlers:
             logger.warning("the route %s is not served: kvcore does not support WebSockets", path)
+
         for handler in handlers.values():
-            if (rule := handler.opt.get("access", "all-keys")) not in rules:
+            rule = handler.opt.get("access", "all-keys")
+            if rule not in rules:
                 raise PluginError(f"the route {handler} has the access rule {rule!r}: use one of {', '.join(rules)}")
     return app

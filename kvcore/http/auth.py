@@ -73,13 +73,16 @@ class RequestAuthorizer:
             UnavailableError: the token cannot be checked now.
         """
         headers = dict(scope["headers"])
-        if b"host" not in headers or len(headers) != len(scope["headers"]):  # type: ignore[arg-type]  # it has a length
+        has_repeated_header = len(headers) != len(scope["headers"])  # type: ignore[arg-type]  # it has a length
+        if b"host" not in headers or has_repeated_header:
             _check_host_count(scope)
+
         if isinstance(self._checker, PageGuard):
             self._checker.check(scope["method"], scope["path"], headers)
             grant = UNRESTRICTED
         else:
             grant = await self._authenticate(self._checker, scope)
+
         scope[_GRANT] = grant  # type: ignore[typeddict-unknown-key]  # applications may add keys
         return grant
 
@@ -87,6 +90,7 @@ class RequestAuthorizer:
         rule = self._find_rule(scope["method"], scope["path"])
         if rule == "open":
             return ANONYMOUS
+
         try:
             grant = await authenticator.authenticate(_extract_token(scope))
         except UnauthenticatedError as error:
@@ -96,11 +100,13 @@ class RequestAuthorizer:
         except Exception as error:  # noqa: BLE001 - a plugin can raise anything
             # The message of the error is not logged, because it may contain the token.
             stack = "".join(traceback.format_tb(error.__traceback__))
-            logger.error("the authenticator failed with %s\n%s", type(error).__name__, stack)  # noqa: TRY400 - see above
+            logger.error("the authenticator failed with %s\n%s", type(error).__name__, stack)  # noqa: TRY400 - as above
             raise UnavailableError("tokens cannot be checked now", outcome="not-applied") from None
+
         if grant is None:
             hint = "send it as `Authorization: Bearer …`, or as the password of Basic authentication"
             raise _build_refusal(scope, f"this needs a valid token: {hint}")
+
         if rule == "admin":
             grant.check("admin", "")
         elif rule == "all-keys":
@@ -119,7 +125,11 @@ class RequestAuthorizer:
         else:
             rules = set(map(self._get_declared_rule, handlers.values()))
             rule = rules.pop() if len(rules) == 1 else None
-        return rule or ("admin" if f"{normalize_path(path)}/".startswith("/admin/") else "all-keys")
+        if rule:
+            return rule
+
+        is_admin_path = f"{normalize_path(path)}/".startswith("/admin/")
+        return "admin" if is_admin_path else "all-keys"
 
     def _get_declared_rule(self, handler: BaseRouteHandler) -> AccessRule | None:
         setting = handler.opt.get("open_if")
@@ -131,6 +141,7 @@ def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool
     settings = instance.settings
     if instance.authenticator is not None:
         return RequestAuthorizer(routes, settings.auth, instance.authenticator)
+
     # `Host` can be checked for programs only if the process knows all its names. If other machines can reach it, they
     # may use a name that it does not know, such as the name of a service in Kubernetes.
     if not isinstance(instance, Node):
@@ -139,6 +150,7 @@ def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool
         knows_names = is_open_by_default(instance.resolved) or bool(settings.http.hosts)
     else:
         knows_names = is_loopback(settings.http.host) or bool(settings.http.hosts)
+
     guard = PageGuard(
         routes, hosts=settings.http.hosts, origins=settings.http.cors_origins, programs_use_any_host=not knows_names
     )
@@ -189,17 +201,26 @@ def _extract_token(scope: HTTPScope) -> str:
         # changes nothing, and other sites cannot read its responses.
         cookies = b"; ".join(value for name, value in scope["headers"] if name == b"cookie")
         credentials = [b"Bearer " + token for token in _COOKIE.findall(cookies)]
+
     if len(credentials) != 1:
         return ""
-    if len(credentials[0]) > _MAX_TOKEN_CHARS:
+    authorization = credentials[0]
+    if len(authorization) > _MAX_TOKEN_CHARS:
         logger.debug("refused a token: it is too long, because Authorization may have %d characters", _MAX_TOKEN_CHARS)
         return ""
-    match = _BEARER.fullmatch(credentials[0])
-    if match is None and (basic := _BASIC.fullmatch(credentials[0])):
-        if may_be_cross_origin(dict(scope["headers"])):
-            raise UnauthenticatedError("a browser must send the token as `Authorization: Bearer …`, not as a password")
-        match = _BEARER.fullmatch(b"Bearer " + _decode_password(basic[1]))
-    return match[1].decode() if match else ""
+
+    bearer = _BEARER.fullmatch(authorization)
+    if bearer is not None:
+        return bearer[1].decode()
+
+    basic = _BASIC.fullmatch(authorization)
+    if basic is None:
+        return ""
+    if may_be_cross_origin(dict(scope["headers"])):
+        raise UnauthenticatedError("a browser must send the token as `Authorization: Bearer …`, not as a password")
+
+    bearer = _BEARER.fullmatch(b"Bearer " + _decode_password(basic[1]))  # the password must have the form of a token
+    return bearer[1].decode() if bearer else ""
 
 
 def _decode_password(credentials: bytes) -> bytes:

@@ -40,13 +40,16 @@ class BodyParser:
     """
 
     def __init__(self) -> None:
-        self._lock, self._large_value_lock = asyncio.Lock(), asyncio.Lock()
+        self._lock = asyncio.Lock()
+        self._large_value_lock = asyncio.Lock()
 
     async def __call__(self, parse: Callable[[bytes, *Args], Result], body: bytes, *args: *Args) -> Result:
         """Return `parse(body, *args)`."""
         if len(body) < LARGE_BODY_BYTES:
             return parse(body, *args)
-        async with self._large_value_lock if len(body) > LARGE_VALUE_BYTES else self._lock:
+
+        lock = self._large_value_lock if len(body) > LARGE_VALUE_BYTES else self._lock
+        async with lock:
             return await asyncio.to_thread(lambda: parse(body, *args))
 
 
@@ -61,7 +64,9 @@ class Body(Generic[T]):
     """
 
     def __init__(self, request: AnyRequest, schema: type[T]) -> None:
-        self._request, self._schema = request, schema
+        self._request = request
+        self._schema = schema
+
         scope: Any = request.scope
         service: KeyValueService = scope[DEPENDENCIES]["service"]
         self._validator = service.validator
@@ -111,15 +116,18 @@ class Body(Generic[T]):
     async def _read(self, max_bytes: int, source: str, too_large: ProblemName = "body-too-large") -> bytes:
         """Return the bytes. If there are more than `max_bytes`, the error names `source` as the origin of the limit."""
         content_length = int(dict(self._request.scope["headers"]).get(b"content-length", 0))
+
         parts: list[bytes] = []
-        received_bytes, more = 0, content_length <= max_bytes
-        while more and received_bytes <= max_bytes:
+        received_bytes = 0
+        expects_more = content_length <= max_bytes  # a body that is declared as too large is not read at all
+        while expects_more and received_bytes <= max_bytes:
             event = await self._request.receive()
             if event["type"] != "http.request":
                 raise InvalidRequestError("the connection closed before the body was complete")
             parts.append(event["body"])
             received_bytes += len(parts[-1])
-            more = event["more_body"]
+            expects_more = event["more_body"]
+
         if received_bytes > max_bytes or content_length > max_bytes:
             raise BodyTooLargeError(max_bytes, problem=too_large, source=source)
         return b"".join(parts)

@@ -32,6 +32,7 @@ def is_from_browser(headers: Mapping[bytes, bytes]) -> bool:
     """Return True if a browser may have sent a request with these headers."""
     if b"origin" in headers or b"sec-fetch-site" in headers:
         return True
+
     # Without TLS, the request for an image or a link has neither header, so `User-Agent` decides. If a page of another
     # origin changes `User-Agent`, the browser also sends `Origin`.
     agent = headers.get(b"user-agent", b"")
@@ -89,6 +90,7 @@ class PageGuard:
         """
         if path == PROBLEMS["unknown-host"].uri:
             return  # this constant page explains the error to clients that use an unknown name
+
         is_browser = is_from_browser(headers)
         if is_browser or not self._programs_use_any_host:
             host = headers.get(b"host", b"localhost")  # only HTTP/1.0 may omit Host
@@ -98,6 +100,7 @@ class PageGuard:
                     " http.hosts",
                     problem="unknown-host",
                 )
+
         if is_browser and not self._allows_page(method, path, headers):
             raise ForbiddenError(
                 "this node requires no tokens, so a browser must show that the request comes from a page of the node,"
@@ -111,20 +114,24 @@ class PageGuard:
     def _allows_page(self, method: str, path: str, headers: Mapping[bytes, bytes]) -> bool:
         site, origin, referer = get_page_headers(headers)
         if origin is None and referer is not None:
-            origin = b"/".join(referer.split(b"/", 3)[:3])
+            origin = b"/".join(referer.split(b"/", 3)[:3])  # `https://host/path` becomes `https://host`
+
         if site in _OWN_SITES or origin in self._origins:
             return True
         # Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost.
         if site is None and origin in _build_origins(headers.get(b"host", b"").lower()):
             return True
+
         handler = self._routes.find_handler(method, path)
         if handler is not None and self._routes.is_of_plugin(handler):
             return False  # even a GET of a plugin may change something
+
         if site is None and origin is None:
             # A person has typed the address, or a page hides where it is from. A GET is safe, because it changes
             # nothing and the page cannot read the response. A POST is not, because old browsers send forms without
             # these headers. A foreign page cannot send other methods without a preflight.
             return method != "POST"
+
         # Other sites may link to the pages that are public on a node with tokens.
         is_public = handler is not None and bool(handler.opt.get("open_if") or handler.opt.get("access") == "open")
         return is_public and method == "GET" and _may_be_link(headers)
@@ -145,8 +152,9 @@ def _may_be_link(headers: Mapping[bytes, bytes]) -> bool:
 
 
 def _is_address(name: str) -> bool:
+    is_bracketed = name.startswith("[") and name.endswith("]")  # as an IPv6 address is in `Host`
     try:
-        ip_address(name[1:-1] if name.startswith("[") and name.endswith("]") else name)
+        ip_address(name[1:-1] if is_bracketed else name)
     except ValueError:
         return False
     return True

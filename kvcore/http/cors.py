@@ -34,7 +34,11 @@ class Cors:
 
     def get_headers(self, scope: HTTPScope) -> bytes:
         """Return the header lines to add to the response to a request."""
-        return self._vary and self._headers.get(dict(scope["headers"]).get(b"origin", b""), self._vary)
+        if not self._headers:
+            return b""
+
+        origin = dict(scope["headers"]).get(b"origin", b"")
+        return self._headers.get(origin, self._vary)
 
     def get_preflight_response(self, scope: HTTPScope) -> Response | None:
         """Return the response if an OPTIONS request is the preflight of an allowed origin, or else None."""

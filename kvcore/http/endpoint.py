@@ -81,14 +81,16 @@ def endpoint(
             headers=headers,
             body=_get_body_type(types),
         )
-        return HTTPRouteHandler(
+
+        register = HTTPRouteHandler(
             hide_key(path),
             http_method=method,
             status_code=200,
             operation_id=operation_id,
             operation_class=operation,
             opt={"access": access, "open_if": open_if, WAITS_FOR_EVENTS: waits_for_events},
-        )(_wrap(function, path, types, cache_control))
+        )
+        return register(_wrap(function, path, types, cache_control))
 
     return decorate
 
@@ -100,7 +102,8 @@ def _get_body_type(types: Mapping[str, Any]) -> Any:
 def _wrap(function: Handler, path: str, types: Mapping[str, Any], cache_control: bytes) -> Handler:
     """Return a handler that parses the request, calls the function and encodes its result."""
     prefix = path.partition("{")[0].encode()
-    query_type, body_type = types.get("query", NoQuery), _get_body_type(types)
+    query_type = types.get("query", NoQuery)
+    body_type = _get_body_type(types)
     dependencies = types.keys() - _NOT_DEPENDENCIES
 
     async def handle(self: object, request: AnyRequest) -> ASGIApp:
@@ -110,15 +113,19 @@ def _wrap(function: Handler, path: str, types: Mapping[str, Any], cache_control:
             arguments["grant"] = get_grant(scope)
         if "path" in types:
             arguments["path"] = types["path"](parse_path_suffix(scope["raw_path"], prefix))
+
+        # The query is parsed even if the handler takes none, so that unknown parameters are refused.
         query = parse_query(scope["query_string"], query_type)
         if "query" in types:
             arguments["query"] = query
+
         if "request" in types:
             arguments["request"] = request
         if "body" in types:
             arguments["body"] = Body(request, body_type)
         elif "data" in types:
             arguments["data"] = await Body(request, body_type).parse()
+
         result = await function(self, **arguments)
         return cast("ASGIApp", result) if callable(result) else json_response(result, cache_control)
 

@@ -48,22 +48,29 @@ def handle_exception(request: AnyRequest, error: Exception) -> Any:
         return problem_response(error.with_traceback(None))
     if isinstance(error, HTTPException) and not isinstance(error, ImproperlyConfiguredException):
         return _http_exception_response(error)
+
     # Litestar prefers this function to a plugin's handler for the status 500, so call the plugin's handler here.
     route_handler: Any = request.scope.get("route_handler")  # missing if routing failed
-    if route_handler is not None and (fallback := route_handler.resolve_exception_handlers().get(500)):
-        return fallback(request, error)
+    if route_handler is not None:
+        fallback = route_handler.resolve_exception_handlers().get(500)
+        if fallback:
+            return fallback(request, error)
+
     return internal_error(get_request_key(request.scope), error)
 
 
 def _http_exception_response(error: HTTPException) -> Response[Any]:
     """Return a response with the status, the detail and the headers of an exception."""
-    status, headers = error.status_code, {name: str(value) for name, value in (error.headers or {}).items()}
+    status = error.status_code
+    headers = {name: str(value) for name, value in (error.headers or {}).items()}
     if status in (204, 304):
         return Response(None, status_code=status, headers=headers)
+
     if status == 413:
         headers["connection"] = "close"  # the rest of the body is not read
     elif status == 500 and error.detail != _CLIENT_LEFT:
         logger.error("a route raised an internal error", exc_info=error)
+
     problem_type = _PROBLEMS_BY_STATUS.get(status)
     document: dict[str, Any] = {
         "type": problem_type.uri if problem_type else "about:blank",

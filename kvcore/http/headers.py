@@ -60,7 +60,8 @@ def parse_read_headers(headers: RawHeaders) -> ReadHeaders:
     Raises:
         InvalidRequestError: there is an invalid If-None-Match, another condition or an Idempotency-Key.
     """
-    from_store, etags = False, ""
+    from_store = False
+    etags = ""
     for name, value in headers:
         if name == b"cache-control":
             from_store = from_store or _is_no_cache(value)
@@ -68,6 +69,7 @@ def parse_read_headers(headers: RawHeaders) -> ReadHeaders:
             etags = f"{etags},{value.decode('latin-1')}" if etags else value.decode("latin-1").strip()
         elif name in _WRITE_ONLY_HEADERS:
             raise InvalidRequestError(f"this read cannot have {name.decode().title()}")
+
     if etags and not _ETAGS.fullmatch(etags):
         raise InvalidRequestError("If-None-Match must have ETags of this service (versions in quotes), or *")
     return ReadHeaders(from_store, etags)
@@ -82,9 +84,11 @@ def split_if_match(headers: RawHeaders) -> tuple[str | None, RawHeaders]:
     values = [value.strip() for name, value in headers if name == b"if-match"]
     if not values:
         return None, headers
+
     etags = b",".join(values).decode("latin-1")
     if not _ETAGS.fullmatch(etags):
         raise InvalidRequestError("If-Match must have ETags of this service (versions in quotes), or *")
+
     # Browsers resume a download with If-Match and If-Unmodified-Since. The date is then ignored (RFC 9110, 13.1.4).
     return etags, [header for header in headers if header[0] not in (b"if-match", b"if-unmodified-since")]
 
@@ -96,7 +100,8 @@ def if_match_holds(etags: str, version: Version, headers: RawHeaders) -> bool:
         return _names_version(etags, version)
 
     # A client with a changed ETag may have compressed bytes, and must not join them with a part of the plain value.
-    return etags == "*" or etags.count(f'"{version}"') > etags.count(f'W/"{version}"')
+    strong_etags = etags.count(f'"{version}"') - etags.count(f'W/"{version}"')
+    return etags == "*" or strong_etags > 0
 
 
 def _names_version(etags: str, version: Version) -> bool:
@@ -112,7 +117,8 @@ def bypasses_cache(headers: RawHeaders) -> bool:
 
 def _is_no_cache(value: bytes) -> bool:
     # A loop over the directives would be too slow, because a request can have 250,000 of them.
-    return b",no-cache," in b",%s," % value.lower().translate(None, b" \t")
+    directives = value.lower().translate(None, b" \t")  # without white space
+    return b",no-cache," in b",%s," % directives
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------
@@ -130,7 +136,7 @@ _SINGLETON_HEADERS: Final = frozenset(
 )
 WRITE_OPTION_HEADERS: Final = (_SINGLETON_HEADERS - {b"content-type"}) | {b"content-range"}
 """A write without these headers has no condition and no idempotency key, and `parse_write_headers` cannot refuse it."""
-_IDEMPOTENCY_KEY: Final = re.compile(rb'("?)([!#-~]{1,255})\1').fullmatch
+_IDEMPOTENCY_KEY: Final = re.compile(rb'("?)(?P<key>[!#-~]{1,255})\1').fullmatch
 _ETAG: Final = re.compile(ETAG_PATTERN.encode()).fullmatch
 
 
@@ -157,29 +163,35 @@ def parse_write_headers(headers: RawHeaders) -> WriteHeaders:
     for name, value in headers:
         if name in _SINGLETON_HEADERS:
             stripped = value.strip()
-            if values.setdefault(name, stripped) != stripped:
+            first_value = values.setdefault(name, stripped)
+            if first_value != stripped:
                 raise InvalidRequestError(f"{name.decode().title()} appears twice with different values")
         elif name == b"content-range":
             raise InvalidRequestError("Content-Range is not supported: write or delete the whole value")
+
     encoding = values.get(b"content-encoding")
     if encoding is not None and encoding.lower() != b"identity":
         raise InvalidRequestError(
             f"Content-Encoding {encoding[:40].decode('latin-1')} is not supported: send the body without encoding",
             problem="unsupported-encoding",
         )
+
     return WriteHeaders(_parse_condition(values), _parse_idempotency_key(values), values.get(b"content-type", b""))
 
 
 def _parse_condition(values: Mapping[bytes, bytes]) -> Condition | None:
-    match, none_match = values.get(b"if-match"), values.get(b"if-none-match")
+    match = values.get(b"if-match")
+    none_match = values.get(b"if-none-match")
     if b"if-modified-since" in values or b"if-unmodified-since" in values:
         raise InvalidRequestError("a write cannot have a condition on a time: use If-Match with an ETag")
     if match is not None and none_match is not None:
         raise InvalidRequestError("a write can have either If-Match or If-None-Match")
+
     if none_match is not None:
         if none_match != b"*":
             raise InvalidRequestError("If-None-Match of a write must be *: create the key, do not replace it")
         return ABSENT
+
     if match is None:
         return None
     if match == b"*":
@@ -198,9 +210,11 @@ def _parse_idempotency_key(values: Mapping[bytes, bytes]) -> bytes:
     key = values.get(b"idempotency-key")
     if key is None:
         return b""
-    if match := _IDEMPOTENCY_KEY(key):
-        return match[2]
-    raise InvalidRequestError("an Idempotency-Key must have 1 to 255 visible ASCII characters")
+
+    match = _IDEMPOTENCY_KEY(key)
+    if match is None:
+        raise InvalidRequestError("an Idempotency-Key must have 1 to 255 visible ASCII characters")
+    return match["key"]
 
 
 def is_idempotency_key(text: str) -> bool:

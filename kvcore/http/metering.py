@@ -30,11 +30,15 @@ def meter_receive(claim: MemoryClaim, scope: Any, receive: Receive) -> Receive:
     async def receive_body() -> Any:
         nonlocal has_started, claimed_bytes, needed_bytes
         if not has_started:
-            has_started, claimed_bytes = True, _BODY_COPIES * (_content_length(scope["headers"]) or 0)
+            has_started = True
+            claimed_bytes = _BODY_COPIES * (_content_length(scope["headers"]) or 0)
             await claim.wait_for(claimed_bytes)
+
         event: Any = await receive()
         needed_bytes += _BODY_COPIES * len(event.get("body", b""))
-        if (growth_bytes := needed_bytes - claimed_bytes) > 0:  # the body is chunked, so its length is not known
+
+        growth_bytes = needed_bytes - claimed_bytes
+        if growth_bytes > 0:  # the body is chunked, so its length is not known
             if event.get("more_body") and needed_bytes > SMALL_BYTES:
                 growth_bytes = max(_MIN_GROWTH_BYTES, needed_bytes)
             claimed_bytes += growth_bytes
@@ -56,17 +60,22 @@ def meter_send(claim: MemoryClaim, scope: Any, send: Send) -> Send:
         nonlocal is_stream, is_dropped
         if is_dropped:
             return
+
         if message["type"] == "http.response.start":
             length = _content_length(message.get("headers", ()))
             is_stream = length is None
-            if error := _count_response(claim, min(length or 0, _MAX_AHEAD_BYTES)):
+            error = _count_response(claim, min(length or 0, _MAX_AHEAD_BYTES))
+            if error:
                 is_dropped = True
                 # The handler has finished, so a write may have been committed.
                 refusal = problem_response(error.after(may_have_applied=scope["method"] != "GET"))
                 await send(message | {"status": refusal.status, "headers": asgi_headers(refusal.headers)})
                 message = {"type": "http.response.body", "body": refusal.body}
             await send(message)
-        elif error := _count_response(claim, len(message.get("body", b""))):
+            return
+
+        error = _count_response(claim, len(message.get("body", b"")))
+        if error:
             is_dropped = True
             if ABORT not in scope:
                 raise error  # another server closes the connection if a response fails after it has begun
@@ -87,6 +96,7 @@ def _count_response(claim: MemoryClaim, size_bytes: int) -> NoMemoryError | None
     missing_bytes = size_bytes - claim.size_bytes
     if missing_bytes > SMALL_BYTES and not claim.fits(missing_bytes):
         return claim.budget.refuse()
+
     if missing_bytes > 0:
         claim.add(missing_bytes)
     return None

@@ -75,14 +75,18 @@ class Middleware:
         scope = self._prepare_scope(server_scope)
         request_id, span = self._begin_trace(server_scope)
         sender = _Sender(server_scope, send, request_id, self.cors.get_headers(scope))
-        waited_s, requester = 0.0, scope.get(REQUESTER)
+
+        requester = scope.get(REQUESTER)
         # A plugin's background task may write after the response. Its client cannot abandon that write any more.
         requester_token = CURRENT_REQUESTER.set(lambda: None if sender.status else requester)
+
+        waited_s = 0.0
         self.monitor.in_progress += 1
         try:
             with MemoryClaim(self._memory) as claim:
                 handler = self._routes.find_handler(scope["method"], scope["path"])
-                if response := await self._admit(scope, handler):
+                response = await self._admit(scope, handler)
+                if response:
                     await response(scope, receive, sender)
                 elif handler and handler.opt.get(WAITS_FOR_EVENTS):
                     waited_s = await self._wait_for_events(scope, receive, sender)
@@ -110,7 +114,9 @@ class Middleware:
         HEAD becomes GET, unless the path has a handler for HEAD. The server still needs to see HEAD in its own scope
         to leave out the body, so this case makes a copy.
         """
-        scope["path"], scope[DEPENDENCIES] = hide_key(scope["path"]), self._dependencies
+        scope["path"] = hide_key(scope["path"])
+        scope[DEPENDENCIES] = self._dependencies
+
         if scope["method"] == "HEAD":
             handlers = self._routes.find(scope["path"])
             if "GET" in handlers and "HEAD" not in handlers:
@@ -122,28 +128,37 @@ class Middleware:
         request_id = self.monitor.request_id(dict(scope["headers"]).get(b"x-request-id"))
         traceparents = [value for name, value in scope["headers"] if name == b"traceparent"]
         traceparent = parse_traceparent(traceparents[0]) if len(traceparents) == 1 else ""
+
         span = None
         if self._tracer is not None:
-            if scope[SAMPLED] if SAMPLED in scope else should_sample(self._tracer, traceparent):
-                method, parents = scope["method"], (traceparent,) if traceparent else ()
+            is_sampled = scope[SAMPLED] if SAMPLED in scope else should_sample(self._tracer, traceparent)
+            if is_sampled:
+                method = scope["method"]
+                parents = (traceparent,) if traceparent else ()
                 span = self._tracer.begin(method, "server", parents, {"http.request.method": method})
                 traceparent = span.traceparent
             else:
                 traceparent = traceparent or new_traceparent()  # the log lines of the request still get a trace id
+
         REQUEST_CONTEXT.set(RequestContext(request_id.decode(), (traceparent,) if traceparent else ()))
         return request_id, span
 
     async def _admit(self, scope: HTTPScope, handler: BaseRouteHandler | None) -> Response | None:
         """Check the limits and the token of a request. Return None if Litestar may serve it, or else its response."""
         # A preflight skips the limits, because a web page can read the error of its request, but not of the preflight.
-        if scope["method"] == "OPTIONS" and (preflight := self.cors.get_preflight_response(scope)):
-            return preflight
+        if scope["method"] == "OPTIONS":
+            preflight = self.cors.get_preflight_response(scope)
+            if preflight:
+                return preflight
+
         try:
             self.limiter.check_concurrency(scope["path"], self.monitor.active_requests)
             self.limiter.check_address(scope)
-            self.limiter.check_token(await self.authorizer.authorize(scope))
+            grant = await self.authorizer.authorize(scope)
+            self.limiter.check_token(grant)
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
+
         return None if handler else self._routes.respond_without_handler(scope["method"], scope["path"])
 
     def _track_upload(self, receive: Receive, path: str) -> Receive:
@@ -158,11 +173,13 @@ class Middleware:
             nonlocal more_body
             if not more_body:
                 return await receive()  # waits for the client to disconnect
+
             self.monitor.awaiting_body += 1
             try:
                 event = await receive()
             finally:
                 self.monitor.awaiting_body -= 1
+
             more_body = bool(event.get("more_body"))
             if not more_body and event["type"] == "http.request":
                 self.limiter.check_concurrency(path, self.monitor.active_requests)
@@ -194,9 +211,11 @@ class Middleware:
         operation = getattr(scope.get("route_handler"), "operation_id", None)
         if not isinstance(operation, str):  # it was refused, or a plugin's handler has no name
             operation = "none"
+
         self.monitor.durations(operation, status).observe(seconds - waited_s)
         if self.monitor.logs_requests:
             self.monitor.log(scope, get_request_key(scope), operation, status, seconds)
+
         if span is not None:
             failure = str(status) if status >= 500 else ""
             span.end({"http.response.status_code": status, "kvcore.operation": operation}, failure)
@@ -215,8 +234,10 @@ class _Sender:
 
     def __init__(self, server_scope: Any, send: Send, request_id: bytes, cors_headers: bytes) -> None:
         self.status = 0
-        self._scope, self._send = server_scope, send
-        self._request_id, self._cors_headers = request_id, cors_headers
+        self._scope = server_scope
+        self._send = send
+        self._request_id = request_id
+        self._cors_headers = cors_headers
         self._has_ended = False
 
     async def __call__(self, message: Message) -> None:
@@ -224,11 +245,14 @@ class _Sender:
             if not self._has_ended:
                 await self._send(message)
             return
-        self.status, headers = message["status"], list(message.get("headers", ()))
+
+        self.status = message["status"]
+        headers = list(message.get("headers", ()))
         names = {name.lower() for name, _ in headers} - {b"vary"}  # `Vary` is a list, so it may appear twice
         common_headers = asgi_headers(build_common_headers() % self._request_id + self._cors_headers)
         message["headers"] = headers + [header for header in common_headers if header[0] not in names]
         await self._send(message)
+
         is_stream = b"content-length" not in names and self.status not in (204, 304)
         if is_stream:
             self._scope[LONG_LIVED] = True

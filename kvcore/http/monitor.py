@@ -36,7 +36,8 @@ class RequestMonitor:
         self.durations = cache(lambda operation, status: instance.metrics.http.requests.labels(operation, str(status)))
         self.logs_requests = instance.settings.log.requests
         self._get_caller = get_caller
-        self._ids = map((instance.tag.encode() + b"-%x").__mod__, itertools.count(1))
+        id_format = instance.tag.encode() + b"-%x"
+        self._ids = map(id_format.__mod__, itertools.count(1))  # `id_format % number`, without running Python code
         instance.metrics.http.in_progress.set_function(lambda: self.in_progress)
 
     @property
@@ -54,6 +55,7 @@ class RequestMonitor:
 
     def log(self, scope: HTTPScope, key: str, operation: str, status: int, seconds: float) -> None:
         """Write a line of the access log."""
-        client, duration_ms = self._get_caller(scope), round(seconds * 1000, 3)
+        client = self._get_caller(scope)
+        duration_ms = round(seconds * 1000, 3)
         extra = log_fields(key=key, operation=operation, status=status, duration_ms=duration_ms, client=client)
         logger.info("%s returned %d", operation, status, extra=extra)

@@ -37,6 +37,7 @@ class _DisconnectWatcher:
             if isinstance(event, Exception):
                 raise event
             return event
+
         event = await self._receive()
         if not event.get("more_body"):
             await self.start()
@@ -67,8 +68,10 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
     """Pass an HTTP request to `app`, without the path that it is mounted at."""
     # Use `raw_path`, because Litestar adds and merges slashes in `path`, which changes keys. Some test clients leave
     # the query in `raw_path`.
-    full_path = (scope.get("raw_path") or quote(scope["path"]).encode()).partition(b"?")[0]
+    target = scope.get("raw_path") or quote(scope["path"]).encode()
+    full_path, _, _ = target.partition(b"?")
     prefix, raw_path = _split_path(scope, full_path)
+
     watcher = _DisconnectWatcher(receive)
     if scope["method"] not in ("GET", "HEAD"):
         receive = watcher.receive
@@ -88,7 +91,8 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
     if raw_path is None:
         await problem("no-such-resource", "there is nothing at this path")(scope, receive, send)
     elif not raw_path:  # the relative URLs of the console need the slash
-        headers = b"location: ./%s/\r\ncontent-length: 0\r\n" % full_path.rpartition(b"/")[2]
+        _, _, last_segment = full_path.rpartition(b"/")
+        headers = b"location: ./%s/\r\ncontent-length: 0\r\n" % last_segment
         await Response(307, headers)(scope, receive, send)
     else:
         inner_scope: Any = {name: value for name, value in scope.items() if name not in _LITESTAR_KEYS} | {
@@ -100,6 +104,7 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
             "headers": list(scope["headers"]),  # ASGI allows any iterable
             REQUESTER: watcher.requester,
         }
+
         try:
             if scope["method"] == "DELETE":  # the handler reads no body, so `receive` would never start the watcher
                 await watcher.start()
@@ -112,15 +117,19 @@ def _split_path(scope: Any, full_path: bytes) -> tuple[str, bytes | None]:
     """Return the path that kvcore is mounted at, and the rest of `full_path`, or None if it is not below."""
     root_path = scope.get("root_path", "").rstrip("/")
     mount_paths = [""]
-    if handler := scope.get("route_handler"):
-        router_path = "".join(layer.path.rstrip("/") for layer in handler.ownership_layers[:-1])
+    handler = scope.get("route_handler")
+    if handler:  # an outer Litestar application has routed the request
+        routers = handler.ownership_layers[:-1]  # the last layer is the handler itself
+        router_path = "".join(router.path.rstrip("/") for router in routers)
         mount_paths = [router_path + path.rstrip("/") for path in sorted(handler.paths, reverse=True)]
+
     segments = full_path.split(b"/")
     for mount_path in mount_paths:
         for prefix in (root_path + mount_path, mount_path):  # not every server includes the root path
             names = prefix.split("/")
-            if list(map(unquote, segments[: len(names)])) == names:
-                return root_path + mount_path, b"/".join((b"", *segments[len(names) :]))
+            leading, rest = segments[: len(names)], segments[len(names) :]
+            if list(map(unquote, leading)) == names:
+                return root_path + mount_path, b"/".join((b"", *rest))
     return "", None
 
 

@@ -42,7 +42,8 @@ The examples change only keys under `example/`. Start with `PUT /kv`, and then r
 
 Errors are problem documents (RFC 9457). Branch by `type`. Unknown and repeated parameters are errors.
 
-Every request can have the headers `X-Request-Id` (up to 128 visible ASCII characters) and `traceparent` (W3C Trace Context).
+Every request can have the headers `X-Request-Id` (up to 128 visible ASCII characters) and `traceparent` \
+(W3C Trace Context).
 """
 _TAGS: Final = {
     "keys": "JSON values.",
@@ -86,9 +87,12 @@ def describe_operation(
         "responses": {str(status): _describe_response(status, type_) for status, type_ in responses.items()}
         | {"default": {"description": "Any error", "content": _PROBLEM}},
     }
+
     for parameter in parts["parameters"]:
-        if example := EXAMPLE_PARAMETERS.get(operation_id, {}).get(parameter["name"]):
+        example = EXAMPLE_PARAMETERS.get(operation_id, {}).get(parameter["name"])
+        if example:
             parameter["example"] = example
+
     if body is not None:
         media_type = {bytes: "application/octet-stream", msgspec.Raw: MERGE_PATCH}.get(body, JSON)
         content = (_BYTES if body is bytes else {"schema": _schema(body)}) | {"example": EXAMPLE_BODIES[operation_id]}
@@ -115,6 +119,7 @@ def openapi_config(controllers: Iterable[type[Controller]], renderers: Sequence[
         if isinstance(handler, HTTPRouteHandler)
         for type_ in getattr(handler.operation_class, "types", ())
     }
+
     return OpenAPIConfig(
         title="kvcore",
         version=__version__,
@@ -134,9 +139,8 @@ def openapi_config(controllers: Iterable[type[Controller]], renderers: Sequence[
 
 def _components(types: Iterable[Any]) -> Components:
     """Return the schemas of types, and how to send a token."""
-    schemas = _adapt_for_generators(
-        msgspec.json.schema_components([Problem, *types], ref_template=_SCHEMAS + "{name}")[1]
-    )
+    _, components = msgspec.json.schema_components([Problem, *types], ref_template=_SCHEMAS + "{name}")
+    schemas = _adapt_for_generators(components)
     for schema in schemas.values():
         if "description" in schema:
             schema["description"] = inspect.cleandoc(schema["description"])
@@ -164,7 +168,8 @@ def _complete_request_schema(schema: Schema) -> None:
 
 
 def _parameters(type_: type[msgspec.Struct], location: str) -> list[Schema]:
-    schema = _adapt_for_generators(msgspec.json.schema_components([type_])[1][type_.__name__])
+    _, components = msgspec.json.schema_components([type_])
+    schema = _adapt_for_generators(components[type_.__name__])
     return [
         {
             "name": name,
@@ -205,12 +210,15 @@ def _adapt_for_generators(schema: Any) -> Any:
     """Return a schema of msgspec in the form that client generators need."""
     if not isinstance(schema, dict):
         return [_adapt_for_generators(part) for part in schema] if isinstance(schema, list) else schema
+
     schema = {keyword: _adapt_for_generators(part) for keyword, part in schema.items()}
-    if schema.get("default", ...) is None:
+    if "default" in schema and schema["default"] is None:
         del schema["default"]  # openapi-typescript makes a member with a default required
     if "discriminator" in schema:
         schema["oneOf"] = schema.pop("anyOf")  # openapi-generator merges the options of anyOf into one class
-    if isinstance(values := schema.get("enum"), list):
+
+    values = schema.get("enum")
+    if isinstance(values, list):
         schema["type"] = "string"
         if len(values) == 1:
             (schema["default"],) = values  # so that constructors set the `op` of an operation

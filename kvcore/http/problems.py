@@ -85,8 +85,10 @@ def problem(name: str, detail: str, headers: bytes = b"", **members: Any) -> Res
 def problem_response(error: KvcoreError) -> Response:
     """Return the response to an error."""
     name = error.problem if isinstance(error, InvalidRequestError) else get_problem_name(error)
-    detail, headers = str(error), b""
+    detail = str(error)
+    headers = b""
     members: dict[str, Any] = {} if error.outcome is None else {"outcome": error.outcome}
+
     if isinstance(error, UnavailableError):
         detail = redact(detail)  # it may quote a driver
         headers = b"retry-after: %d\r\n" % max(1, math.ceil(error.retry_after_s))
@@ -104,6 +106,7 @@ def problem_response(error: KvcoreError) -> Response:
     elif isinstance(error, ConditionFailedError) and error.version is not None:
         members["version"] = error.version  # a batch has no ETag for each operation
         headers = b'etag: "%s"\r\n' % error.version.encode()
+
     return problem(name, detail, headers, **members)
 
 

@@ -20,15 +20,23 @@ def select_range(headers: RawHeaders, version: Version, size: int) -> range | No
     """
     ranges = [value for name, value in headers if name == b"range"]
     match = _ONE_RANGE.fullmatch(ranges[0]) if len(ranges) == 1 else None
-    # A date never matches: a key can change twice in one second, and the client would join parts of two values.
-    if match is None or any(
-        name == b"if-range" and value.strip() != b'"%s"' % version.encode() for name, value in headers
-    ):
+    if match is None:
         return None
+
+    # A date never matches: a key can change twice in one second, and the client would join parts of two values.
+    etag = b'"%s"' % version.encode()
+    if any(name == b"if-range" and value.strip() != etag for name, value in headers):
+        return None
+
     first, last = (int(digits) if digits else None for digits in match.groups())
-    if first is None:
-        # `Content-Range` cannot describe the end of an empty value.
-        return None if last is None or (last and not size) else range(size)[max(size - last, 0) :]
+    positions = range(size)
+    if first is None:  # `bytes=-8` asks for the last 8 bytes
+        if last is None:
+            return None
+        if last > 0 and size == 0:
+            return None  # `Content-Range` cannot describe the end of an empty value
+        return positions[max(size - last, 0) :]
+
     if last is None:
-        return range(size)[first:]
-    return range(size)[first : last + 1] if first <= last else None
+        return positions[first:]
+    return positions[first : last + 1] if first <= last else None

@@ -40,7 +40,8 @@ class RateLimit:
         self, rate_per_s: float, burst: int | None = None, *, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._interval_s = 1 / rate_per_s
-        self._burst_tolerance_s = self._interval_s * ((burst or max(1, int(rate_per_s))) - 1)
+        burst_calls = burst or max(1, int(rate_per_s))
+        self._burst_tolerance_s = self._interval_s * (burst_calls - 1)
         self._clock = clock
         self._full_at: OrderedDict[str, float] = OrderedDict()
 
@@ -49,10 +50,12 @@ class RateLimit:
         now = self._clock()
         if caller not in self._full_at:
             self._evict_buckets(now)
+
         full_at = max(now, self._full_at.get(caller, now))
         wait_s = full_at - now - self._burst_tolerance_s
         if wait_s > _EPSILON_S:
             return wait_s
+
         self._full_at[caller] = full_at + self._interval_s
         self._full_at.move_to_end(caller)
         return 0.0
@@ -61,7 +64,11 @@ class RateLimit:
         """Forget up to two buckets for each new one, so that their number falls again after a peak."""
         for _ in range(2):
             oldest = next(iter(self._full_at), None)
-            if oldest is None or (self._full_at[oldest] > now and len(self._full_at) < _MAX_CALLERS):
+            if oldest is None:
+                return
+
+            is_refilling = self._full_at[oldest] > now
+            if is_refilling and len(self._full_at) < _MAX_CALLERS:
                 return
             del self._full_at[oldest]
 
@@ -73,10 +80,12 @@ class Limiter:
         limits = settings.limits
         self._count_rejection = metrics.http.count_limit_hit
         self._max_concurrent = limits.concurrent_requests
+
         self.caller = ClientAddressResolver(settings.http.trusted_proxies).caller
         self._by_address = _rate_limit(limits.address_rate_per_s, limits.address_burst)
         self._by_token = _rate_limit(limits.token_rate_per_s, limits.token_burst)
         self.limits_tokens = self._by_token is not None
+
         self.turns = Turns(limits, metrics)
         self._limits = limits
         self._watchers: Counter[str] = Counter()
@@ -85,7 +94,8 @@ class Limiter:
     @contextmanager
     def track_watcher(self, grant: Grant) -> Iterator[None]:
         """Count a watcher. Raise RateLimitedError if its token has too many, and OverloadedError if the node has."""
-        watchers, limits = self._watchers, self._limits
+        watchers = self._watchers
+        limits = self._limits
         if grant is not UNRESTRICTED and watchers[grant.name] >= limits.token_watchers:
             self._count_rejection("token-watchers")
             raise RateLimitedError(
@@ -94,6 +104,7 @@ class Limiter:
         if watchers.total() >= limits.watchers:
             self._count_rejection("watchers")
             raise OverloadedError(f"this node has reached limits.watchers ({limits.watchers}): try again")
+
         watchers[grant.name] += 1
         try:
             yield
@@ -153,7 +164,8 @@ class ClientAddressResolver:
         caller, is_trusted = self._classify_cached(client[0] if client else "")
         if is_trusted:
             forwarded_for = b",".join(value for name, value in scope["headers"] if name == b"x-forwarded-for")
-            for hop in reversed(forwarded_for.rsplit(b",", _MAX_HOPS)[-_MAX_HOPS:]):
+            last_hops = forwarded_for.rsplit(b",", _MAX_HOPS)[-_MAX_HOPS:]
+            for hop in reversed(last_hops):
                 address = _parse_address(hop.decode("latin-1").strip())
                 if address is None:
                     break
@@ -167,6 +179,7 @@ class ClientAddressResolver:
         address = _parse_address(text)
         if address is None:
             return text, False
+
         is_trusted = any(address in network for network in self._trusted)
         if address.version == 6:
             return str(ip_network((address, _IPV6_PREFIX), strict=False)), is_trusted
@@ -175,10 +188,11 @@ class ClientAddressResolver:
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
     """Return the address in a string, without the port that some proxies add and without an IPv6 zone."""
-    if text.startswith("["):
+    if text.startswith("["):  # [2001:db8::1]:80
         text = text[1:].partition("]")[0]
-    elif text.count(":") == 1:
+    elif text.count(":") == 1:  # 192.0.2.1:80
         text = text.partition(":")[0]
+
     try:
         address = ip_address(text.partition("%")[0])
     except ValueError:

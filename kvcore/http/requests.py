@@ -69,16 +69,19 @@ def parse_query(raw: bytes, schema: type[Q]) -> Q:
     parameters: dict[str, str] = {}
     # One part more than the schema has fields is enough to find a parameter that is unknown or repeated.
     max_parts = len(schema.__struct_fields__) + 1
-    for part in raw.split(b"&", max_parts)[:max_parts] if raw else ():
+    parts = raw.split(b"&", max_parts)[:max_parts] if raw else ()
+    for part in parts:
         raw_name, _, raw_value = part.partition(b"=")
         name = decode_query_component(raw_name)
         if name in parameters:
             raise InvalidRequestError(f"the query parameter {_quote_truncated(name)} appears twice")
         parameters[name] = decode_query_component(raw_value)
+
     try:
         query = convert(parameters, schema, strict=False)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(_describe_query_error(error, schema, parameters)) from None
+
     for name, text in parameters.items():
         value = getattr(query, name)
         # msgspec also accepts "null", "1e3" as a whole number, and "60" as a time in 1970.
@@ -86,6 +89,7 @@ def parse_query(raw: bytes, schema: type[Q]) -> Q:
         is_loose_time = type(value) is datetime and ":" not in text
         if value is None or is_loose_number or is_loose_time:
             raise InvalidRequestError(_describe_requirement(schema, name))
+
     return query
 
 
@@ -94,11 +98,14 @@ def _describe_query_error(
 ) -> str:
     """Return what is wrong with a query."""
     fields = schema.__struct_fields__
-    if unknown := next((name for name in parameters if name not in fields), None):
-        message = f"the query parameter {_quote_truncated(unknown)} is unknown; this endpoint accepts {', '.join(fields) or 'none'}"
+    unknown = next((name for name in parameters if name not in fields), None)
+    if unknown:
+        accepted = ", ".join(fields) or "none"
+        message = f"the query parameter {_quote_truncated(unknown)} is unknown; this endpoint accepts {accepted}"
         if unknown in PutData.__struct_fields__:
             return f"{message}; to write with /kv, send {unknown} in the body, in data"
         return f"{message}; send {unknown} in the body" if unknown in ("atomic", "increment", "merge") else message
+
     if match := _ERROR_PARAMETER.search(str(error)):
         return _describe_requirement(schema, match[1])
     return f"in the query: {truncate_message(error)}"
@@ -107,22 +114,25 @@ def _describe_query_error(
 @lru_cache(maxsize=256)  # `name` is a field of the schema, so clients cannot fill the cache
 def _describe_requirement(schema: type[msgspec.Struct], name: str) -> str:
     """Return what a query parameter must be."""
-    parameter = msgspec.json.schema_components([schema])[1][schema.__name__]["properties"][name]
+    _, components = msgspec.json.schema_components([schema])
+    parameter = components[schema.__name__]["properties"][name]
     type_schema = next((option for option in parameter.get("anyOf", ()) if option != {"type": "null"}), parameter)
     choices = [choice for choice in type_schema.get("enum", ()) if choice is not None]
+
     if choices:
         requirement = f"must be {' or '.join(choices)}"
     elif type_schema["type"] == "boolean":
         requirement = "must be true or false"
     elif type_schema["type"] == "integer":
         bounds = [
-            f"{word} {type_schema[name]}"
-            for word, name in (("from", "minimum"), ("to", "maximum"))
-            if name in type_schema
+            f"{word} {type_schema[bound]}"
+            for word, bound in (("from", "minimum"), ("to", "maximum"))
+            if bound in type_schema
         ]
         requirement = " ".join(("must be a whole number", *bounds))
     else:
         requirement = "is invalid"
+
     return f"the query parameter '{name}' {requirement}. {parameter.get('description', '')}".rstrip()
 
 
@@ -156,6 +166,7 @@ def percent_decode(raw: bytes, component: str = "path") -> str:
         # Quoted-printable is the same encoding with = instead of %. Its decoder is fast, while urllib needs 40 ms for a
         # key of 64 KiB.
         raw = a2b_qp(raw.replace(b"=", b"%3D").replace(b"%", b"="))
+
     try:
         return raw.decode()
     except UnicodeDecodeError as error:
@@ -245,7 +256,8 @@ def estimate_parsed_bytes(body: bytes, limits: LimitSettings) -> int:
     """Return the memory that the operations or entries in a body need, besides a copy of the body."""
     # Python stores four bytes for each character of a key that has a single emoji.
     wide_bytes = 0 if body.isascii() and b"\\u" not in body else 3 * len(body)
-    return min(body.count(b"{"), limits.batch_operations) * _OPERATION_BYTES + wide_bytes
+    max_operations = min(body.count(b"{"), limits.batch_operations)
+    return max_operations * _OPERATION_BYTES + wide_bytes
 
 
 def decode_many(body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> Q:
@@ -257,8 +269,10 @@ def decode_many(body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> 
     name = decoder.type.__struct_fields__[0]
     if body.count(b"{") > _MAX_UNCOUNTED_OBJECTS:
         _check_count(_count_items(body, name), name, limits)
+
     document = _decode(body, decoder, _MAX_BATCH_DEPTH)
     _check_count(len(getattr(document, name)), name, limits)
+
     if len(body) <= limits.max_value_bytes:
         check_content(body)
     else:  # check it in parts, so that the thread never blocks the event loop for longer than one value takes
@@ -285,7 +299,7 @@ def _count_items(body: bytes, name: str) -> int:
     items = bytes(getattr(decode_unchecked(body, _LISTS_DECODER, _MAX_BATCH_DEPTH), name))
     # If the body has the member twice, `items` is only the last list, but the real decoder would build both. So the
     # objects outside of `items` count too.
-    others = body.count(b"{") - items.count(b"{") - 1
+    others = body.count(b"{") - items.count(b"{") - 1  # the body itself is no item
     return len(decode_unchecked(items, _OBJECTS_DECODER, _MAX_BATCH_DEPTH)) + others
 
 

@@ -81,4 +81,4 @@ def build_common_headers() -> bytes:
 
 def asgi_headers(headers: bytes) -> list[tuple[bytes, bytes]]:
     """Return the names and values in lines of headers."""
-    return [line.partition(b": ")[::2] for line in headers.splitlines()]
+    return [line.partition(b": ")[::2] for line in headers.splitlines()]  # the slice drops the separator

@@ -74,10 +74,16 @@ class RouteTable:
         """Return the response to a request that has no handler: 404, 405, or the methods of the path for OPTIONS."""
         if len(path) > _MAX_PATH_CHARS:
             return problem("no-such-resource", f"no path here has more than {_MAX_PATH_CHARS} characters")
-        if not (handlers := self.find(path)):
+        handlers = self.find(path)
+        if not handlers:
             return problem("no-such-resource", "there is nothing at this path; /docs of a node lists all paths")
-        allow = ", ".join(sorted({*handlers, "OPTIONS"} | ({"HEAD"} if "GET" in handlers else set())))
+
+        methods = {*handlers, "OPTIONS"}
+        if "GET" in handlers:
+            methods.add("HEAD")
+        allow = ", ".join(sorted(methods))
         headers = b"allow: %s\r\n" % allow.encode()
+
         if method == "OPTIONS":
             return Response(204, headers)
         return problem("method-not-allowed", f"this path supports {allow}", headers)
@@ -94,6 +100,7 @@ class RouteTable:
             return {}
         except MethodNotAllowedException as error:
             methods = (error.headers or {})["allow"].split(", ")
+
         handlers = {}
         for method in methods:
             with suppress(NotFoundException):  # a path parameter has the wrong type

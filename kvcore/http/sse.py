@@ -37,7 +37,10 @@ def format_event(data: bytes, id_: str = "", name: bytes = b"") -> bytes:
     if not data.isascii():
         for end, escaped in _UNICODE_BREAKS:
             data = data.replace(end, escaped)
-    return b"%s%sdata: %s\n\n" % (name and b"event: %s\n" % name, b"id: %s\n" % id_.encode() if id_ else b"", data)
+
+    name_line = b"event: %s\n" % name if name else b""
+    id_line = b"id: %s\n" % id_.encode() if id_ else b""
+    return b"%s%sdata: %s\n\n" % (name_line, id_line, data)
 
 
 def retry_line() -> bytes:
@@ -50,7 +53,8 @@ def adapt_for_event_source(scope: Any, response: Response) -> Response:
 
     EventSource gives up after any status but 200, while it connects again after a stream that has ended.
     """
-    if response.status in (429, 503) and scope["path"] == "/changes" and accepts_events(scope) and last_event_id(scope):
+    is_temporary = response.status in (429, 503)
+    if is_temporary and scope["path"] == "/changes" and accepts_events(scope) and last_event_id(scope):
         body = retry_line() + format_event(response.body, name=b"problem")
         return Response(200, b"%scontent-length: %d\r\n" % (STREAM_HEADERS, len(body)), body)
     return response

@@ -119,6 +119,7 @@ def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Res
     """Return the response to a write or a delete."""
     if not isinstance(result, WriteResult):
         return problem_response(result)
+
     version = result.version.encode()
     body = b'{"data":{"key":%s,"version":"%s"},"detail":"%s"}' % (
         _encode(write.key),
@@ -171,10 +172,12 @@ def convert_patch(
     """
     increment = None if isinstance(data.increment, UnsetType) else data.increment
     merge = bytes(data.merge) if isinstance(data.merge, Raw) else None
+
     if increment is not None and merge is not None:
         raise InvalidRequestError("a patch can have either increment or merge: keep a counter in a separate key")
     if increment is None and merge is None and data.ttl is UNSET:
         raise InvalidRequestError("a patch needs increment, merge or ttl")
+
     return Patch(
         data.key, increment, merge, data.ttl, condition, idempotency_key, is_merge_checked=True, requester=requester
     )

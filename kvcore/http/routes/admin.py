@@ -133,6 +133,7 @@ class MaintenanceController(_AdminController):
         """
         if (query.key is None) == (query.prefix is None):
             raise InvalidRequestError("there must be either key or prefix")
+
         options = msgspec.json.encode((query.key, query.prefix))
         async with turns.deletion():
             with _audit_log(grant, "erase history") as audit:
@@ -142,7 +143,9 @@ class MaintenanceController(_AdminController):
                     after=None if query.cursor is None else decode_cursor("", query.cursor, options),
                 )
                 audit.result = f"{erased} erased"
-        return ErasedPage(ErasedCount(erased), after and encode_cursor("", after, options))
+
+        cursor = encode_cursor("", after, options) if after else after
+        return ErasedPage(ErasedCount(erased), cursor)
 
     @endpoint("POST", "/admin/restore", operation_id="restoreEntries", access="admin")
     async def restore_entries(
@@ -154,7 +157,8 @@ class MaintenanceController(_AdminController):
         """
         async with body.parse_many(_parse_entries) as entries:
             with _audit_log(grant, "restore entries") as audit:
-                results = list(map(_restore_result, entries, await service.restore(entries, caller=grant.name)))
+                statuses = await service.restore(entries, caller=grant.name)
+                results = list(map(_restore_result, entries, statuses))
                 audit.result = _summarize(results)
         return wire.RestoreResults(results)
 
@@ -262,9 +266,11 @@ def _queue_stats(stats: QueueStats) -> wire.QueueStats:
 
 
 def _dead_letter(letter: DeadLetter, *, with_value: bool) -> wire.DeadLetter:
-    mutation, entry = letter.mutation, letter.mutation.entry
+    mutation = letter.mutation
+    entry = mutation.entry
     is_put = entry.value is not None
     value = embed_value(entry.value or b"", as_json=_is_valid_json(entry)) if with_value and is_put else {}
+
     return wire.DeadLetter(
         id=letter.id,
         key=mutation.key,

@@ -93,7 +93,8 @@ class BatchController(Controller):
         response is 412 and lists them. Without `atomic`, each operation succeeds or fails alone, and they have no
         order. So only increments can share a key.
         """
-        runner, headers = BatchRunner(service, limits, metrics, grant, query.ack), request.scope["headers"]
+        runner = BatchRunner(service, limits, metrics, grant, query.ack)
+        headers = request.scope["headers"]
         idempotency_key = runner.check_head(headers)
         async with body.parse_many(parse_batch, idempotency_key) as (operations, is_atomic):
             return await runner.run(operations, is_atomic, idempotency_key, headers)
@@ -119,6 +120,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
         if parsed.condition is not None:
             raise InvalidRequestError("a batch cannot have a condition as a header: add it to an operation")
         check_json_type(parsed.content_type)
+
         if "write" not in self.grant.scopes:
             self.grant.check_scope("read")  # each operation is checked later, when the body is parsed
         return parsed.idempotency_key
@@ -147,6 +149,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
                 self._authorize(operation)
             except ForbiddenError as error:
                 raise error.with_message(f"operation {index}: {error}") from None
+
         if "write" not in self.grant.scopes:
             idempotency_key = b""  # if its result were saved, a read-only token could fill the store and lock keys
         return TransactionRequest(operations, idempotency_key, self.grant.name, requester)
@@ -165,6 +168,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
         keys: dict[int, str] = {}
         writes: dict[int, Write] = {}
         patches: dict[int, Patch] = {}
+
         for index, operation in enumerate(operations):
             try:
                 self._authorize(operation)
@@ -177,21 +181,24 @@ class BatchRunner(msgspec.Struct, frozen=True):
                 keys[index] = operation.key
             elif isinstance(operation, Patch):
                 patches[index] = operation
+
         calls: list[Awaitable[Sequence[Any]]] = []
-        caller, max_bytes = self.grant.name, self.limits.page_bytes
+        caller = self.grant.name
+        max_bytes = self.limits.page_bytes
         if keys:
             calls.append(self.service.read([*keys.values()], from_store=bypasses_cache(headers), max_bytes=max_bytes))
         if writes:
             calls.append(self.service.write([*writes.values()], ack=self.ack, caller=caller))
         if patches:
             calls.append(self.service.patch(patches.values(), caller=caller, max_bytes=max_bytes))
+
         # Most batches have only one kind of operation. A single call needs no task of its own.
         returned = await calls[0] if len(calls) == 1 else chain.from_iterable(await asyncio.gather(*calls))
         for index, result in zip([*keys, *writes, *patches], returned, strict=True):
             results[index] = result.entry if type(result) is ReadResult else result
-        return _refuse_without_memory(results) or self._respond(
-            operations, list(map(_build_result, operations, results))
-        )
+
+        refusal = _refuse_without_memory(results)
+        return refusal or self._respond(operations, list(map(_build_result, operations, results)))
 
     def _authorize(self, operation: Operation) -> None:
         kind = type(operation)
@@ -204,8 +211,10 @@ class BatchRunner(msgspec.Struct, frozen=True):
         counts: dict[tuple[str, int], int] = {}  # creating a Counter would take longer than counting a small batch
         for operation, result in zip(operations, results, strict=True):
             is_delete = isinstance(operation, Write) and operation.value is None
-            labels = "delete" if is_delete else _NAMES[type(operation)], result.status
+            name = "delete" if is_delete else _NAMES[type(operation)]
+            labels = (name, result.status)
             counts[labels] = counts.get(labels, 0) + 1
+
         for (name, status), count in counts.items():
             self.metrics.http.batch_operations.labels(name, str(status)).inc(count)
         return json_response(BatchResults(results), NO_CACHE)
@@ -230,18 +239,21 @@ def _refuse_without_memory(results: Collection[object]) -> Response | None:
 def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:
     key = operation.key
     if type(operation) is Write and type(result) is WriteResult:
-        status, version = write_status(operation, result), result.version
-        return BatchResult(status, key, version, "stored" if result.stored else "queued")
+        status = write_status(operation, result)
+        return BatchResult(status, key, result.version, "stored" if result.stored else "queued")
     if isinstance(result, KvcoreError):
         return _build_error_result(key, problem_response(result))
     if isinstance(operation, Check):
         return BatchResult(status=200, key=key, version=UNSET if result is None else result.version)
     if result is None:
         return _build_error_result(key, _NOT_FOUND)
+
     entry = cast("Entry", result)
     if isinstance(operation, Write):  # in a transaction
         return _build_result(operation, WriteResult(entry.version, stored=True))
+
     members = embed_entry(entry)
+    # A client's parser drops the white space around a JSON value, so the client could not work out the stored size.
     if isinstance(operation, Get) and entry.value and entry.media_type == JSON and entry.value.strip() != entry.value:
         members["size"] = len(entry.value)
     return BatchResult(status=200, key=key, detail="stored" if isinstance(operation, Patch) else UNSET, **members)
@@ -277,19 +289,23 @@ def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
     # An `isinstance` that fails takes five times as long for a Struct, and a batch has up to thousands of operations.
     if type(operation) is GetOperation:
         return Get(operation.key)
+
     condition = _parse_condition(operation)
     if type(operation) is CheckOperation:
         if not is_atomic:
             raise InvalidRequestError('a check needs "atomic": true')
         return _parse_check(operation, condition)
+
     text = operation.idempotency_key
     idempotency_key = b"" if text is None else _parse_idempotency_key(text, is_atomic=is_atomic)
     if type(operation) is PatchOperation:
         return convert_patch(operation, condition, idempotency_key)
+
     if idempotency_key and condition is None:
         raise InvalidRequestError("an idempotency_key needs a condition: other writes are safe to repeat without it")
     if type(operation) is DeleteOperation:
         return Write(operation.key, condition=condition, idempotency_key=idempotency_key)
+
     value, media_type = parse_embedded_value(operation, operation.media_type)
     expires_at_ms = to_unix_ms(operation.expires_at)
     return Write(
@@ -318,8 +334,11 @@ def _parse_condition(operation: PutOperation | DeleteOperation | PatchOperation 
         if match is not None:
             raise InvalidRequestError("an operation can have either if_match or if_none_match")
         return ABSENT
-    if match is None or match == "*":
-        return None if match is None else PRESENT
+
+    if match is None:
+        return None
+    if match == "*":
+        return PRESENT
     if not is_version(match) or match == ZERO:
         raise InvalidRequestError("if_match must be a version of this service, or *")
     return Condition(Version(match))

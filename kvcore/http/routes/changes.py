@@ -72,7 +72,7 @@ class FanOut:
 
 
 class _SharedListing:
-    """A page that several watchers wait for. The first one lists it. If its client leaves, the next one does."""
+    """A page that several watchers wait for. The first watcher lists it, or the next if that client leaves."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -114,6 +114,7 @@ class ChangesController(Controller):
             node.service.validator.check_key(query.prefix)
         if node.feed is None:
             raise UnsupportedError(f"{node.tiers['store'].name} has no change feed: choose another backend")
+
         return _WatchResponse(
             node, node.feed, request.scope, query, authorizer=authorizer, limiter=limiter, fan_out=fan_out
         )
@@ -145,15 +146,21 @@ class _WatchResponse:
         limiter: Limiter,
         fan_out: FanOut,
     ) -> None:
-        self._node, self._feed, self._authorizer, self._limiter = node, feed, authorizer, limiter
-        self._scope, self._query = scope, query
+        self._node = node
+        self._feed = feed
+        self._authorizer = authorizer
+        self._limiter = limiter
+        self._scope = scope
+        self._query = query
         self._fan_out = fan_out
+
         self._is_stream = accepts_events(scope) and IS_HEAD not in scope
         scope[LONG_LIVED] = self._is_stream or query.wait > 0
         self._limit = MAX_CHANGES if self._is_stream else query.limit
         self._has_started = False
         self._claim = get_claim()
         self._authorized_at = asyncio.get_running_loop().time()
+
         after = last_event_id(scope) or query.after or NOW
         self._position: Position | None = None
         self._is_listing = after == BEGINNING
@@ -163,7 +170,8 @@ class _WatchResponse:
 
     def _seek(self, cursor: str) -> None:
         position, separator, listing = cursor.partition(_LISTING_SEPARATOR)
-        self._position, self._is_listing = Position.parse(position), bool(separator)
+        self._position = Position.parse(position)
+        self._is_listing = bool(separator)
         self._last_listed_key = decode_cursor(self._query.prefix, listing) if separator else None
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
@@ -171,6 +179,7 @@ class _WatchResponse:
         response = _DRAINING
         # Watchers share the reads of the feed, and only a few run at once. So only the finished pages are counted.
         CURRENT_CLAIM.set(None)
+
         try:
             with self._limiter.track_watcher(get_grant(self._scope)):
                 if self._is_stream:
@@ -184,6 +193,7 @@ class _WatchResponse:
             response = internal_error("", error)
         finally:
             self._claim.release()
+
         if self._has_started:
             await _send_body(send, format_event(response.body, name=b"problem"), more=False)
         else:
@@ -201,14 +211,18 @@ class _WatchResponse:
         while not self._feed.is_draining:
             page = await self._hold_next_page(0 if is_behind else _HEARTBEAT_S)
             parts = [events for _, events in page.blocks]
-            if not (self._has_started and page.blocks) or (is_behind and not page.more):
+
+            has_just_caught_up = is_behind and not page.more
+            if not self._has_started or not page.blocks or has_just_caught_up:
                 parts.append(format_event(_encode(Heartbeat(page.cursor, page.more)), page.cursor, b"heartbeat"))
+
             if not self._has_started:
                 self._has_started = True
                 await send({"type": "http.response.start", "status": 200, "headers": asgi_headers(STREAM_HEADERS)})
                 parts.insert(0, retry_line())
             await self._send_parts(send, parts, more=True)
             is_behind = page.more
+
             # Wait until the client has read this page, without holding it or the next one.
             del page, parts
             self._claim.release()
@@ -236,6 +250,7 @@ class _WatchResponse:
             NoMemoryError: not even the first block fits.
         """
         page = await (self._next_listing_page() if self._is_listing else self._next_change_page(wait_s))
+
         count = self._claim.share(data for _, data in page.blocks)
         if count < len(page.blocks):
             if not count:
@@ -243,15 +258,20 @@ class _WatchResponse:
             cursor, _ = page.blocks[count - 1]
             self._seek(cursor)
             page = _Page(page.blocks[:count], cursor, more=True)
+
         now_s = asyncio.get_running_loop().time()
         if now_s - self._authorized_at >= _REAUTHORIZE_INTERVAL_S:
-            (await self._authorizer.authorize(self._scope)).check("read", self._query.prefix)
+            grant = await self._authorizer.authorize(self._scope)
+            grant.check("read", self._query.prefix)
             self._authorized_at = now_s
         return page
 
     async def _next_change_page(self, wait_s: float) -> _Page:
         page = await self._feed.read(self._position, self._query.prefix, limit=self._limit, wait_s=wait_s)
-        self._position, form = page.position, (self._query.values, self._is_stream)
+        self._position = page.position
+
+        # Watchers share pages and changes, so each of these is encoded only once in each form.
+        form = (self._query.values, self._is_stream)
         if form not in page.encoded:
             for change in page.changes:
                 if form not in change.encoded:
@@ -273,7 +293,8 @@ class _WatchResponse:
         # Each watcher was authorized for its prefix, and the prefix is a part of the identity. So a watcher never gets
         # keys that only the token of another watcher may read.
         identity = (prefix, self._position, self._last_listed_key, self._limit, self._query.values, self._is_stream)
-        listings, scans = self._fan_out.listings, self._fan_out.scans
+        listings = self._fan_out.listings
+        scans = self._fan_out.scans
         shared = listings.setdefault(identity, _SharedListing())
         async with shared.lock:
             if shared.page is None:
@@ -294,7 +315,8 @@ class _WatchResponse:
         return shared.page
 
     async def _list_page(self) -> _Page:
-        prefix, start = self._query.prefix, f"{self._position}{_LISTING_SEPARATOR}"
+        prefix = self._query.prefix
+        start = f"{self._position}{_LISTING_SEPARATOR}"
         scan_page, entries = await self._read_listing()
         keys = [metadata.key for metadata in scan_page.items]
         changes = [
@@ -312,6 +334,7 @@ class _WatchResponse:
         page = await self._node.service.scan(self._query.prefix, after=self._last_listed_key, limit=self._limit)
         if self._query.values and page.items and not self._claim.fits(page.items[0].size_bytes):
             raise self._claim.budget.refuse()  # do not read and encode values only to drop them
+
         page = truncate_page(page, self._feed.page_bytes, with_values=True)
         return page, await self._feed.entries([metadata.key for metadata in page.items])
 
@@ -320,11 +343,13 @@ class _WatchResponse:
         separator = b"" if self._is_stream else b","
         blocks: list[tuple[str, bytes]] = []
         parts: list[bytes] = []
-        size_bytes, last_cursor = 0, ""
+        size_bytes = 0
+        last_cursor = ""
         for cursor, data in changes:
             if parts and size_bytes + len(data) > _PIECE_BYTES:
                 blocks.append((last_cursor, separator.join(parts)))
-                parts, size_bytes = [], 0
+                parts = []
+                size_bytes = 0
             parts.append(data)
             size_bytes += len(data) + len(separator)
             last_cursor = cursor
@@ -342,9 +367,13 @@ class _WatchResponse:
                 change = msgspec.structs.replace(change, unreadable=str(error))
         else:
             value = embed_value(entry.value, as_json=entry.media_type == JSON) if self._query.values else {}
-            size, expires_at = len(entry.value), to_datetime(entry.expires_at_ms)
+            size = len(entry.value)
+            expires_at = to_datetime(entry.expires_at_ms)
             change = Change(key, entry.version, False, size, entry.media_type, expires_at, cursor, **value)
-        return cursor, format_event(_encode(change), cursor) if self._is_stream else _encode(change)
+
+        if self._is_stream:
+            return cursor, format_event(_encode(change), cursor)
+        return cursor, _encode(change)
 
 
 async def _send_body(send: Send, body: bytes, *, more: bool) -> None:
@@ -355,7 +384,7 @@ def _format_json(page: _Page) -> list[bytes]:
     """Return the parts of a `ChangePage`, without copying its changes."""
     head, _, tail = _encode(ChangePage([], page.cursor, page.more)).partition(b"[]")
     changes = [part for _, block in page.blocks for part in (b",", block)]
-    return [head, b"[", *changes[1:], b"]", tail]
+    return [head, b"[", *changes[1:], b"]", tail]  # the slice drops the comma before the first block
 
 
 def _split_into_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
@@ -366,8 +395,11 @@ def _split_into_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
         view = memoryview(part)
         while len(view) >= free_bytes:
             yield b"".join((*views, view[:free_bytes]))
-            view, views, free_bytes = view[free_bytes:], [], _PIECE_BYTES
+            view = view[free_bytes:]
+            views = []
+            free_bytes = _PIECE_BYTES
         views.append(view)
         free_bytes -= len(view)
+
     if free_bytes < _PIECE_BYTES:
         yield b"".join(views)

@@ -46,7 +46,8 @@ class MetricsPage:
             with suppress(UnavailableError):  # the node is stopping
                 cluster = await self._view.read()
 
-        if not self._limit.take(""):
+        wait_s = self._limit.take("")  # all clients share one bucket
+        if not wait_s:
             self._metrics.cluster.set(cluster)
             self._text = generate_latest(self._metrics.registry)
         return self._text
@@ -92,7 +93,9 @@ class HealthController(Controller):
             return problem("unavailable", reason, _RETRY_HEADERS, outcome="not-applied")
         if instance.phase != "ready":
             return problem("draining", f"this process is {instance.phase}", _RETRY_HEADERS, outcome="not-applied")
-        if error := await instance.store_error():
+
+        error = await instance.store_error()
+        if error:
             reason = error if is_public else "the store of this process has failed: see GET /health"
             return problem("unavailable", reason, _RETRY_HEADERS, outcome="not-applied")
         return Ready()

@@ -83,10 +83,12 @@ class HistoryController(Controller):
         headers = parse_write_headers(request.scope["headers"])
         check_json_type(headers.content_type)
         grant.check_scope("write")
+
         data = await body.parse()
         set_request_key(request.scope, data.key)
         grant.check("read", data.key)
         grant.check("write", data.key)
+
         async with turns.deletion():
             result = await service.revert(
                 data.key,
@@ -95,6 +97,7 @@ class HistoryController(Controller):
                 idempotency_key=headers.idempotency_key,
                 caller=grant.name,
             )
+
         # The value is a placeholder, because a retry may not know it. Only the condition decides between 200 and 201.
         return build_write_response(Write(data.key, b"", condition=headers.condition), result)
 
@@ -108,11 +111,18 @@ class HistoryController(Controller):
         """
         parse_read_headers(request.scope["headers"])
         grant.check_scope("read")
+
         before = None if query.cursor is None else decode_cursor("", query.cursor)
         async with turns.listing(query.limit):
             found, before = await service.deletions.list(before, query.limit)
-        items = [_build_deletion(*pair, grant) for pair in found if pair[1].prefix.startswith(grant.prefixes)]
-        return wire.DeletionPage(items, before and encode_cursor("", before), service.deletions.are_kept)
+
+        items = [
+            _build_deletion(deletion_id, record, grant)
+            for deletion_id, record in found
+            if record.prefix.startswith(grant.prefixes)
+        ]
+        cursor = encode_cursor("", before) if before else before
+        return wire.DeletionPage(items, cursor, service.deletions.are_kept)
 
     @endpoint("GET", "/deletions/{id:path}", operation_id="getDeletion", access="token")
     async def get_deletion(
@@ -124,6 +134,7 @@ class HistoryController(Controller):
         """
         parse_read_headers(request.scope["headers"])
         _check_deletion_id(path.id)
+
         async with turns.listing(keys=1):
             record = await service.deletions.get(path.id)
         grant.check("read" if "read" in grant.scopes else "write", record.prefix)
@@ -141,13 +152,18 @@ class HistoryController(Controller):
         """
         check_json_headers(request.scope["headers"], "an undo")
         grant.check_scope("write")
+
         data = await body.parse()
         _check_deletion_id(data.id)  # the pattern of the schema allows a final line break
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
+
         async with turns.deletion():
-            with outcome_unknown_if(after is not None and not data.dry_run):
-                grant.check_prefix_write((await service.deletions.get(data.id)).prefix)
+            follows_applied_page = after is not None and not data.dry_run
+            with outcome_unknown_if(follows_applied_page):
+                record = await service.deletions.get(data.id)
+                grant.check_prefix_write(record.prefix)
             result = await service.undo(data.id, after=after, dry_run=data.dry_run, caller=grant.name)
+
         counts = wire.UndoCounts(
             restored=result.undone,
             already_restored=result.already_undone,
@@ -155,7 +171,8 @@ class HistoryController(Controller):
             refused=sum(reason == "refused" for _, reason, _ in result.skipped),
             skipped_keys=[wire.SkippedKey(*skipped) for skipped in result.skipped] if "read" in grant.scopes else [],
         )
-        return wire.UndoPage(counts, result.after and encode_cursor("", result.after, data.id.encode()))
+        cursor = encode_cursor("", result.after, data.id.encode()) if result.after else result.after
+        return wire.UndoPage(counts, cursor)
 
 
 def _check_read(request: AnyRequest, grant: Grant, key: str) -> None:

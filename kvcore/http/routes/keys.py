@@ -71,8 +71,10 @@ class KeysController(Controller):
         """
         parse_read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
         grant.check("read", query.prefix)
+
         async with turns.listing(query.limit):
-            if delimiters := [text for text in (query.delimiter, query.other_delimiter) if text]:
+            delimiters = [text for text in (query.delimiter, query.other_delimiter) if text]
+            if delimiters:
                 return await _list_folder(service, query, delimiters, limits)
             return await _list_range(service, query, limits)
 
@@ -92,6 +94,7 @@ class KeysController(Controller):
         if headers.condition is not None:
             raise InvalidRequestError("a request for many keys cannot have a condition")
         grant.check_prefix_write(query.prefix)
+
         async with turns.deletion(is_first_page=query.cursor is None):
             page = await service.delete_prefix(
                 query.prefix,
@@ -102,7 +105,8 @@ class KeysController(Controller):
                 undo=query.undo,
                 idempotency_key=headers.idempotency_key,
             )
-        cursor = page.after and _build_deletion_cursor(query.prefix, page.after)
+
+        cursor = None if page.after is None else _build_deletion_cursor(query.prefix, page.after)
         return DeletedPage(DeletedCount(len(page.keys), page.deletion_id), cursor)
 
 
@@ -117,8 +121,10 @@ async def _list_folder(
     service: KeyValueService, query: ListQuery, delimiters: Sequence[str], limits: LimitSettings
 ) -> KeyPage:
     key_range = KeyRange(query.start, query.end, query.reverse)
-    if (bound := _parse_position(query)) is not None:
+    bound = _parse_position(query)
+    if bound is not None:
         key_range = key_range.within(end=bound) if query.reverse else key_range.within(start=bound)
+
     request = FolderRequest(
         prefix=query.prefix,
         delimiters=delimiters,
@@ -128,7 +134,10 @@ async def _list_folder(
         with_values=query.values,
     )
     page = await service.scan_folder(request)
-    cursor = None if page.rest is None else _build_cursor(query, page.rest.end if query.reverse else page.rest.start)
+
+    cursor = None
+    if page.rest is not None:
+        cursor = _build_cursor(query, page.rest.end if query.reverse else page.rest.start)
     return KeyPage(await _build_items(service, query, page.items), cursor, page.folders)
 
 
@@ -141,10 +150,12 @@ def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanP
     if len(_encode([metadata.key for metadata in page.items])) + value_bytes <= max_bytes:
         return page
 
-    total = 0
+    total_bytes = 0
     for count, metadata in enumerate(page.items):
-        total += len(_encode(metadata.key)) + with_values * metadata.size_bytes  # JSON escapes control characters
-        if count and total > max_bytes:
+        total_bytes += len(_encode(metadata.key))  # JSON escapes control characters
+        if with_values:
+            total_bytes += metadata.size_bytes
+        if count and total_bytes > max_bytes:
             return page.first(count)
     return page
 
@@ -160,18 +171,23 @@ async def _build_items(service: KeyValueService, query: ListQuery, items: Sequen
 
 async def _read_items_with_values(service: KeyValueService, listed: Sequence[KeyMetadata]) -> list[ListedKey]:
     """Return keys with their current values. Keys that were deleted since the scan are missing."""
-    keys, size_bytes = [metadata.key for metadata in listed], sum(metadata.size_bytes for metadata in listed)
-    items = []
+    keys = [metadata.key for metadata in listed]
+    size_bytes = sum(metadata.size_bytes for metadata in listed)
     results = await service.read(keys, from_store=True, max_bytes=size_bytes + _MAX_GROWTH_BYTES)
+
+    items = []
     for key, result in zip(keys, results, strict=True):
         if not isinstance(result, ReadResult):
             if isinstance(result, ResponseTooLargeError):
                 raise OverloadedError("the values have grown while they were listed: try again")
             raise result
-        if (entry := result.entry) is None:
+
+        entry = result.entry
+        if entry is None:
             continue
 
-        value, expires_at = entry.value or b"", to_datetime(entry.expires_at_ms)
+        value = entry.value or b""
+        expires_at = to_datetime(entry.expires_at_ms)
         if entry.media_type == JSON:
             items.append(ListedKey(key, entry.version, len(value), JSON, expires_at, json_value=msgspec.Raw(value)))
         else:
@@ -208,9 +224,12 @@ def _build_deletion_cursor(prefix: str, position: DeletionPosition) -> str:
 
 
 def _parse_deletion_cursor(prefix: str, cursor: str) -> DeletionPosition:
-    if match := _DELETION_CURSOR.fullmatch(cursor):
-        return DeletionPosition(decode_cursor(prefix, match[2], match[1].encode()), Version(match[1]))
-    return DeletionPosition(decode_cursor(prefix, cursor), None)
+    match = _DELETION_CURSOR.fullmatch(cursor)
+    if match is None:
+        return DeletionPosition(decode_cursor(prefix, cursor), None)
+
+    deletion_id, key_cursor = match.groups()
+    return DeletionPosition(decode_cursor(prefix, key_cursor, deletion_id.encode()), Version(deletion_id))
 
 
 def encode_cursor(prefix: str, position: str, options: bytes = b"") -> str:
@@ -225,11 +244,13 @@ def decode_cursor(prefix: str, cursor: str, options: bytes = b"") -> str:
     Raises:
         InvalidRequestError: the cursor does not belong to this prefix and these options.
     """
+    padding = "=" * (-len(cursor) % 4)
     try:
-        decoded = b64decode(cursor + "=" * (-len(cursor) % 4), altchars=b"-_", validate=True)
+        decoded = b64decode(cursor + padding, altchars=b"-_", validate=True)
         position = prefix + decoded[_DIGEST_BYTES:].decode()
     except ValueError:
         raise InvalidRequestError(_WRONG_CURSOR) from None
+
     if "\0" in position or encode_cursor(prefix, position, options) != cursor:
         raise InvalidRequestError(_WRONG_CURSOR)
     return position

@@ -101,8 +101,10 @@ class JsonValueController(Controller):
 
         201: `If-None-Match: *` created the key. 202: a durable queue has the write, and the store will have it soon.
         """
-        grant, headers = get_grant(request.scope), parse_write_headers(request.scope["headers"])
+        grant = get_grant(request.scope)
+        headers = parse_write_headers(request.scope["headers"])
         check_json_write_head(grant)
+
         data = await body.parse_envelope(parse_put)
         set_request_key(request.scope, data.key)
         return await _write(service, build_json_write(data, grant, headers), query.ack, grant)
@@ -154,6 +156,7 @@ class JsonValueController(Controller):
         """
         check_patch_head(grant, query.ack)
         headers = parse_write_headers(request.scope["headers"])
+
         data = await body.parse_envelope(parse_patch)
         set_request_key(request.scope, data.key)
         patch = build_patch(data, grant, headers)
@@ -236,11 +239,14 @@ class RawValueController(Controller):
         grant = _authorize(request.scope, "write", path.key)
         check_patch_head(grant, query.ack)
         headers = parse_write_headers(request.scope["headers"])
-        if headers.content_type.partition(b";")[0].strip().lower() != MERGE_PATCH.encode():
+        media_type, _, _ = headers.content_type.partition(b";")
+        if media_type.strip().lower() != MERGE_PATCH.encode():
             detail = f"send a merge patch with Content-Type: {MERGE_PATCH}; for increment or ttl, use PATCH /kv"
             return problem("unsupported-media-type", detail, b"accept-patch: %s\r\n" % MERGE_PATCH.encode())
+
         merge = await body.read_value()
         await body.parser(check_json, merge)
+
         patch = Patch(
             path.key,
             merge=merge,
@@ -314,6 +320,7 @@ async def _read(
     if_match, headers = split_if_match(scope["headers"])
     conditions = parse_read_headers(headers)
     _authorize(scope, "read", key)
+
     (result,) = await service.read(
         [key],
         min_version=Version(query.min_version or ZERO),
@@ -322,13 +329,16 @@ async def _read(
     )
     if isinstance(result, KvcoreError):
         raise result
-    entry, now_s = result.entry, int(time.time())
+
+    entry = result.entry
+    now_s = int(time.time())
     if entry is None or entry.value is None:
         return build_read_response(result, is_raw, now_s)
     if if_match is not None and not if_match_holds(if_match, entry.version, headers):
         raise ConditionFailedError("the condition does not hold: the key has another version", version=entry.version)
     if conditions.has_version(entry.version):
         return build_read_response(result, is_raw, now_s, not_modified=True)
+
     has_ranges = is_raw and IS_HEAD not in scope  # HEAD ignores Range (RFC 9110, section 14.2)
     part = select_range(headers, entry.version, len(entry.value)) if has_ranges else None
     return build_read_response(result, is_raw, now_s, part=part)
@@ -342,20 +352,24 @@ def build_read_response(
     `now_s` is the Unix time. With `not_modified`, the client has this version already. `part` is the range of bytes
     that the client wants of a raw value.
     """
-    entry, headers = result.entry, _CACHE_STATUS[result.cache]
+    entry = result.entry
+    headers = _CACHE_STATUS[result.cache]
     if entry is None or entry.value is None:
         return problem("key-not-found", KEY_NOT_FOUND, headers)
+
     headers += _validator_headers(entry.version, now_s)
     if entry.expires_at_ms is not None:
         headers += b"expires-at: %s\r\n" % _encode(to_datetime(entry.expires_at_ms)).strip(b'"')
     if not_modified:
         return Response(304, headers)
+
     if is_raw:
         if _CONTROL_CHARS.search(entry.media_type):  # a line break would add headers
             raise ValueError("the entry has a damaged media type")
         if part is not None:
             return _build_part_response(entry.value, part, entry.media_type, headers)
         return make_response(entry.value, entry.media_type.encode(), headers + _RAW_HEADERS)
+
     if entry.media_type != JSON:
         detail = f"the value has the media type {entry.media_type}, not {JSON}: read it at /raw?key=…"
         return problem("not-json", detail, headers)
@@ -367,6 +381,7 @@ def _build_part_response(value: bytes, part: range, media_type: str, headers: by
     if not part:
         headers += b"content-range: bytes */%d\r\n" % len(value)
         return problem("range-not-satisfiable", f"the value has {len(value)} bytes, and none is in the range", headers)
+
     headers += b"content-range: bytes %d-%d/%d\r\n" % (part[0], part[-1], len(value))
     return make_response(value[part.start : part.stop], media_type.encode(), headers + _RAW_HEADERS, status=206)
 
@@ -379,18 +394,19 @@ def _validator_headers(version: Version, now_s: int) -> bytes:
     """
     if not version.isalnum():
         raise ValueError("the entry has a damaged version")
-    return b'etag: "%s"\r\nlast-modified: %s\r\n' % (
-        version.encode(),
-        http_date(min(version_ms(version) // 1000, now_s)),
-    )
+
+    modified_s = min(version_ms(version) // 1000, now_s)
+    return b'etag: "%s"\r\nlast-modified: %s\r\n' % (version.encode(), http_date(modified_s))
 
 
 async def _put_raw(
     service: KeyValueService, scope: HTTPScope, key: str, query: RawPutQuery, body: Body[bytes]
 ) -> Response:
-    grant, headers = get_grant(scope), parse_write_headers(scope["headers"])
+    grant = get_grant(scope)
+    headers = parse_write_headers(scope["headers"])
     set_request_key(scope, key)
     media_type = check_raw_write_head(key, headers.content_type, grant)
+
     value = await body.read_value()
     arguments = (value, key, media_type, query, headers)
     # Only JSON is parsed, so a large value of another type needs no thread.
@@ -399,7 +415,8 @@ async def _put_raw(
 
 
 async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack | None) -> Response:
-    grant, headers = get_grant(scope), parse_write_headers(scope["headers"])
+    grant = get_grant(scope)
+    headers = parse_write_headers(scope["headers"])
     set_request_key(scope, key)
     return await _write(service, build_delete(key, grant, headers), ack, grant)
 

@@ -84,8 +84,11 @@ class LimitedConnection(UvicornProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin to enforce the limits."""
         super().connection_made(transport)
-        if (connection := transport.get_extra_info("socket")) is not None:
+
+        connection = transport.get_extra_info("socket")
+        if connection is not None:
             self.requester.fileno = connection.fileno()
+
         self.transport.set_write_buffer_limits(TINY_BYTES, 0)
         self.mark_active()
 
@@ -117,22 +120,26 @@ class LimitedConnection(UvicornProtocol):
         could each hold a request that is incomplete or pipelined.
         """
         memory = self.manager.memory
-        level_bytes = memory.max_bytes if size_bytes <= SMALL_BYTES else memory.full_bytes
-        is_below_level = memory.used_bytes - self.input_bytes < level_bytes
-        return size_bytes <= TINY_BYTES or is_below_level or memory.fits_reserve(size_bytes)
+        limit_bytes = memory.max_bytes if size_bytes <= SMALL_BYTES else memory.full_bytes
+        others_leave_room = memory.used_bytes - self.input_bytes < limit_bytes
+        return size_bytes <= TINY_BYTES or others_leave_room or memory.fits_reserve(size_bytes)
 
     def write_counted(self, *parts: bytes) -> None:
         """Write to the transport, and count a response that the kernel does not take at once.
 
         The whole response counts until its last byte is sent, because the transport frees it only then.
         """
-        if (size_bytes := sum(map(len, parts))) <= TINY_BYTES:
+        size_bytes = sum(map(len, parts))
+        if size_bytes <= TINY_BYTES:
             self.transport.writelines(parts)
             return
+
         responses = self._get_responses()
         earlier_bytes = responses.size_bytes if self.transport.get_write_buffer_size() else 0
         self.transport.writelines(parts)
-        if unread_bytes := self.transport.get_write_buffer_size():
+
+        unread_bytes = self.transport.get_write_buffer_size()
+        if unread_bytes:
             self.waiting_since = self.loop.time()
             self._count_unread(unread_bytes, earlier_bytes + size_bytes)
 
@@ -151,18 +158,22 @@ class LimitedConnection(UvicornProtocol):
     def _count_unread(self, unread_bytes: int, held_bytes: int = 0) -> None:
         """Record how many bytes the client has not read, and the size of the responses to which they belong.
 
-        If that needs more memory, and others have used up the whole budget, close the connection. Nothing else limits
-        the sum of small responses that thousands of clients do not read.
+        If that needs more memory, and other connections have used up the whole budget, close this connection. Nothing
+        else limits the sum of small responses that thousands of clients do not read.
         """
         self._unread_bytes = unread_bytes
         if not unread_bytes:
             if self._responses is not None:
                 self._responses.release()
             return
-        responses, memory = self._get_responses(), self.manager.memory
-        if (missing_bytes := max(unread_bytes, held_bytes) - responses.size_bytes) <= 0:
+
+        responses = self._get_responses()
+        missing_bytes = max(unread_bytes, held_bytes) - responses.size_bytes
+        if missing_bytes <= 0:
             return
+
         responses.add(missing_bytes)
+        memory = self.manager.memory
         if responses.others_bytes - self.input_bytes >= memory.max_bytes:
             memory.count_limit_hit()
             self.abort()
@@ -188,13 +199,19 @@ class LimitedConnection(UvicornProtocol):
 
     def check(self, now: float) -> None:
         """End the connection if the client has kept the node waiting for too long."""
-        previous_bytes, unread_bytes = self._unread_bytes, self.transport.get_write_buffer_size()
+        previous_bytes = self._unread_bytes
+        unread_bytes = self.transport.get_write_buffer_size()
         self._count_unread(unread_bytes)
-        if unread_bytes > previous_bytes or (previous_bytes and not unread_bytes):
-            self.waiting_since = now  # the node has written more, or the client has read everything
+
+        node_wrote_more = unread_bytes > previous_bytes
+        client_caught_up = previous_bytes > 0 and unread_bytes == 0
+        if node_wrote_more or client_caught_up:
+            self.waiting_since = now
         elif unread_bytes:
             self.record_progress(previous_bytes - unread_bytes)
-        if (state := self.wait_state()) is None:
+
+        state = self.wait_state()
+        if state is None:
             self.waiting_since = now
         elif now - self.waiting_since >= self.manager.timeouts_s[state]:
             response = problem("request-timeout", f"the {state} of the request takes too long")
@@ -217,6 +234,7 @@ class LimitedConnection(UvicornProtocol):
         if self.wait_state() in ("head", "body"):
             self.refuse(response, limit)
             return
+
         if limit is not None:
             self.manager.metrics.count_limit_hit(limit)
         self.abort()
@@ -237,6 +255,7 @@ class ConnectionManager(ServerState):
         http = settings.http
         self.metrics = metrics.http
         self._crashes = metrics.task_crashes.labels("connections")
+
         self.min_bytes_per_s = http.min_bytes_per_s
         self.timeouts_s: dict[WaitState, float] = {
             "request": http.keep_alive_s,
@@ -245,6 +264,7 @@ class ConnectionManager(ServerState):
             "response": http.send_timeout_s,
             "close": 1.0,
         }
+
         self.is_draining = False
         self.fast_path: FastPath | None = None
         self.memory = memory
@@ -261,9 +281,11 @@ class ConnectionManager(ServerState):
         """
         if len(self.connections) < self._max_connections:
             return True
+
         connection = next((candidate for candidate in self.by_activity if candidate.is_evictable(now)), None)
         if connection is None:
             return False
+
         del self.by_activity[connection]
         connection.evict()
         return True
@@ -274,8 +296,10 @@ class ConnectionManager(ServerState):
         while True:
             await asyncio.sleep(1)  # so the timeouts are accurate to a second
             self.check(asyncio.get_running_loop().time())
-            was_busy, is_busy = is_busy, self.memory.used_bytes > self.memory.max_bytes // 4
-            if is_busy or was_busy:
+
+            was_busy = is_busy
+            is_busy = self.memory.used_bytes > self.memory.max_bytes // 4
+            if is_busy or was_busy:  # also once after a flood, when its memory has become free
                 return_free_memory()
 
     def check(self, now: float) -> None:

@@ -52,4 +52,5 @@ class Pipeline(deque[Request]):
 
 def request_bytes(request: Request) -> int:
     """Return the memory of a request. On the fast path the body counts twice, because the value is copied from it."""
-    return request.head_bytes + len(request.body) * (2 if type(request) is FastRequest else 1)
+    body_copies = 2 if type(request) is FastRequest else 1
+    return request.head_bytes + len(request.body) * body_copies

@@ -67,6 +67,7 @@ class HttpProtocol(LimitedConnection):
 
         self.reader.feed(data)
         self._count_input()
+
         if self.input_bytes > TINY_BYTES and not self.may_keep_input(self.input_bytes):
             if len(self._pipeline) > 1:
                 self.manager.memory.count_limit_hit()
@@ -83,12 +84,14 @@ class HttpProtocol(LimitedConnection):
         start = slices = 0
         max_steps = self._count_steps() + _MAX_STEPS
         while start < len(data):
-            stop = start + (_COSTLY_SLICE_BYTES if is_costly else self._next_slice_bytes())
+            slice_bytes = _COSTLY_SLICE_BYTES if is_costly else self._next_slice_bytes()
+            stop = start + slice_bytes
             self.data_received(data[start:stop], is_slice=True)
             if self.reader.is_stopped or self.transport.is_closing():
                 return
 
-            start, slices = stop, slices + 1
+            start = stop
+            slices += 1
             has_many_steps = self._count_steps() > max_steps
             if slices == _MAX_SLICES or has_many_steps:
                 self._postpone(data[start:], has_many_steps)  # even if nothing is left: another read may follow at once
@@ -98,6 +101,7 @@ class HttpProtocol(LimitedConnection):
         return max(SLICE_BYTES, self.reader.declared_bytes)  # a body without chunks needs no parsing
 
     def _count_steps(self) -> int:
+        """Return a measure of the parsing work, to compare with `_MAX_STEPS`."""
         return self.reader.chunk_count + _STEPS_PER_REQUEST * len(self._pipeline)
 
     def _postpone(self, data: bytes, is_costly: bool) -> None:
@@ -122,6 +126,7 @@ class HttpProtocol(LimitedConnection):
         for request in self._pipeline:
             if not request.disconnected:
                 input_bytes += request_bytes(request)
+
         self.manager.memory.add(input_bytes - self.input_bytes)
         self.input_bytes = input_bytes
 
@@ -134,6 +139,7 @@ class HttpProtocol(LimitedConnection):
             return
         if self._is_half_closed or self.transport.is_closing():
             return
+
         request = pipeline[0]
         if type(request) is not FastRequest:
             pipeline.is_serving = True
@@ -147,10 +153,12 @@ class HttpProtocol(LimitedConnection):
         if request.disconnected or self.transport.is_closing():
             self._forget_orphan()
             return
+
         if len(parts) > 1 or len(parts[0]) > TINY_BYTES:
             self.write_counted(*parts)
         else:
             self.transport.write(parts[0])
+
         if not request.keep_alive:
             self.close()
         self.on_response_complete()
@@ -159,12 +167,15 @@ class HttpProtocol(LimitedConnection):
         """Remove the first request, and continue with the next one."""
         pipeline = self._pipeline
         pipeline.popleft()
-        pipeline.is_serving = self.is_new = False
+        pipeline.is_serving = False
+        self.is_new = False
         if self._is_half_closed:
             return
+
         if not pipeline:
             self.reader.forget_request()
         self._count_input()
+
         if self.flow.read_paused:
             self.flow.resume_reading()
         if pipeline:
@@ -181,17 +192,22 @@ class HttpProtocol(LimitedConnection):
             return
         if limit is not None:
             self.manager.metrics.count_limit_hit(limit)
+
         refused = reader.request if reader.part == "body" else None
         has_response = reader.part == "body" and (refused is None or refused.response_started)
         # A DELETE does not wait for its body. It may have been applied, so it must not get a refusal.
         is_deleting = isinstance(refused, AsgiRequest) and refused.scope["method"] == "DELETE"
+
         reader.stop()
-        if earlier_count := sum(request is not refused for request in self._pipeline):
+        earlier_count = sum(request is not refused for request in self._pipeline)
+        if earlier_count:
             self._drop_requests(keep=earlier_count)
             return
+
         if not (has_response or is_deleting):
             date = b"date: %s\r\n" % http_date(int(time.time()))
             self.transport.write(b"".join(response.encode(date, keep_alive=False)))
+
         self.close()
         if limit == "connections":
             self.transport.close()  # the node needs the socket now, so it cannot wait for the client to close
@@ -202,6 +218,7 @@ class HttpProtocol(LimitedConnection):
         """End the connection if the client has kept the node waiting for too long."""
         if self._has_eof and self._pipeline.is_watching():  # the client left before its stream began
             self.transport.close()
+
         self.reader.move_upload_to_asgi()
         self._count_input()
         super().check(now)
@@ -212,7 +229,7 @@ class HttpProtocol(LimitedConnection):
             return "response"
         if self._is_half_closed:
             return "close"
-        if self.reader.part == "body" and len(self._pipeline) < 2:
+        if self.reader.part == "body" and len(self._pipeline) < 2:  # no earlier request is being served
             return None if self.flow.read_paused else "body"
         if self._pipeline:
             return None
@@ -231,14 +248,17 @@ class HttpProtocol(LimitedConnection):
         response could be lost (RFC 9112, section 9.6). So the node ends only its own side, and ignores further input.
         The socket is closed when the client ends its side too, or by the timeout in `check`.
         """
-        if not self.is_closing():
-            self._is_half_closed = True
-            self._disconnect_requests()
-            self.waiting_since = self.loop.time()
-            self.flow.resume_reading()
-            self.transport.write_eof()
-            if self._has_eof:
-                self.transport.close()
+        if self.is_closing():
+            return
+
+        self._is_half_closed = True
+        self._disconnect_requests()
+        self.waiting_since = self.loop.time()
+
+        self.flow.resume_reading()  # to notice when the client ends its side
+        self.transport.write_eof()
+        if self._has_eof:
+            self.transport.close()
 
     def shutdown(self) -> None:
         """Close after the responses to the requests that have arrived. uvicorn calls this when the server stops."""
@@ -255,12 +275,15 @@ class HttpProtocol(LimitedConnection):
 
         Its writes are dropped as abandoned, because TCP does not show whether the client has given up.
         """
-        self._has_eof = self.requester.is_gone = True
+        self._has_eof = True
+        self.requester.is_gone = True
+
         complete_requests = [request for request in self._pipeline if not request.more_body]
         if self._is_half_closed or not complete_requests:
             return False
         if self._pipeline.is_watching():
             return False  # free the place of this watcher now, and not only when the next event cannot be sent
+
         complete_requests[-1].keep_alive = False
         return True
 
@@ -269,6 +292,7 @@ class HttpProtocol(LimitedConnection):
         request = self._pipeline[0] if self._pipeline.is_serving else None
         is_running = request is not None and not (request.disconnected or request.response_started)
         super().connection_lost(exc)
+
         if request is not None and is_running and request_bytes(request) > TINY_BYTES:
             # Count the request until it ends. Otherwise clients could send long heads and leave, again and again.
             self.input_bytes = request_bytes(request)
@@ -279,7 +303,7 @@ class HttpProtocol(LimitedConnection):
     def _disconnect_requests(self) -> None:
         """Tell the request that is being served that its client is gone, and drop the others."""
         self._pipeline.disconnect()
-        self._drop_requests(keep=int(self._pipeline.is_serving))
+        self._drop_requests(keep=1 if self._pipeline.is_serving else 0)
 
     def _forget_orphan(self, _: object = None) -> None:
         """Free a request that has ended without its client. The request and this object refer to each other."""

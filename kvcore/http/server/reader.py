@@ -55,10 +55,12 @@ class RequestReader:
         self._connection = connection
         self._pipeline = pipeline
         self._parser = self._create_parser()
+
         self.part: Literal["", "head", "body"] = ""
         self.request: Request | None = None
         self.is_stopped = False
         self.chunk_count = self.declared_bytes = self._ignored_chunks = 0
+
         self.url = b""
         self.headers: list[tuple[bytes, bytes]] = []
         self._header_count = self._header_bytes = 0  # of the head, or of the trailer after a chunked body
@@ -76,12 +78,14 @@ class RequestReader:
             except HttpParserUpgrade as upgrade:
                 # The parser stops after a head that offers another protocol, as `curl --http2` does. A server may
                 # ignore the offer (RFC 9110, section 7.8), so a new parser reads the same head without the offer.
-                data = self._head_without_upgrade() + data[upgrade.args[0] :]
+                head_end = upgrade.args[0]
+                data = self._head_without_upgrade() + data[head_end:]
                 self._parser = self._create_parser()
             except HttpParserError as error:
                 if not self.is_stopped:  # otherwise `_fail` has caused the error
                     self._connection.refuse(problem("malformed-http", _describe_parse_error(data, error)))
                 return
+
         self._unparsed_bytes += size_bytes
         if self._unparsed_bytes > 2 * MAX_HEAD_BYTES:  # a header without an end never reaches `on_header`
             self._connection.refuse(_HEAD_TOO_LARGE, "head-size")
@@ -91,7 +95,8 @@ class RequestReader:
         if self.part == "head":
             return self._unparsed_bytes + _HEADER_BYTES * self._header_count
         if self.part and self._unparsed_bytes > TINY_BYTES:  # whatever the body did not get may belong to a trailer
-            return max(0, self._unparsed_bytes - len(self.request.body if self.request else b""))
+            body = self.request.body if self.request else b""
+            return max(0, self._unparsed_bytes - len(body))
         return 0
 
     def move_upload_to_asgi(self) -> None:
@@ -102,27 +107,32 @@ class RequestReader:
         request = self.request
         if type(request) is FastRequest and self.part == "body":
             self._pipeline.pop()
-            self._begin_asgi(request.keep_alive, request.head_bytes, request.is_sampled).feed_body(request.body)
+            asgi_request = self._begin_asgi(request.keep_alive, request.head_bytes, request.is_sampled)
+            asgi_request.feed_body(request.body)
 
     def forget_request(self) -> None:
         """Free the last request, which has its response. An idle connection must not keep a head that may be large."""
         self.request = None
         if self.part != "head":
-            self.url, self.headers = b"", []
+            self.url = b""
+            self.headers = []
 
     def stop(self) -> None:
         """Take no more requests, and free what has arrived of the next one."""
         if not self.is_stopped:
-            self.is_stopped, self.part = True, ""
+            self.is_stopped = True
+            self.part = ""
             self.forget_request()
-            # Both refer to this object. Without the cycles, all three are freed before a garbage collection.
+            # The parser and the connection refer to this reader. Breaking the cycles frees all three at once,
+            # without waiting for a garbage collection.
             del self._parser, self._connection
 
     # --- callbacks of the parser --------------------------------------------------------------------------------------
 
     def on_message_begin(self) -> None:
         """Begin to read a request."""
-        self.url, self.headers = b"", []
+        self.url = b""
+        self.headers = []
         self.part = "head"
         self._header_count = self._header_bytes = self._unparsed_bytes = 0
         self._connection.mark_active()
@@ -137,28 +147,35 @@ class RequestReader:
         self._header_bytes += len(name) + len(value) + 4  # a colon, a space and CRLF
         if self._header_count > _MAX_HEADERS or len(self.url) + self._header_bytes > MAX_HEAD_BYTES:
             self._fail(_HEAD_TOO_LARGE, "head-size")
+
         if self.part == "head":
             self.headers.append((name.lower(), value))
 
     def on_headers_complete(self) -> None:
         """Append the request to the pipeline, either for the fast path or for the application."""
-        parser, connection = self._parser, self._connection
-        method, fast_path = parser.get_method(), connection.manager.fast_path
+        parser = self._parser
+        connection = self._connection
+        method = parser.get_method()
+
         if method == b"CONNECT":
             self._fail(problem("malformed-http", "this is not a proxy: it does not support CONNECT"))
         if parser.should_upgrade():
             return  # `feed` repeats the head without the offer
         if len(self._pipeline) >= _MAX_PIPELINED:
             self._fail(problem("malformed-http", "too many requests wait on this connection"), "pipelined-requests")
+
         keep_alive = parser.should_keep_alive() and not connection.manager.is_draining
+        fast_path = connection.manager.fast_path
         fast_request = None
         if fast_path is not None and parser.get_http_version() == "1.1":
             fast_request = fast_path.match_request(connection, method, self.url, self.headers, keep_alive)
+
         head_bytes = (
             _REQUEST_BYTES + _TARGET_COPIES * len(self.url) + self._header_bytes + _HEADER_BYTES * self._header_count
         )
         if head_bytes > TINY_BYTES:
             self._check_memory(head_bytes)
+
         if fast_request is None:
             self._begin_asgi(keep_alive, head_bytes, is_sampled=None)
         elif fast_request.is_sampled:  # a request with spans needs its own task
@@ -167,6 +184,7 @@ class RequestReader:
             fast_request.head_bytes = head_bytes
             self.request = fast_request
             self._pipeline.append(fast_request)
+
         self.part = "body"
         self._header_count = self._header_bytes = 0
         connection.waiting_since = connection.loop.time()
@@ -175,6 +193,7 @@ class RequestReader:
         """Read a part of a body. If the request has its response already, ignore the part."""
         self._unparsed_bytes = 0
         self._connection.record_progress(len(body))
+
         request = self.request
         if type(request) is FastRequest:
             request.body += body
@@ -185,13 +204,15 @@ class RequestReader:
                 self._ignore_chunk()
                 return
             request.feed_body(body)
-        if request.head_bytes + 2 * len(request.body) > TINY_BYTES:
+
+        if request.head_bytes + 2 * len(request.body) > TINY_BYTES:  # a cheap upper bound of `request_bytes`
             self._check_memory(request_bytes(request))
 
     def on_message_complete(self) -> None:
         """Mark the request as complete. The fast path takes only complete requests."""
         if self._parser.should_upgrade():
             return
+
         self.part = ""
         if type(self.request) is FastRequest:
             self.request.more_body = False
@@ -203,26 +224,33 @@ class RequestReader:
 
     def _begin_asgi(self, keep_alive: bool, head_bytes: int, is_sampled: bool | None) -> AsgiRequest:
         """Turn the head into a request for the application. `is_sampled` is None if the application must decide it."""
-        connection, version = self._connection, self._parser.get_http_version()
-        if detail := _find_framing_error(version, self.headers):
-            self._fail(problem("malformed-http", detail))
+        connection = self._connection
+        version = self._parser.get_http_version()
+        framing_error = _find_framing_error(version, self.headers)
+        if framing_error:
+            self._fail(problem("malformed-http", framing_error))
+
         scope = connection.build_scope(self._parser.get_method().decode(), version, self.headers)
         scope["path"], scope["raw_path"], scope["query_string"] = _split_target(self.url)
-        scope[ABORT], scope[REQUESTER] = connection.abort, connection.requester
+        scope[ABORT] = connection.abort
+        scope[REQUESTER] = connection.requester
         if is_sampled is not None:
             scope[SAMPLED] = is_sampled
+
         expects_continue = version == "1.1" and any(  # RFC 9110, section 10.1.1
             name == b"expect" and value.rstrip().lower() == b"100-continue" for name, value in self.headers
         )
         # If a client expects 100 and gets another status, it may or may not send its body. The node then cannot tell
         # where the next request begins, so the connection ends with this request.
         keep_alive = keep_alive and version != "1.0" and not expects_continue
+
         request = self.request = AsgiRequest(
             connection, scope, keep_alive=keep_alive, expects_continue=expects_continue
         )
         request.head_bytes = head_bytes
         self.declared_bytes = int(dict(self.headers).get(b"content-length", 0))
         self._ignored_chunks = 0
+
         self._pipeline.append(request)
         connection.serve_next()
         return request
@@ -271,7 +299,9 @@ def _split_target(target: bytes) -> tuple[str, bytes, bytes]:
         url = parse_url(target)
         if not url.path:
             raise ValueError("the target has no path")
-        raw_path, query = url.path, url.query or b""
+        raw_path = url.path
+        query = url.query or b""
+
     path = raw_path.decode("ascii")
     if len(path) <= _MAX_DECODED_CHARS:
         path = unquote(path)
@@ -284,7 +314,8 @@ def _describe_parse_error(data: bytes, error: HttpParserError) -> str:
         return "this is HTTP/2, and the node takes HTTP/1.1: choose that in the client, or put a proxy in front"
     if data.startswith(b"\x16\x03"):
         return "this is TLS, and this port takes plain HTTP: begin the address with http://"
-    if not data.partition(b"\r\n")[0].isascii():
+    request_line, _, _ = data.partition(b"\r\n")
+    if not request_line.isascii():
         return "the address has letters that are not ASCII: percent-encode them (curl: --get --data-urlencode key=…)"
     if str(error).startswith("Expected HTTP/"):
         return "the address has a space: write %20"

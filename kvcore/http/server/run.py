@@ -120,6 +120,7 @@ def _reload_files() -> None:
 async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     settings = resolved.settings.http
     tls = load_tls(settings)
+
     with bind_socket("http", settings.host, settings.port) as listener:
         async with open_node(resolved, plugins) as node:
             set_node_name(node.tag)
@@ -127,12 +128,14 @@ async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> No
             async with run_plugins(node, plugins):
                 await server.serve([listener])
                 _ignore_sigterm()
+
     announce(f"kvcore has stopped, process {os.getpid()}")
 
 
 async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     settings = resolved.settings.worker
     tls = load_tls(resolved.settings.http)  # clients send tokens to the port of a worker too
+
     with bind_socket("worker", settings.host, settings.port) as listener:
         async with open_worker(resolved, plugins) as instance:
             set_node_name(instance.tag)
@@ -145,8 +148,11 @@ async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> 
                     _ignore_sigterm()
                     task.cancel()
                     await asyncio.wait([task])
-            if not task.cancelled() and (error := task.exception()) is not None:
+
+            error = None if task.cancelled() else task.exception()
+            if error is not None:
                 raise KvcoreError(f"the worker crashed: {error!r}") from error
+
     announce(f"the worker has stopped, process {os.getpid()}")
 
 
@@ -173,19 +179,25 @@ class InstanceServer(UvicornServer):
         health = await self._instance.health()
         await super().startup(sockets)
         self._timeout_task = asyncio.create_task(self.connections.enforce_timeouts(), name="connections")
+
         # The objects that exist now live until the end, so hide them from the garbage collector. Otherwise each full
         # collection would block all requests for some 40 ms.
         gc.collect()
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
+
         for kind, tier in health.components.items():
-            announce(f"{kind:8} {tier.backend}: {tier.server if tier.status == 'up' else f'down, {tier.detail}'}")
+            state = tier.server if tier.status == "up" else f"down, {tier.detail}"
+            announce(f"{kind:8} {tier.backend}: {state}")
             for warning in tier.warnings:
                 announce(f"{kind:8} warning: {warning}")
+
         host, port = self.address
         self._instance.reporter.set_address(host, port, self._scheme)
+        url_host = f"[{host}]" if ":" in host else host
         for name, path in self.pages:
-            announce(f"{name:8} {self._scheme}://{f'[{host}]' if ':' in host else host}:{port}{path}")
+            announce(f"{name:8} {self._scheme}://{url_host}:{port}{path}")
+
         if self._instance.start_problem:
             announce(f"{self.title} is waiting for its store, process {os.getpid()}; Ctrl-C stops it")
         self._instance.become_ready(self._announce_ready)
@@ -198,7 +210,9 @@ class InstanceServer(UvicornServer):
         """Begin to stop, and show that in the health checks."""
         super().handle_exit(sig, frame)
         if self._instance.lifespans and self._instance.phase != "draining":
-            http, worker = self._instance.settings.http, self._instance.settings.worker
+            # A plugin may hang while it stops, so the first signal sets a deadline for the whole shutdown.
+            http = self._instance.settings.http
+            worker = self._instance.settings.worker
             _exit_within(http.drain_s + max(http.shutdown_s, worker.shutdown_s) + _CLOSE_TIMEOUT_S)
         self._instance.phase = "draining"
 
@@ -228,7 +242,9 @@ class NodeServer(InstanceServer):
         """Serve until load balancers have noticed, close the port, and let the last connections send a request."""
         if self._feed is not None:
             self._feed.drain()
-        if drain_s := self._instance.settings.http.drain_s:
+
+        drain_s = self._instance.settings.http.drain_s
+        if drain_s:
             await self._sleep(drain_s)
             for listener in listeners:
                 await self._close_port(listener)
@@ -250,10 +266,13 @@ class NodeServer(InstanceServer):
         """
         ignore_new_connections(listener)
         await asyncio.sleep(0.01)  # handshakes that have begun can finish
+
         accepted = []
         with suppress(BlockingIOError):
             while True:
-                accepted.append(listener.accept()[0])
+                connection, _ = listener.accept()
+                accepted.append(connection)
+
         self.stop_listening()
         for connection in accepted:
             await self.serve_accepted(connection)

@@ -36,6 +36,8 @@ _TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platf
 """A Python that was built with old headers, such as conda-forge's, lacks the name. The number is from linux/tcp.h."""
 _M_ARENA_MAX: Final = -8
 """From malloc.h of glibc."""
+_SO_ATTACH_FILTER: Final = 26
+"""From asm-generic/socket.h of Linux."""
 
 
 def bind_socket(section: str, host: str, port: int) -> socket.socket:
@@ -47,12 +49,12 @@ def bind_socket(section: str, host: str, port: int) -> socket.socket:
         SettingsError: this machine does not have the address, or the port is in use.
     """
     try:
-        family, kind, proto, _, address = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        family, kind, proto, _, address = addresses[0]
         listener = socket.socket(family, kind, proto)
     except (OSError, UnicodeError) as error:
         raise SettingsError(f"{section}.host: cannot listen on {host}: {error}") from None
+
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         listener.bind(address)
@@ -74,11 +76,14 @@ def raise_file_limit(max_connections: int) -> int:
     required_files = max_connections + _OTHER_FILES
     if soft == resource.RLIM_INFINITY or soft >= required_files:
         return max_connections
+
     new_limit = required_files if hard == resource.RLIM_INFINITY else min(required_files, hard)
     with suppress(ValueError, OSError):  # macOS has another limit, `kern.maxfilesperproc`, below the hard one
         resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
         soft = new_limit
-    allowed = min(max_connections, soft - min(_OTHER_FILES, soft // 2))
+
+    reserved_files = min(_OTHER_FILES, soft // 2)
+    allowed = min(max_connections, soft - reserved_files)
     if allowed < max_connections:
         logger.warning(
             "the system allows %d open files, so at most %d connections are served instead of limits.connections = %d."
@@ -105,8 +110,10 @@ def return_free_memory() -> None:
 
 
 def _call_libc(name: str, *arguments: int) -> None:
-    if sys.platform == "linux" and (function := getattr(ctypes.CDLL(None), name, None)) is not None:  # musl lacks them
-        function(*arguments)
+    if sys.platform == "linux":
+        function = getattr(ctypes.CDLL(None), name, None)
+        if function is not None:  # musl lacks glibc's functions
+            function(*arguments)
 
 
 def limit_unsent_bytes(transport: asyncio.BaseTransport) -> None:
@@ -115,7 +122,11 @@ def limit_unsent_bytes(transport: asyncio.BaseTransport) -> None:
     By default the kernel's buffer can have megabytes, and takes more data only when a third of it is free. The node
     would then see no progress for a long time, and a slow client would look like a client that does not read.
     """
-    if _TCP_NOTSENT_LOWAT is not None and (connection := transport.get_extra_info("socket")) is not None:
+    if _TCP_NOTSENT_LOWAT is None:
+        return
+
+    connection = transport.get_extra_info("socket")
+    if connection is not None:
         with suppress(OSError):  # the connection has just ended
             connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
 
@@ -126,7 +137,8 @@ def notify_ready() -> None:
     if not address:
         return
     if address.startswith("@"):  # an abstract socket, whose name begins with a zero byte
-        address = "\0" + address[1:]
+        address = "\0" + address.removeprefix("@")
+
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.setblocking(False)
         manager.sendto(b"READY=1", address)
@@ -135,11 +147,14 @@ def notify_ready() -> None:
 def ignore_new_connections(listener: socket.socket) -> None:
     """On Linux, drop the SYN packet of each new connection. The client tries again a second later."""
     if sys.platform == "linux":
-        # Classic BPF, see socket(7): load the TCP flags; if SYN is set, drop the packet; otherwise keep it.
-        instructions = ((0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, 0xFFFF_FFFF))
+        instructions = (  # classic BPF, see socket(7)
+            (0x30, 0, 0, 13),  # load the TCP flags
+            (0x45, 0, 1, 0x02),  # unless SYN is set, skip the next instruction
+            (0x06, 0, 0, 0),  # drop the packet
+            (0x06, 0, 0, 0xFFFF_FFFF),  # keep the packet
+        )
         program = array("B", b"".join(struct.pack("HBBI", *instruction) for instruction in instructions))
-        so_attach_filter = 26
+        address, _ = program.buffer_info()
+
         with suppress(OSError):  # a sandbox may not allow it
-            listener.setsockopt(
-                socket.SOL_SOCKET, so_attach_filter, struct.pack("HP", len(instructions), program.buffer_info()[0])
-            )
+            listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(instructions), address))

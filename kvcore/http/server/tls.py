@@ -61,15 +61,16 @@ def _create_context(cert_file: str, key_file: str | None, client_ca_file: str | 
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION  # only the first handshake is counted in the memory budget
     context.set_alpn_protocols(["http/1.1"])
-    settings = "http.tls_cert_file, http.tls_key_file"
+
+    setting_names = "http.tls_cert_file, http.tls_key_file"
     try:
         load_certificate(context, cert_file, key_file)
         if client_ca_file is not None:
-            settings = "http.tls_client_ca_file"
+            setting_names = "http.tls_client_ca_file"
             load_authorities(context, client_ca_file)
             context.verify_mode = ssl.CERT_REQUIRED
     except SettingsError as error:
-        raise SettingsError(f"{settings}: {error}") from None
+        raise SettingsError(f"{setting_names}: {error}") from None
     return context
 
 
@@ -101,6 +102,7 @@ class HttpsProtocol(HttpProtocol):
                 return
             self.transport = self._tls = _TlsTransport(self.transport, self._contexts.content())
             self._begin_handshake()
+
         try:
             plain = self._tls.decrypt(data)
         except ssl.SSLError as error:
@@ -108,11 +110,15 @@ class HttpsProtocol(HttpProtocol):
             logger.debug("TLS with %s has failed: %s", self.client, error)
             self.close()
             return
+
         if not plain and self.reader.part == "body":
             self.record_progress(len(data))  # a slow client may need longer for one record than the body's timeout
         super().data_received(plain, is_slice=True)
-        if self._tls.has_eof and not self.eof_received():
-            self.transport.close()
+
+        if self._tls.has_eof:
+            stays_open = self.eof_received()
+            if not stays_open:
+                self.transport.close()
 
     def _next_slice_bytes(self) -> int:
         return SLICE_BYTES  # any body can arrive in records of one byte
@@ -140,13 +146,18 @@ class HttpsProtocol(HttpProtocol):
 
     def _begin_handshake(self) -> None:
         """If handshakes hold a third of the memory budget, close the oldest one. An honest client is done quickly."""
-        handshakes, memory = self.manager.handshakes, self.manager.memory
-        if len(handshakes) >= max(1, memory.max_bytes // 3 // _HANDSHAKE_BYTES):
+        handshakes = self.manager.handshakes
+        memory = self.manager.memory
+        max_handshakes = max(1, memory.max_bytes // 3 // _HANDSHAKE_BYTES)
+        if len(handshakes) >= max_handshakes:
             memory.count_limit_hit()
-            next(iter(handshakes)).abort()
+            oldest = next(iter(handshakes))
+            oldest.abort()
+
         handshakes[self] = None
 
     def _count_input(self) -> None:
+        """Count a fixed size while the handshake is in progress, and the memory of the requests otherwise."""
         if self._tls is None or self._tls.is_established or self.reader.is_stopped:
             self.manager.handshakes.pop(self, None)
             super()._count_input()
@@ -179,6 +190,7 @@ class _TlsTransport(asyncio.Transport):
             for start in range(0, len(view), _PART_BYTES):
                 if self._ssl is None or self.has_eof:
                     break
+
                 self._incoming.write(view[start : start + _PART_BYTES])
                 try:
                     if not self.is_established:
@@ -187,17 +199,19 @@ class _TlsTransport(asyncio.Transport):
                         self._flush()
                     while part := self._ssl.read(2 * _PART_BYTES):
                         parts.append(part)
-                    self.has_eof = True
+                    self.has_eof = True  # an empty read means that the client has sent `close_notify`
                 except ssl.SSLWantReadError:
-                    pass
+                    pass  # the next record is not complete yet
                 except ssl.SSLZeroReturnError:
                     self.has_eof = True
+
                 # OpenSSL answers each further handshake message. A client that sends millions of them, and reads
                 # nothing, would fill the memory with these answers.
                 if self.is_established and self._outgoing.pending:
                     raise ssl.SSLError("the client has sent a handshake message after the handshake")
         finally:
             self._flush()
+
         self.record_count += len(parts)
         return b"".join(parts)
 
@@ -207,9 +221,11 @@ class _TlsTransport(asyncio.Transport):
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview[Any]]) -> None:
         if self._ssl is None:
             return
+
         records = []
         for data in list_of_data:
-            view, start = memoryview(data), 0
+            view = memoryview(data)
+            start = 0
             while start < len(view):
                 start += self._ssl.write(view[start : start + _PART_BYTES])  # a client can ask for shorter records
                 records.append(self._outgoing.read())

@@ -53,6 +53,7 @@ class UvicornServer(uvicorn.Server):
             timeout_graceful_shutdown=max(1, round(shutdown_s)),
         )
         config.load()
+
         super().__init__(config)
         self.server_state = state
         self._protocol = protocol
@@ -72,7 +73,8 @@ class UvicornServer(uvicorn.Server):
         for listener in self._listeners:
             with suppress(OSError):  # usually, no further connection waits
                 for _ in range(_MAX_ACCEPTS):
-                    task = asyncio.create_task(self.serve_accepted(listener.accept()[0]))
+                    connection, _ = listener.accept()
+                    task = asyncio.create_task(self.serve_accepted(connection))
                     self.server_state.tasks.add(task)
                     task.add_done_callback(self.server_state.tasks.discard)
 
@@ -282,9 +284,12 @@ class _ResponseTransport:
         if self._head is None:
             self._write_head(data)
             return
+
         if self._strips_chunks:
-            size, _, rest = data.partition(b"\r\n")
-            data = rest[: int(size or b"0", 16)]
+            hex_size, _, rest = data.partition(b"\r\n")
+            chunk_bytes = int(hex_size or b"0", 16)
+            data = rest[:chunk_bytes]
+
         if self._head or data:
             self._write_counted(self._head, data)
         self._head = b""
@@ -293,7 +298,9 @@ class _ResponseTransport:
         # uvicorn always streams in chunks, but HTTP/1.0 has no chunks. There, a stream ends with the connection.
         is_stream = _CHUNKED in head
         if self._is_http_10 and is_stream:
-            head, self._strips_chunks = head.replace(_CHUNKED, b"\r\n"), True
+            head = head.replace(_CHUNKED, b"\r\n")
+            self._strips_chunks = True
+
         if is_stream:
             self._head = b""
             # Thousands of streams may be stuck, so each may buffer only one chunk.

@@ -58,11 +58,13 @@ class FastPath:
             # The current context may belong to the previous request of the connection, so the task gets a new one.
             group.task = self._loop.create_task(self._serve(group), context=Context())
             self._tasks.add(group.task)
+
         group.requests.append(request)
 
     async def _serve(self, group: RequestGroup) -> None:
         """Close a group, and respond to its requests. An error becomes the response of each request that has none."""
-        middleware, requests = self._middleware, group.requests
+        middleware = self._middleware
+        requests = group.requests
         try:
             try:
                 if len(requests) > 1:  # after a request that arrives alone, no others are likely to follow
@@ -72,13 +74,16 @@ class FastPath:
                 # before the request arrived, which would make a read with `no-cache` miss a completed write.
                 del self._open_groups[group.key]
                 middleware.monitor.in_progress += len(requests)
+
             if middleware.limiter.may_refuse(middleware.monitor.active_requests):
                 requests = group.apply_request_limits(requests)
                 if not requests:
                     return
+
             grant = await middleware.authorizer.authorize(group.scope)
             if middleware.limiter.limits_tokens:
                 requests = group.apply_token_limit(requests, grant)
+
             group.operation, serve = _ROUTES[group.key.method, group.key.form]
             await serve(group, requests, grant)
             for task in group.tasks_of_requests:  # the group holds no values and no memory claim meanwhile

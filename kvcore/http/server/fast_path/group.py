@@ -69,6 +69,7 @@ class RequestGroup:
         """Refuse the requests that exceed the concurrency limit or the rate of their address. Return the others."""
         limiter = self._middleware.limiter
         other_requests = self._middleware.monitor.active_requests - len(requests)
+
         allowed: list[FastRequest] = []
         for request in requests:
             try:
@@ -77,6 +78,7 @@ class RequestGroup:
                 allowed.append(request)
             except KvcoreError as error:
                 self.fail(request, error)
+
         return allowed
 
     def apply_token_limit(self, requests: list[FastRequest], grant: Grant) -> list[FastRequest]:
@@ -118,6 +120,7 @@ class RequestGroup:
         """Respond to a request with an error, unless the request has its response already."""
         if request.response_started:
             return
+
         if isinstance(error, KvcoreError):
             response = problem_response(error)
         elif isinstance(error, Exception):
@@ -129,7 +132,10 @@ class RequestGroup:
 
     def send(self, responses: list[tuple[FastRequest, Response]]) -> None:
         """Send responses, and then measure and log their requests."""
-        monitor, common_headers, cors_headers = self._middleware.monitor, build_common_headers(), self._cors_headers
+        monitor = self._middleware.monitor
+        common_headers = build_common_headers()
+        cors_headers = self._cors_headers
+
         # All responses are encoded first, and then written without a pause. That wakes a proxy less often.
         payloads = [
             (request, response.encode(common_headers % request.id + cors_headers, request.keep_alive))
@@ -139,11 +145,14 @@ class RequestGroup:
             request.response_started = True
             monitor.in_progress -= 1
             request.connection.send_response(request, parts)
+
         now_s = time.perf_counter()
-        status, durations = 0, None
+        status = 0
+        durations = None  # the histogram for `status`, which most responses of a group share
         for request, response in responses:
             if durations is None or response.status != status:
-                status, durations = response.status, monitor.durations(self.operation, response.status)
+                status = response.status
+                durations = monitor.durations(self.operation, status)
             durations.observe(now_s - request.started_at)
             if monitor.logs_requests:
                 with request_context(request):

@@ -49,7 +49,9 @@ _TRANSACTION_TARGETS: Final = {
     b"POST": re.compile(rb"(/batch)()(?:\?(.{1,200}))?").fullmatch,
 }
 _MIN_VERSION: Final = re.compile(rb"((?:[^&]*+&)*?min_version=)(%s)(&.*|)" % VERSION_PATTERN.encode()).fullmatch
+"""Splits a query into what comes before the value of `min_version`, that value, and what follows it."""
 _ZERO: Final = ZERO.encode()
+_MAX_LENGTH_DIGITS: Final = 9
 
 _STREAMING_HEADERS: Final = frozenset((b"expect", b"transfer-encoding"))
 _UNSUPPORTED_READ_HEADERS: Final = _STREAMING_HEADERS | READ_OPTION_HEADERS
@@ -180,17 +182,25 @@ class RequestMatcher:
         """Return the request that has this HTTP/1.1 head, or None if a handler must serve it."""
         match = self._targets[method](target) if method in self._targets else None
         headers = dict(header_list)
-        if match is None or len(headers) != len(header_list):  # or a header is repeated
+        has_repeated_header = len(headers) != len(header_list)
+        if match is None or has_repeated_header:
             return None
         if b"content-length" in headers and not self._is_small_body(method, headers[b"content-length"]):
             return None
+
         form, raw_key, query = match.groups(b"")
+
+        # These defaults hold unless a header or a parameter says otherwise.
         ack = put_query = read_headers = None
-        min_version, wait_s, write_headers = ZERO, 0.0, _PLAIN_WRITE
+        write_headers = _PLAIN_WRITE
+        min_version = ZERO
+        wait_s = 0.0
         may_wait = from_store = False
+
         try:
             if not _SPECIAL_HEADERS[method].isdisjoint(headers):
-                if not (_UNSUPPORTED_READ_HEADERS if method == b"GET" else _STREAMING_HEADERS).isdisjoint(headers):
+                unsupported_headers = _UNSUPPORTED_READ_HEADERS if method == b"GET" else _STREAMING_HEADERS
+                if not unsupported_headers.isdisjoint(headers):
                     return None
                 if method == b"GET":
                     read_headers = parse_read_headers(header_list)
@@ -199,6 +209,7 @@ class RequestMatcher:
                     write_headers = parse_write_headers(header_list)
                     # A patch is a transaction with or without a condition, so all patches can share a group.
                     may_wait = write_headers.condition is not None and method != b"PATCH"
+
             if query and method == b"GET":
                 min_version, wait_s = _parse_read_query(query)
                 may_wait = min_version != ZERO
@@ -206,6 +217,7 @@ class RequestMatcher:
                 ack, put_query = _parse_write_query(method, form, query)
         except KvcoreError:
             return None
+
         group_key = GroupKey(
             method,
             form,
@@ -231,6 +243,7 @@ class RequestMatcher:
             read_headers,
             write_headers,
         )
+
         if self._tracer is not None:
             header = headers.get(b"traceparent")
             request.is_sampled = should_sample(self._tracer, parse_traceparent(header) if header else "")
@@ -238,11 +251,17 @@ class RequestMatcher:
 
     def _is_small_body(self, method: bytes, length: bytes) -> bool:
         """Return True if a body is short enough to wait for it, and to parse it in the event loop."""
-        if len(length) >= 10 or (size_bytes := int(length)) > LARGE_BODY_BYTES:
+        if len(length) > _MAX_LENGTH_DIGITS:
             return False
+        size_bytes = int(length)
+        if size_bytes > LARGE_BODY_BYTES:
+            return False
+
         if method in (b"GET", b"DELETE"):  # their handlers respond without waiting for a body
             return size_bytes == 0
-        return size_bytes <= (self._max_batch_bytes if method == b"POST" else self._validator.limits.max_value_bytes)
+
+        max_bytes = self._max_batch_bytes if method == b"POST" else self._validator.limits.max_value_bytes
+        return size_bytes <= max_bytes
 
 
 # The functions below raise InvalidRequestError. Many requests have the same parameters, so the results are cached.
@@ -259,9 +278,15 @@ def _parse_write_query(method: bytes, form: bytes, query: bytes) -> tuple[Ack | 
 
 def _parse_read_query(query: bytes) -> tuple[Version, float]:
     """Return the `min_version` of a read, and the seconds to wait for that version."""
-    match = _MIN_VERSION(query)  # each request has another version, so only the rest of the query is worth caching
-    parsed = _parse_cached_read_query(match[1] + _ZERO + match[3] if match else query)
-    return Version(match[2].decode() if match else parsed.min_version or ZERO), parsed.wait / 1000
+    match = _MIN_VERSION(query)
+    if match is None:
+        parsed = _parse_cached_read_query(query)
+        return Version(parsed.min_version or ZERO), parsed.wait / 1000
+
+    # Each request has another version, so the query is cached with a fixed version in its place.
+    before, version, after = match.groups()
+    parsed = _parse_cached_read_query(before + _ZERO + after)
+    return Version(version.decode()), parsed.wait / 1000
 
 
 @lru_cache(maxsize=256)

@@ -23,7 +23,8 @@ _JSON_FORM: Final = b"/kv?key="
 
 async def serve_reads(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> None:
     """Respond to each read as soon as its value is known, so that a cached key does not wait for the store."""
-    pending, keys, min_versions, decode_key = [], [], [], group.decode_key
+    decode_key = group.decode_key
+    pending, keys, min_versions = [], [], []
     for request in requests:
         try:
             key = request.key = decode_key(request.raw_key)
@@ -34,11 +35,18 @@ async def serve_reads(group: RequestGroup, requests: list[FastRequest], grant: G
             pending.append(request)
             keys.append(key)
             min_versions.append(request.min_version)
-    reads, from_store, has_min_versions = group.node.service.reads, group.key.from_store, group.key.may_wait
+
+    reads = group.node.service.reads
+    from_store = group.key.from_store
+    has_min_versions = group.key.may_wait
+
     # `read_hits` is the cheapest way to a cached value, but the keys that it misses are then looked up in the cache
     # again. With a cache on another server, that pays only if the reads would otherwise need a task each.
     if not from_store and (has_min_versions or reads.cache_is_in_process):
-        pending = _send_ready(group, pending, await reads.read_hits(keys, min_versions))
+        hits = await reads.read_hits(keys, min_versions)
+        pending = _send_ready(group, pending, hits)
+        del hits  # do not hold these values while the other reads wait
+
     if has_min_versions:  # each of these reads waits for its own version
         for request in pending:
             group.serve_alone(request, partial(_read_one, group, request))
@@ -54,9 +62,12 @@ async def _read_one(group: RequestGroup, request: FastRequest) -> Response:
     (result,) = await group.node.service.read(
         [request.key], min_version=request.min_version, wait_s=request.wait_s, from_store=group.key.from_store
     )
-    found, headers = unwrap(result), request.read_headers
+
+    found = unwrap(result)
+    headers = request.read_headers
     not_modified = found.entry is not None and headers is not None and headers.has_version(found.entry.version)
-    return build_read_response(found, group.key.form != _JSON_FORM, int(time.time()), not_modified)
+    is_raw = group.key.form != _JSON_FORM
+    return build_read_response(found, is_raw, int(time.time()), not_modified)
 
 
 def _send_ready(
@@ -65,7 +76,9 @@ def _send_ready(
     """Respond to the reads that have a result, and return the others."""
     responses: list[tuple[FastRequest, Response]] = []
     remaining: list[FastRequest] = []
-    is_raw, now_s = group.key.form != _JSON_FORM, int(time.time())
+    is_raw = group.key.form != _JSON_FORM
+    now_s = int(time.time())
+
     for position, result in enumerate(results):
         request = requests[position]
         if result is None:
@@ -73,21 +86,26 @@ def _send_ready(
         elif not isinstance(result, ReadResult):
             group.fail(request, result)
         else:
-            entry, headers = result.entry, request.read_headers
+            entry = result.entry
+            headers = request.read_headers
             not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
+
             size_bytes = 0 if entry is None or not_modified else len(entry.value or b"")
             is_large = size_bytes > SMALL_BYTES
             if is_large and not group.claim_for([request]).fits(size_bytes):
                 group.fail(request, group.node.memory.refuse())
                 continue
+
             try:
                 responses.append((request, build_read_response(result, is_raw, now_s, not_modified)))
             except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the other requests
                 group.fail(request, error)
+
             # A large response is sent at once, so that its connection has counted it before the next is built.
             if is_large or len(responses) == RESPONSE_CHUNK_SIZE:
                 group.send(responses)
                 responses = []
+
     if responses:
         group.send(responses)
     return remaining

@@ -26,6 +26,7 @@ Result = TypeVar("Result")
 async def serve_patches(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> None:
     """Pass all patches to the service in one call."""
     check_patch_head(grant, group.key.ack)
+
     patches: dict[FastRequest, Patch] = {}
     for request in requests:
         try:
@@ -34,25 +35,31 @@ async def serve_patches(group: RequestGroup, requests: list[FastRequest], grant:
             patches[request] = build_patch(data, grant, request.write_headers, request.connection.requester)
         except Exception as error:  # noqa: BLE001 - even a bug that one body triggers must not fail the other requests
             group.fail(request, error)
+
     with group.claim_for(requests):
         await _transact(group, patches, partial(group.node.service.patch, caller=grant.name), build_patch_response)
 
 
 async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> None:
     """Pass all atomic batches to the service in one call. Other batches get a task each, if there are several."""
-    node, limits = group.node, group.node.settings.limits
+    node = group.node
+    limits = node.settings.limits
     runner = BatchRunner(node.service, limits, node.metrics, grant, group.key.ack)
     transactions: dict[FastRequest, TransactionRequest] = {}
+
     with group.claim_for(requests) as claim:
         for request in requests:
             try:
-                headers, size_bytes = request.headers.items(), estimate_parsed_bytes(request.body, limits)
+                headers = request.headers.items()
+                size_bytes = estimate_parsed_bytes(request.body, limits)
                 idempotency_key = runner.check_head(headers)
+
                 may_wait = size_bytes > SMALL_BYTES or estimate_keys(request.body) > FEW_KEYS
                 if may_wait:  # for memory or for its turn, which must not delay the group
                     run = partial(_run_large_batch, runner, group.turns, request, idempotency_key, size_bytes)
                     group.serve_alone(request, run)
                     continue
+
                 operations, is_atomic = parse_batch(request.body, limits, idempotency_key)
                 if is_atomic:
                     claim.add(size_bytes)
@@ -67,8 +74,9 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
                         response = await runner.run_independently(operations, headers)
                     claim.release()
                     group.send([(request, response)])
-            except Exception as error:  # noqa: BLE001 - as for patches
+            except Exception as error:  # noqa: BLE001 - a bug that one body triggers must not fail the other requests
                 group.fail(request, error)
+
         if transactions:
             await _transact(
                 group,
@@ -97,7 +105,8 @@ async def _transact(
 
     If some of them must wait for queued writes, the service reports the results of the others early.
     """
-    requests, items = list(items_by_request), list(items_by_request.values())
+    requests = list(items_by_request)
+    items = list(items_by_request.values())
 
     def respond(results: Iterable[tuple[int, Result]]) -> None:
         responses = []
@@ -105,16 +114,19 @@ async def _transact(
             request = requests[position]
             if request.response_started:
                 continue
+
             try:
                 response = build_response(items[position], result)
             except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the other requests
                 group.fail(request, error)
                 continue
+
             responses.append((request, response))
             # A large response is sent at once, so that its connection has counted it before the next is built.
             if len(response.body) > LARGE_RESPONSE_BYTES or len(responses) == RESPONSE_CHUNK_SIZE:
                 group.send(responses)
                 responses = []
+
         if responses:
             group.send(responses)
 

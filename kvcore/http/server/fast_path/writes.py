@@ -37,6 +37,7 @@ async def serve_writes(group: RequestGroup, requests: list[FastRequest], grant: 
     results = await group.node.service.write(
         writes, ack=group.key.ack, caller=grant.name, on_early_result=on_early_result
     )
+
     responses = []
     for position, request in enumerate(requests):
         if not request.response_started:
@@ -46,18 +47,24 @@ async def serve_writes(group: RequestGroup, requests: list[FastRequest], grant: 
 
 def _build_writes(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> list[Write]:
     """Return the writes of the requests that are valid and allowed, and respond to the other requests."""
-    is_json, is_delete = group.key.form == b"/kv", group.key.method == b"DELETE"
+    is_json = group.key.form == b"/kv"
+    is_delete = group.key.method == b"DELETE"
     if is_json:
         check_json_write_head(grant)
+
     writes = []
     for request in requests:
         try:
-            headers, trace, requester = request.write_headers, request.traceparent(), request.connection.requester
+            headers = request.write_headers
+            trace = request.traceparent()
+            requester = request.connection.requester
+
             if is_json:
                 data = parse_put(request.body)
                 request.key = data.key
                 writes.append(build_json_write(data, grant, headers, trace, requester))
                 continue
+
             key = request.key = group.decode_key(request.raw_key)
             if is_delete:
                 writes.append(build_delete(key, grant, headers, trace, requester))
@@ -67,4 +74,5 @@ def _build_writes(group: RequestGroup, requests: list[FastRequest], grant: Grant
                 writes.append(build_raw_write(request.body, key, media_type, query, headers, trace, requester))
         except Exception as error:  # noqa: BLE001 - even a bug that one body triggers must not fail the other requests
             group.fail(request, error)
+
     return writes
