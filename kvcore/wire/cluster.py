@@ -33,11 +33,13 @@ def _enum(*values: str) -> Meta:
 
 def quantile(buckets: Mapping[str, float], share: float) -> float | None:
     """Estimate a quantile in seconds from counts by the upper bound of their bucket. Return None if all are 0."""
-    rest, lower = share * sum(buckets.values()), 0.0
+    rest = share * sum(buckets.values())  # how many more observations lie below the quantile
+    lower = 0.0
     for upper, count in sorted((float(bound), count) for bound, count in buckets.items()):
-        if count > 0 and rest <= count:
+        if count > 0 and rest <= count:  # the quantile is in this bucket, so interpolate between its bounds
             return round(lower + (upper - lower) * rest / count, 6)
-        rest, lower = rest - count, upper
+        rest -= count
+        lower = upper
     return None
 
 

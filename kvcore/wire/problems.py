@@ -392,7 +392,11 @@ def build_error(problem: Problem, *, version: str | None = None, retry_after_s: 
     if the status is below 500, and an `UnavailableError` otherwise.
     """
     problem_type = _BY_URI.get(problem.type)
-    error_class = (problem_type and problem_type.error) or (UnavailableError if problem.status >= 500 else RequestError)
+    if problem_type is not None and problem_type.error is not None:
+        error_class = problem_type.error
+    else:
+        error_class = UnavailableError if problem.status >= 500 else RequestError
+
     attributes: dict[str, Any] = {}
     if issubclass(error_class, UnavailableError):
         attributes = {"outcome": problem.outcome or "unknown", "retry_after_s": retry_after_s}
@@ -402,4 +406,5 @@ def build_error(problem: Problem, *, version: str | None = None, retry_after_s: 
         attributes = {"limit_bytes": problem.limit_bytes or 0}
     elif issubclass(error_class, HistoryFullError):
         attributes = {"reason": problem.reason or ""}
+
     return error_class(problem.detail, **attributes).after(may_have_applied=problem.outcome == "unknown")

@@ -101,7 +101,10 @@ def decode_value(data: bytes, type_: Any) -> Any:
         decode = _build_cached_decoder(type_)
     except TypeError:  # an annotation can make a type unhashable
         decode = None
-    return (decode or _build_decoder(type_))(data)
+
+    if decode is None:
+        decode = _build_decoder(type_)
+    return decode(data)
 
 
 def _build_decoder(type_: Any) -> Callable[[bytes], Any]:

@@ -44,7 +44,8 @@ class EntryValidator:
     @property
     def limits(self) -> Limits:
         """The largest key and value, in bytes."""
-        if (store_limits := self._get_store_limits()) is not self._store_limits:
+        store_limits = self._get_store_limits()
+        if store_limits is not self._store_limits:
             self._limits = Limits(
                 max_key_bytes=min(self._configured_limits.max_key_bytes, store_limits.max_key_bytes),
                 max_value_bytes=min(self._configured_limits.max_value_bytes, store_limits.max_value_bytes),
@@ -68,6 +69,7 @@ class EntryValidator:
         """
         if not key or "\0" in key:
             raise InvalidKeyError("a key must have at least 1 byte and no NUL")
+
         limit = self.limits.max_key_bytes
         if key.isascii():
             size = len(key)
@@ -78,6 +80,7 @@ class EntryValidator:
                 raise InvalidKeyError("the key is not valid Unicode: it has half of a surrogate pair") from None
             if key.startswith(RESERVED_PREFIX):
                 raise InvalidKeyError("keys that begin with four times U+10FFFF are reserved for the history")
+
         if size > limit:
             raise KeyTooLongError(f"the key has {size} bytes, and at most {limit} are allowed", limit_bytes=limit)
 
@@ -91,6 +94,7 @@ class EntryValidator:
             and max(map(len, keys), default=0) <= self.limits.max_key_bytes
         ):
             return {}
+
         errors: dict[str, RequestError] = {}
         for key in keys:
             try:
@@ -132,8 +136,10 @@ class EntryValidator:
         if entry.value is None or entry.version <= ZERO:
             raise RequestError("a restored entry must have a value and a version")
         self.check_value(entry.value)
-        if max(version_ms(entry.version), version_ms(version_base(entry.version))) > now_ms:
-            # Other nodes would not know of it, and their next writes would get lower versions.
+
+        latest_ms = max(version_ms(entry.version), version_ms(version_base(entry.version)))
+        if latest_ms > now_ms:
+            # Other nodes would not know of this version, and their next writes would get lower versions.
             raise RequestError(f"version {entry.version} is in the future: check the clocks, or restore it later")
         check_expiry(entry.expires_at_ms, now_ms)
 
@@ -180,10 +186,12 @@ def parse_embedded_value(embedded: EmbeddedValue, media_type: str | None) -> tup
             raise InvalidRequestError("media_type must be a valid media type of at most 255 bytes") from None
     if isinstance(embedded.json_value, Raw) == isinstance(embedded.binary_value, bytes):
         raise InvalidRequestError("there must be either value or value_base64")
+
     if isinstance(embedded.json_value, Raw):
         if media_type not in (None, JSON):
             raise InvalidRequestError(f"value always has the media_type {JSON}: send other values as value_base64")
         return bytes(embedded.json_value), JSON
+
     value = embedded.binary_value or b""
     if media_type == JSON:
         check_json(value)

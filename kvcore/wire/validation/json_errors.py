@@ -44,34 +44,43 @@ def describe_json_error(body: bytes, error: Exception) -> str:
     if body.startswith(_BYTE_ORDER_MARKS) or b"\0" in body[:2]:
         is_utf_8 = body.startswith(_BYTE_ORDER_MARKS[0])
         return "it begins with a byte order mark: remove it" if is_utf_8 else "it is in UTF-16 or UTF-32: send UTF-8"
+
     try:
         body.decode()
     except UnicodeDecodeError as decode_error:
         return f"{_format_position(body, decode_error.start)} is {describe_invalid_utf8(body, decode_error.start)}"
-    if surrogate := _find_lone_surrogate(body):
-        return f"{_format_position(body, surrogate.start())} is a lone surrogate, {surrogate[0].decode()}: {_SURROGATE_HINT}"
+
+    surrogate = _find_lone_surrogate(body)
+    if surrogate:
+        position = _format_position(body, surrogate.start())
+        return f"{position} is a lone surrogate, {surrogate[0].decode()}: {_SURROGATE_HINT}"
+
     match = _ERROR_OFFSET.match(str(error))
     if not match:
         is_truncated = "truncated" in str(error)
         return "it ends too early: a string, an array or an object is not closed" if is_truncated else str(error)
+
+    message = match[1]
     offset = int(match[2])
-    hints = _HINTS if match[1] in _VAGUE_MESSAGES else ()
-    hint = next(
-        (
-            hint
-            for start in (offset, offset - 1)
-            for pattern, hint in hints
-            if start >= 0 and pattern.match(body, start)
-        ),
-        "",
-    )
-    return f"{match[1]} {_format_position(body, offset)}" + (f": {hint}" if hint else "")
+    description = f"{message} {_format_position(body, offset)}"
+    hint = _find_hint(body, offset) if message in _VAGUE_MESSAGES else ""
+    return f"{description}: {hint}" if hint else description
+
+
+def _find_hint(body: bytes, offset: int) -> str:
+    for start in (offset, offset - 1):
+        for pattern, hint in _HINTS:
+            if start >= 0 and pattern.match(body, start):
+                return hint
+    return ""
 
 
 def _find_lone_surrogate(body: bytes) -> re.Match[bytes] | None:
-    before, offset = -1, 0
-    while offset > before and (match := _UNTIL_LONE_SURROGATE.match(body, offset)):
-        before, offset = offset, match.end()
+    offset = 0
+    while match := _UNTIL_LONE_SURROGATE.match(body, offset):
+        if match.end() == offset:  # nothing more can be skipped
+            break
+        offset = match.end()
     return _SURROGATE_ESCAPE.match(body, offset)
 
 
@@ -100,11 +109,13 @@ def describe_duplicate_member(body: bytes) -> str:
     def collect_duplicates(members: list[tuple[str, Any]]) -> None:
         names = Counter(name for name, _ in members)
         if not duplicates and len(names) < len(members):
-            duplicates.append(names.most_common(1)[0][0])
+            [(name, _)] = names.most_common(1)
+            duplicates.append(name)
 
     if len(body) <= _MAX_REPARSE_BYTES:
         text = body.decode(errors="replace")
         json.loads(text, object_pairs_hook=collect_duplicates, parse_int=str, parse_float=str, strict=False)
+
     name = f"the member {json.dumps(duplicates[0][:40])}" if duplicates else "a member"
     return f"an object has {name} twice: send it once"
 
@@ -112,5 +123,7 @@ def describe_duplicate_member(body: bytes) -> str:
 def _format_position(body: bytes, offset: int) -> str:
     """Return the line and column of a byte offset."""
     before = body[:offset]
-    line, start = before.count(b"\n") + 1, before.rfind(b"\n") + 1
-    return f"at line {line}, column {len(before[start:].decode(errors='replace')) + 1}"
+    line = before.count(b"\n") + 1
+    line_start = before.rfind(b"\n") + 1
+    column = len(before[line_start:].decode(errors="replace")) + 1
+    return f"at line {line}, column {column}"

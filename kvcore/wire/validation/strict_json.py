@@ -78,7 +78,8 @@ _decode_names: Final = json_decoder(float_hook=len).decode
 class _Piece(msgspec.Struct, frozen=True):
     """A part of a document between two commas, with the brackets that make it a document itself.
 
-    `before` and `after` have the opening brackets around its start and its end. The first `shared` are the same ones.
+    `before` and `after` are the brackets that are open at the start and at the end of the piece. The first `shared` of
+    them stay open throughout the piece.
     """
 
     document: bytes
@@ -136,8 +137,10 @@ def check_depth(body: bytes, max_depth: int) -> None:
     Raises:
         InvalidRequestError: the document has more levels.
     """
-    if _count_up_to(body, b"[", max_depth + 1) + _count_up_to(body, b"{", max_depth + 1) <= max_depth:
+    opening_brackets = _count_up_to(body, b"[", max_depth + 1) + _count_up_to(body, b"{", max_depth + 1)
+    if opening_brackets <= max_depth:
         return
+
     if len(body) <= _MAX_WHOLE_BYTES:
         _check_depth_at_once(body, max_depth)
     else:
@@ -147,9 +150,12 @@ def check_depth(body: bytes, max_depth: int) -> None:
 
 def _check_depth_at_once(body: bytes, max_depth: int) -> None:
     """Check the depth. Remove the innermost brackets while that is faster than counting, then count the rest."""
-    brackets, removed_levels = _extract_brackets(body, _BRACES_TO_BRACKETS), 0
+    brackets = _extract_brackets(body, _BRACES_TO_BRACKETS)
+    removed_levels = 0
     while len(reduced := brackets.replace(b"[]", b"")) < len(brackets) * 0.75:
-        brackets, removed_levels = reduced, removed_levels + 1
+        brackets = reduced
+        removed_levels += 1
+
     deltas = memoryview(brackets.translate(_BRACKETS_TO_DELTAS)).cast("b")
     if removed_levels + max(accumulate(deltas), default=0) > max_depth:
         raise _too_deep(max_depth)
@@ -184,16 +190,20 @@ def _check_content_at_once(body: bytes, full_body: bytes) -> None:
             raise invalid_json(describe_json_error(full_body or body, error)) from None
     if body.startswith(b'"'):
         return  # a string has no members and no numbers
+
     normalized = body.translate(_NORMALIZE_NUMBERS)
     # Numbers near the limits of a double have an exponent of three digits.
     has_large_exponent = normalized.find(b"e000") >= 0 or normalized.find(b"e-000") >= 0
     has_many_digits = normalized.find(_LONG_DIGIT_RUN) >= 0  # also for digits in a string
     if not (has_large_exponent or has_many_digits) and _count_up_to(body, b":", 2) < 2:
         return  # nothing can be wrong
+
     try:
         encoded = call_without_gc(len(body), _reencode, body, _decode_extreme_floats if has_large_exponent else _decode)
     except (msgspec.DecodeError, ValueError):
         raise invalid_json(describe_number_overflow(full_body or body)) from None
+
+    # Decoding keeps only one of two members with the same name, so the new text then has fewer colons.
     if _count_colons(body) != encoded.count(b":"):
         raise invalid_json(describe_duplicate_member(body))
     if has_many_digits and _has_large_integer(encoded):
@@ -208,10 +218,14 @@ def _check_content_in_pieces(body: bytes, full_body: bytes) -> None:
         if b"{" not in piece.before + piece.after:
             names = [set() for _ in piece.after]
             continue
+
+        # The objects that began in earlier pieces must not get a name again.
         document = call_without_gc(len(piece.document), _decode_names, piece.document)
         for earlier, members in zip(names, _list_edge(document, len(piece.before), iter), strict=True):
             if not earlier.isdisjoint(members):
                 raise invalid_json(describe_duplicate_member(body))
+
+        # Remember the names of the objects that continue in the next piece.
         names[piece.shared :] = [set() for _ in piece.after[piece.shared :]]
         for earlier, members in zip(names, _list_edge(document, len(piece.after), reversed), strict=True):
             earlier.update(members)
@@ -233,28 +247,41 @@ def _split(body: bytes, max_depth: int) -> Iterator[_Piece]:
         InvalidRequestError: a piece has so many levels that it would take long to match its brackets.
     """
     masked = _mask_escapes(body)
-    start, before = 0, b""
+    start = 0
+    before = b""
     while start < len(body):
         end = _find_comma(masked, start, start + _PIECE_BYTES)
+
+        # Remove matching pairs. What remains closes levels of earlier pieces, and then opens levels for later ones.
         brackets = _extract_brackets(masked[start:end], None)
         for _ in range(max_depth + 1):
-            count, brackets = len(brackets), brackets.replace(b"[]", b"").replace(b"{}", b"")
+            count = len(brackets)
+            brackets = brackets.replace(b"[]", b"").replace(b"{}", b"")
             if len(brackets) == count:
                 break
         else:
             raise _too_deep(max_depth)
+
         opened = brackets.lstrip(b"]}")
-        shared = len(before) - (len(brackets) - len(opened))
+        closed_count = len(brackets) - len(opened)
+        shared = len(before) - closed_count
         after = before[:shared] + opened
-        opening = before[:-1].replace(b"{", b'{"%s":' % _CONTINUED.encode()) + before[-1:]
-        yield _Piece(b"".join((opening, body[start:end], after[::-1].translate(_CLOSING))), before, after, shared)
-        start, before = end + 1, after
+
+        # Each open object, except on the innermost level, needs a name for the member that continues here.
+        outer, innermost = before[:-1], before[-1:]
+        opening = outer.replace(b"{", b'{"%s":' % _CONTINUED.encode()) + innermost
+        closing = after[::-1].translate(_CLOSING)
+        yield _Piece(b"".join((opening, body[start:end], closing)), before, after, shared)
+
+        start = end + 1
+        before = after
 
 
 def _find_comma(masked: bytes, start: int, position: int) -> int:
     """Return the first comma from `position` on that is not in a string, or the end. `start` is not in a string."""
     while (comma := masked.find(b",", position)) >= 0:
-        if masked.count(b'"', start, comma) % 2 == 0:
+        is_in_string = masked.count(b'"', start, comma) % 2 == 1
+        if not is_in_string:
             return comma
         start = position = masked.index(b'"', comma) + 1
     return len(masked)
@@ -273,6 +300,7 @@ def check_parts(
     Raises:
         InvalidRequestError: see `check_content`.
     """
+    # Each member has one colon. If the body has more colons than the decoded parts explain, a member was repeated.
     colon_count = outer_members
     for members in parts:
         colon_count += len(members)
@@ -281,6 +309,7 @@ def check_parts(
             colon_count += _count_colons(part)
             if len(part) <= max_bytes:
                 check_content(part, body)
+
     if _count_colons(body) != colon_count:
         raise invalid_json(describe_duplicate_member(body))
 
@@ -294,6 +323,7 @@ def call_without_gc(size_bytes: int, call: Callable[[*Args], T], *args: *Args) -
     """Return `call(*args)`, which decodes `size_bytes` of JSON and keeps none of the objects."""
     if size_bytes < _GC_PAUSE_MIN_BYTES or not gc.isenabled():
         return call(*args)
+
     gc.disable()  # it would scan a million new objects repeatedly, and free none
     try:
         return call(*args)
@@ -315,14 +345,17 @@ def _extract_brackets(body: bytes, table: bytes | None) -> bytes:
     delimiters = _mask_escapes(body).translate(table, _NOT_BRACKETS)
     # Two adjacent quotes are a string without brackets, or the border of two strings, which can become one.
     delimiters = delimiters.replace(b'""', b"")
-    return b"".join(delimiters.split(b'"')[::2])
+    outside_strings = delimiters.split(b'"')[::2]
+    return b"".join(outside_strings)
 
 
 def _count_up_to(body: bytes, character: bytes, enough: int) -> int:
     """Count a character. This may stop at `enough`."""
     if len(body) < _SEARCH_MIN_BYTES:
         return body.count(character)
-    count, position = 0, -1
+
+    count = 0
+    position = -1
     while count < enough and (position := body.find(character, position + 1)) >= 0:
         count += 1
     return count
