@@ -71,11 +71,14 @@ class BackupProcess:
                     raise KvcoreError(
                         f"the backup made no progress for {STALL_S:g} s, and was abandoned: check its disk"
                     )
-                if not (data := pipe.read(1 << 16)):
+
+                data = pipe.read(1 << 16)
+                if not data:
                     break
                 output += data
 
-        text, exit_code = output.decode(errors="replace").strip(), self._child.wait()
+        text = output.decode(errors="replace").strip()
+        exit_code = self._child.wait()
         if exit_code == _DAMAGED_EXIT_CODE:
             return text.splitlines()
         if exit_code:

@@ -74,7 +74,8 @@ class BackupSchedule:
     """Keeps the newest backups of a store. It reports their age through `context`, and problems through the store."""
 
     def __init__(self, store: SqliteStore, context: PluginContext) -> None:
-        self._store, self._settings = store, store.settings
+        self._store = store
+        self._settings = store.settings
         self._database = Path(store.settings.path).resolve()
         self._folder = Path(store.settings.backup_folder).absolute()
         self._known_files: set[Path] = set()  # made by this process, or compared with the database
@@ -83,7 +84,7 @@ class BackupSchedule:
 
         description = "The age of the newest checked backup. Infinite if there is none."
         Gauge(AGE_METRIC, description, registry=context.metrics).set_function(self._age_s)
-        context.info["sqlite_backup_age_s"] = lambda: None if math.isinf(age_s := self._age_s()) else round(age_s, 1)
+        context.info["sqlite_backup_age_s"] = self._reported_age_s
 
     async def run(self) -> None:
         """Make a backup whenever the newest one is older than the interval, until cancelled."""
@@ -105,6 +106,10 @@ class BackupSchedule:
     def _age_s(self) -> float:
         return time.time() - self._newest_at
 
+    def _reported_age_s(self) -> float | None:
+        age_s = self._age_s()
+        return None if math.isinf(age_s) else round(age_s, 1)
+
     def _read_series(self) -> str:
         return f"{Path(self._settings.path).stem}-{self._store.read_backup_series().id}"
 
@@ -119,7 +124,8 @@ class BackupSchedule:
         """Find the newest good backup, and update the warnings about the other files."""
         backups = await self._in_thread(self._list_backups)
         await self._leave_series_if_behind(backups)
-        series, restored_at = self._read_series(), self._store.read_backup_series().restored_at
+        series = self._read_series()
+        restored_at = self._store.read_backup_series().restored_at
 
         own = [backup for backup in backups if backup.series == series]
         self._newest_at = max((backup.began_at for backup in own if not backup.is_damaged), default=-math.inf)
@@ -130,26 +136,34 @@ class BackupSchedule:
 
         repaired_ids = self._store.read_backup_series().repaired_ids
         foreign = [backup for backup in backups if backup.series != series and not backup.series.endswith(repaired_ids)]
-        if others := [backup for backup in foreign if backup.began_at > restored_at]:
-            newest = {backup.series: str(backup.file) for backup in others}
+        unexcused = [backup for backup in foreign if backup.began_at > restored_at]
+        if unexcused:
+            newest = {backup.series: str(backup.file) for backup in unexcused}
             self._report("series", _OTHER_SERIES, ", ".join(newest.values()))
         else:
             self._report("series", "")
 
     async def _leave_series_if_behind(self, backups: Iterable[_Backup]) -> None:
-        series, restored_at = self._read_series(), self._store.read_backup_series().restored_at
+        series = self._read_series()
+        restored_at = self._store.read_backup_series().restored_at
         own_number = self._store.change_number_at_start
         files = {backup.file for backup in backups if backup.series == series and backup.began_at > restored_at}
 
         for file in sorted(files - self._known_files, reverse=True):
-            if own_number is not None and await self._in_thread(partial(_read_change_number, file)) > own_number:
+            if own_number is None:  # the change log is damaged, so there is nothing to compare with
+                break
+
+            backup_number = await self._in_thread(partial(_read_change_number, file))
+            if backup_number > own_number:
                 logger.error("the database has lost writes: its backup %s is ahead of it", file)
                 await self._store.begin_backup_series()
                 break
+
         self._known_files |= files
 
     async def _make_backup(self) -> None:
-        series, interval_s = self._read_series(), self._settings.backup_interval_s
+        series = self._read_series()
+        interval_s = self._settings.backup_interval_s
         target = self._folder / f"{series}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
         damaged_target = target.with_suffix(".damaged.db")
         self._known_files |= {target, damaged_target}
@@ -166,6 +180,7 @@ class BackupSchedule:
         else:
             logger.info("wrote and checked the backup %s", target)
             self._retry_at = -math.inf
+
         await self._in_thread(partial(self._remove_old_backups, series))
         await self._inspect_folder()
         self._report("failure", "")
@@ -220,7 +235,9 @@ class BackupSchedule:
 
         surplus = set(damaged[1:-1])
         if len(good) >= self._settings.backups_kept:
-            surplus.update(own[: own.index(good[-self._settings.backups_kept])])
+            oldest_kept = good[-self._settings.backups_kept]
+            surplus.update(own[: own.index(oldest_kept)])
+
         for backup in surplus:
             backup.file.unlink(missing_ok=True)
 

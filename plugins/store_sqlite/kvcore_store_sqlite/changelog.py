@@ -25,7 +25,8 @@ def append(connection: apsw.Connection, record: ChangeRecord) -> None:
     """Add a record to the log in the open transaction. An empty record is not added."""
     if record:
         encoded = msgspec.json.encode(record)
-        connection.execute(statement("log"), (time.time_ns() // 1000, len(record), crc32(encoded), encoded))
+        now_us = time.time_ns() // 1000
+        connection.execute(statement("log"), (now_us, len(record), crc32(encoded), encoded))
 
 
 def read_header(connection: apsw.Connection, number: int) -> ChangeRecordHeader | None:
@@ -45,6 +46,7 @@ def read_record(connection: apsw.Connection, number: int, damage: KnownDamage) -
     if checksum == crc32(encoded or b""):
         record: ChangeRecord = _RECORD_DECODER.decode(encoded)
         return record
+
     if checksum is not None:
         damage.add(f"a record of the change log is damaged: {REPAIR}")
     return None

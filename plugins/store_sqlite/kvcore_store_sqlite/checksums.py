@@ -60,8 +60,10 @@ def decode_metadata(joined: bytes | None, checksum: int, size_bytes: int) -> Key
 
 def verify_value(entry: Entry, value_checksum: int | None) -> Entry:
     """Return a result of `verify_metadata`, or an `UnreadableEntry` if its value is damaged."""
-    if value_checksum == (None if entry.value is None else crc32(entry.value)) or isinstance(entry, UnreadableEntry):
+    actual_checksum = None if entry.value is None else crc32(entry.value)
+    if value_checksum == actual_checksum or isinstance(entry, UnreadableEntry):
         return entry
+
     media_type = f"@damaged:0 {entry.media_type}"
     return UnreadableEntry(
         entry.version, entry.value or b"", media_type, entry.expires_at_ms, _DAMAGED, is_damaged=True

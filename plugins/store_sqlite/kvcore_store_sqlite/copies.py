@@ -50,6 +50,7 @@ def read_database(path: Path) -> Iterator[apsw.Connection]:
             is_unused = stack.enter_context(lock_for_reading(path))
         except OSError as error:
             raise SettingsError(f"cannot read {path} ({error.strerror})") from error
+
         # `immutable` ignores the write-ahead log, so it is only correct if there is none.
         options = "vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
         yield stack.enter_context(connect(path, options if is_unused else ""))
@@ -68,6 +69,7 @@ def copy_database(connection: apsw.Connection, target: Path, on_progress: Callab
         raise SettingsError(
             f"cannot write {target} ({error.strerror}); its folder must exist and be writable"
         ) from error
+
     try:
         with translate_errors(lambda reason: SettingsError(f"cannot copy {connection.filename} to {target}: {reason}")):
             try:
@@ -75,6 +77,7 @@ def copy_database(connection: apsw.Connection, target: Path, on_progress: Callab
             except (apsw.CorruptError, apsw.ConstraintError):
                 os.ftruncate(file, 0)
                 _copy_pages(connection, target, on_progress)
+
         os.fsync(file)
         sync_folder(target.parent)
     except BaseException as error:  # remove the partial file after Ctrl-C too
@@ -103,12 +106,14 @@ def check_database(connection: apsw.Connection) -> CheckResult:
         for table in TABLES:
             for key, *columns, value_checksum in connection.execute(statement("check", table)):
                 result.keys += 1
-                if isinstance(verify_value(verify_metadata(key or b"", *columns), value_checksum), UnreadableEntry):
+                entry = verify_value(verify_metadata(key or b"", *columns), value_checksum)
+                if isinstance(entry, UnreadableEntry):
                     result.damage.append(f"damaged key: {describe_key(key or b'')!r}")
 
         for name, checksum, data in connection.execute(statement("check_records")):
             if checksum != crc32(data or b""):
                 result.damage.append(f"damaged {name}")
+
         result.damage += [f"damaged {name}" for (name,) in connection.execute(statement("check_versions"))]
         result.damage += [error for (error,) in connection.execute("PRAGMA integrity_check") if error != "ok"]
     except (*DAMAGE_ERRORS, apsw.TooBigError) as error:
@@ -130,6 +135,7 @@ def connect(path: Path, options: str = "") -> Iterator[apsw.Connection]:
     """Connect to a database for reading. `options` are the parameters of its URI, and turn off SQLite's locks."""
     if not path.stat().st_size:  # SQLite would delete a write-ahead log that it finds beside an empty file
         raise SettingsError(f"{path}: this database is empty")
+
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     try:
         with (
@@ -140,6 +146,7 @@ def connect(path: Path, options: str = "") -> Iterator[apsw.Connection]:
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             if options:
                 connection.execute("PRAGMA main.locking_mode = EXCLUSIVE").fetchall()  # keeps the WAL's index in memory
+
             if not schema_version(path, connection):
                 raise SettingsError(f"{path}: this database is empty")
             yield connection

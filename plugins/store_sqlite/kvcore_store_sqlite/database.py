@@ -59,6 +59,7 @@ class DatabaseFile:
         # How many rows the writer has changed. Pings write to the WAL too, but change no row.
         self._changes = self._checkpointed_changes = 0
         self._changed_at = self._checkpointed_at = time.monotonic()
+
         # Resolve links, because SQLite derives the name of the WAL from the path that it is given.
         real_path = Path(os.path.realpath(path))
         with ExitStack() as stack:
@@ -70,17 +71,21 @@ class DatabaseFile:
                     _prepare(path, file, self.writer, version)
                 self.space = DiskSpace(file, self.writer, disk_reserve)
                 self.space.adjust_disk_reserve()
+
                 self.reader = stack.enter_context(
                     closing(apsw.Connection(str(real_path), flags=apsw.SQLITE_OPEN_READONLY))
                 )
                 # SQLite opens the WAL at the first read. Read now, so that the reader has the WAL open even if somebody
                 # removes the file later.
                 self.reader.pragma("schema_version")
+
                 self._files = OpenFiles(path, file, self.writer)
                 self._checkpoint_pages: int = self.writer.pragma("wal_autocheckpoint")
+
             stack.callback(self._skip_unsafe_checkpoint)
             stack.callback(self.truncate_wal)
             self._close = stack.pop_all().close
+
         self._wal = Path(f"{real_path}-wal")
 
     def is_in_place(self) -> bool:
@@ -105,6 +110,7 @@ class DatabaseFile:
             if self._files.is_wal_missing() and self._can_checkpoint():
                 self.writer.wal_checkpoint()
             raise
+
         self._files.check_wal_size()
         self._files.check_file()
         self.writer.execute("BEGIN IMMEDIATE")
@@ -126,11 +132,13 @@ class DatabaseFile:
             if is_due and copied_pages < pages:
                 pages, copied_pages = self._checkpoint()
             if copied_pages == pages:  # a reader, such as a backup, can hold back some pages
-                self._checkpointed_changes, self._checkpointed_at = self._changes, time.monotonic()
+                self._checkpointed_changes = self._changes
+                self._checkpointed_at = time.monotonic()
         except apsw.BusyError:  # another program is running a checkpoint
             return
         except apsw.Error as error:
             problem = f"checkpoints fail, so new writes are only in the -wal file, which grows: {describe_error(error)}"
+
         if problem and not self.checkpoint_problem:
             logger.error("%s", problem)
         elif self.checkpoint_problem and not problem:
@@ -150,12 +158,16 @@ class DatabaseFile:
 
     def _has_old_writes(self) -> bool:
         """Return True if writes are waiting for a checkpoint, and the node is idle or they have waited too long."""
-        now, changes = time.monotonic(), self.writer.total_changes()
+        now = time.monotonic()
+        changes = self.writer.total_changes()
         if changes != self._changes:
-            self._changes, self._changed_at = changes, now
+            self._changes = changes
+            self._changed_at = now
 
         is_idle = now - self._changed_at >= _IDLE_S
-        return changes != self._checkpointed_changes and (is_idle or now - self._checkpointed_at >= _MAX_WAL_AGE_S)
+        is_overdue = now - self._checkpointed_at >= _MAX_WAL_AGE_S
+        has_waiting_writes = changes != self._checkpointed_changes
+        return has_waiting_writes and (is_idle or is_overdue)
 
     def _checkpoint(self) -> tuple[int, int]:
         with suppress(apsw.FullError):
@@ -198,8 +210,11 @@ def _validate_path(path: Path) -> None:
     make_folder(path)
     if path.exists() and not path.is_file():
         raise path_error(path, "this is not a file; use the path of a file")
-    if _size(path) == 0 and _size(wal := Path(f"{path.resolve()}-wal")):
-        raise path_error(path, _MISSING_DATABASE.format(wal=wal.name))
+
+    if _size(path) == 0:
+        wal = Path(f"{path.resolve()}-wal")
+        if _size(wal):
+            raise path_error(path, _MISSING_DATABASE.format(wal=wal.name))
 
 
 def _size(path: Path) -> int:
@@ -219,12 +234,14 @@ def _connect(path: Path, file: int) -> Iterator[tuple[apsw.Connection, int]]:
     """
     if is_backup(file) and _size(Path(f"{path}-wal")):  # SQLite would mix the two databases without an error
         raise path_error(path, _COPIED_BACKUP.format(name=path.name))
+
     has_wal = Path(f"{path}-wal").exists()
     with ExitStack() as stack:
         with translate_errors(lambda reason: path_error(path, reason)):
             connection = stack.enter_context(closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)))
             # A running backup may hold a lock that SQLite needs to recover the WAL, so wait instead of failing.
             connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
+
             # Closing a connection normally moves the WAL into the database file. Turn that off until the check below
             # has passed, so that a refused database stays unchanged. If there was no WAL, leave it on: closing then
             # only removes the -wal and -shm files that SQLite has just created.
@@ -243,6 +260,7 @@ def read_schema_version(path: Path, file: int) -> int:
     if not _size(path):
         # Do not connect, because SQLite deletes a WAL that it finds beside an empty database file.
         return 0
+
     try:
         with DiskReserve(path).released(), _connect(path, file) as (_, version):
             return version
@@ -255,13 +273,16 @@ def _prepare(path: Path, file: int, connection: apsw.Connection, version: int) -
         pass  # a pragma takes effect when its result is read
     if connection.pragma("journal_mode") != "wal":
         raise path_error(path, "the file system does not support a write-ahead log; use a local disk")
+
     lock(path, file)  # SQLite may have released our lock before it was in WAL mode: see `locking`
     migrate_schema(connection, version)
     with suppress(apsw.Error):  # the WAL still has everything, and `checkpoint_if_due` reports a lasting failure
         connection.wal_checkpoint()
+
     # A statement keeps copies of the pages that it changes, in case it fails. Beyond 64 KiB they would go to a
     # temporary file, which is slow, and fails on a full disk. https://www.sqlite.org/tempfiles.html#stmtjrnl
     connection.pragma("temp_store", "memory")
     # From now on the event loop uses this connection, so SQLite must not block on a lock. `DiskWriter` waits.
     connection.set_busy_timeout(0)
+
     logger.info("%s the database %s", "opened" if version else "created", connection.filename)

@@ -31,6 +31,7 @@ class DiskReserve:
         """Set the size of the file. If the disk is too full for that, make the file as large as possible."""
         if size_bytes == self.size_bytes == 0:
             return
+
         self.size_bytes = 0
         with suppress(OSError):  # a full disk may even refuse an empty file
             file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -69,6 +70,7 @@ def _resize(file: int, target_size: int) -> int:
             size += step
         except OSError:
             step = step // 2 if step > _BLOCK_BYTES else 0
+
     os.ftruncate(file, size)
     return size
 

@@ -46,6 +46,7 @@ class _Job(Generic[T]):
             self._result = self._work()
         except BaseException as error:  # noqa: BLE001 - `result` raises it
             self._error = error
+
         self.is_done = True
         self._running.release()
         if self.on_done is not None:
@@ -85,8 +86,11 @@ class DiskThread:
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` in the thread. The work always finishes, even if the caller is cancelled."""
-        self._jobs.put(job := _Job(work))
-        if not job.wait(_INITIAL_WAIT_S):
+        job = _Job(work)
+        self._jobs.put(job)
+
+        is_done = job.wait(_INITIAL_WAIT_S)
+        if not is_done:
             finished = self._finished = asyncio.Event()
             job.on_done = partial(asyncio.get_running_loop().call_soon_threadsafe, finished.set)
             self._release_gil(job, finished)  # this also notices a job that ended before `on_done` was set

@@ -22,10 +22,12 @@ async def _check_database(settings: SqliteSettings) -> Finding:
     subject = f"database {settings.path}"
     if not Path(settings.path).exists():  # noqa: ASYNC240 - nothing else runs in this loop
         return Finding(level="ok", subject=subject, summary="it does not exist yet; the first node creates it")
+
     try:
         if pending_migrations(settings):
             message = "its schema is old; the next node upgrades it. Make a backup first if you may want to go back"
             return Finding(level="ok", subject=subject, summary=message)
+
         async with open_sqlite(settings) as store:
             return Finding(level="ok", subject=subject, summary=await store.ping())
     except InUseError:

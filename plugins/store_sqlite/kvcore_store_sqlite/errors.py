@@ -78,6 +78,7 @@ def describe_error(error: Exception) -> str:
     # SQLite rolls back after some errors. The rollback of a `with` block then fails too, and hides the first error.
     if isinstance(error, apsw.SQLError) and isinstance(error.__context__, apsw.Error):
         error = error.__context__
+
     meaning = next((text for classes, text in _REASONS if isinstance(error, classes)), "SQLite failed")
     if getattr(error, "extendedresult", None) == apsw.SQLITE_IOERR_SHMMAP:
         meaning = "the file system cannot map files into shared memory, as on many network mounts: use a local disk"

@@ -21,11 +21,14 @@ def find_fences(connection: apsw.Connection, bounds: Iterable[tuple[str, Version
     newest = connection.execute(statement("newest_fence")).get
     if newest is None:
         return {}
-    return {
-        key: fence
-        for key, bound in bounds
-        if newest > bound and (fence := max(_find_fences(connection, key), default=ZERO)) > bound
-    }
+
+    fences = {}
+    for key, bound in bounds:
+        if newest > bound:  # otherwise no fence can be above the bound, so the search is not needed
+            fence = max(_find_fences(connection, key), default=ZERO)
+            if fence > bound:
+                fences[key] = fence
+    return fences
 
 
 def _find_fences(connection: apsw.Connection, key: str) -> Iterator[Version]:
@@ -36,7 +39,7 @@ def _find_fences(connection: apsw.Connection, key: str) -> Iterator[Version]:
             yield version
             if not prefix:
                 return
-            key = prefix[:-1]
+            key = prefix[:-1]  # go on with the shorter prefixes
         else:
             # `prefix` is the nearest fence before the key, but does not cover it. Any fence that covers the key sorts
             # even earlier, so it must be a prefix of both. For example, if the key "a/c" finds the fence "a/b", the

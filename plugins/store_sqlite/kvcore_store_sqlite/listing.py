@@ -36,7 +36,10 @@ _Rows = Generator[tuple[Any, ...], None, None]
 def scan(connection: apsw.Connection, key_range: KeyRange, limit: int, now_ms: int, damage: KnownDamage) -> ScanPage:
     """Do the work of `Listing.scan` in an open transaction. Raise `apsw.CorruptError` if keys may be missing."""
     items: list[KeyMetadata] = []
-    after, characters, max_rows = "", 0, max(limit, _MAX_KEYS)
+    after = ""
+    characters = 0
+    max_rows = max(limit, _MAX_KEYS)
+
     with (
         closing(_scan_table(connection, ENTRIES, key_range)) as short_keys,
         closing(_scan_table(connection, LONG_ENTRIES, key_range)) as long_keys,
@@ -44,6 +47,7 @@ def scan(connection: apsw.Connection, key_range: KeyRange, limit: int, now_ms: i
         for count, row in enumerate(heapq.merge(short_keys, long_keys, reverse=key_range.reverse)):
             if len(items) == limit or count == max_rows or characters > _MAX_CHARACTERS:
                 return ScanPage(items, after)
+
             key, size_bytes, checksum, joined = row
             item = decode_metadata(joined, checksum, size_bytes) or _list_damaged(key.decode(), size_bytes, damage)
             after = item.key
@@ -64,22 +68,26 @@ def _list_damaged(key: str, size_bytes: int, damage: KnownDamage) -> KeyMetadata
 
 def _scan_table(connection: apsw.Connection, table: str, key_range: KeyRange) -> _Rows:
     # Walking an empty range in the other direction yields nothing, but checks the neighbour before the first key.
-    if bound := key_range.end if key_range.reverse else key_range.start:
+    bound = key_range.end if key_range.reverse else key_range.start
+    if bound:
         next(_walk(connection, table, bound, bound, reverse=not key_range.reverse), None)
     return _walk(connection, table, key_range.start, key_range.end, reverse=key_range.reverse)
 
 
 def _walk(connection: apsw.Connection, table: str, start: str, end: str | None, *, reverse: bool) -> _Rows:
     """Yield the rows of a range, and check the neighbour after it."""
-    query, is_before = (statement("scan_reverse", table), gt) if reverse else (statement("scan", table), lt)
+    query = statement("scan_reverse" if reverse else "scan", table)
+    is_before = gt if reverse else lt
     bindings = {"start": start, "stop": b"" if end is None else end}  # no upper bound: blobs sort after all text
-    low, high = start.encode(), b"\xff" if end is None else end.encode()
+    low = start.encode()
+    high = b"\xff" if end is None else end.encode()  # UTF-8 never has the byte ff
 
     # A cursor that stayed open would keep its snapshot, and later reads would miss new writes.
     with closing(connection.execute(query, bindings)) as cursor:
         row = next(cursor, None)
         while row is not None:
-            key, following = row[0], next(cursor, None)
+            key = row[0]
+            following = next(cursor, None)
             if not key or (following and not is_before(key, following[0] or b"")):
                 raise apsw.CorruptError(_MISMATCH)
 
@@ -89,7 +97,7 @@ def _walk(connection: apsw.Connection, table: str, start: str, end: str | None, 
                     raise apsw.CorruptError(_MISMATCH)
                 return
 
-            if row[1] is None:  # the name has no row with a value
+            if row[1] is None:  # no size, so the name has no row with a value
                 raise apsw.CorruptError(_MISMATCH)
             yield row
             row = following

@@ -52,11 +52,13 @@ def open_locked(path: Path) -> Iterator[int]:
     with suppress(OSError):
         if _identity(path.stat()) in _locked_files:
             raise _in_use_error(path)
+
     try:
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         reason = f"cannot open it for writing ({error.strerror}); correct the permissions of the file and its folder"
         raise path_error(path, reason) from error
+
     identity = _identity(os.fstat(file))
     try:
         lock(path, file)
@@ -80,6 +82,7 @@ def lock_for_reading(path: Path) -> Iterator[bool]:
     if _identity(path.stat()) in _locked_files:
         yield False
         return
+
     with path.open("rb") as file:
         is_locked = True
         try:

@@ -40,7 +40,8 @@ def check(path: Path | None, config: Path | None, as_json: bool) -> None:
         raise _damage_error(f"{path} is damaged: {REPAIR}. If the file is a backup, {_ALLOW_DAMAGED}", result.damage)
 
     keys = result.keys
-    text = f"{path} is not damaged. It has {keys} keys{_TOMBSTONE_NOTE if keys else f'; {_FILE_COPY_WARNING}'}"
+    note = _TOMBSTONE_NOTE if keys else f"; {_FILE_COPY_WARNING}"
+    text = f"{path} is not damaged. It has {keys} keys{note}"
     show({"path": str(path), "keys": keys}, text, as_json=as_json)
 
 
@@ -66,6 +67,7 @@ def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | N
         raise SettingsError(f"the backup {file} does not exist")
     if path.exists() and file.samefile(path):
         raise SettingsError(f"{file} is the database itself; choose a backup")
+
     source = file.resolve()
     result = _examine(source)
     if result.damage and allow_damaged:
@@ -77,17 +79,20 @@ def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | N
     if not result.keys:
         raise SettingsError(f"{file} has no keys and was not restored; {_FILE_COPY_WARNING}")
 
-    keys, archive_path = result.keys, _name_archive(path)
+    keys = result.keys
+    archive_path = _name_archive(path)
     with read_database(source) as connection:
         is_archived = replace_database(path, partial(copy_database, connection), archive_path, is_restore=True)
+
     with source.open("rb") as header:
         if not is_backup(header.fileno()) and not Path(f"{source}-wal").exists():
             typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_FILE_COPY_WARNING}", err=True)
+
     text = f"restored {keys} keys from {file} to {path}{_TOMBSTONE_NOTE}"
-    text += f"; the old database is now {archive_path}" if is_archived else ""
-    show(
-        {"path": str(path), "keys": keys, "replaced": str(archive_path) if is_archived else None}, text, as_json=as_json
-    )
+    if is_archived:
+        text += f"; the old database is now {archive_path}"
+    document = {"path": str(path), "keys": keys, "replaced": str(archive_path) if is_archived else None}
+    show(document, text, as_json=as_json)
 
 
 def repair(path: Path | None, config: Path | None, as_json: bool) -> None:
@@ -117,11 +122,13 @@ def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
     # `source` stays open to the end. It may be the database itself, and closing it would release our lock.
     with ExitStack() as stack:
         try:
-            if not stack.enter_context(lock_for_reading(source)):
+            is_unused = stack.enter_context(lock_for_reading(source))
+            if not is_unused:
                 raise SettingsError(f"{source}: another process uses this database; stop the node first")
             file = stack.enter_context(source.open("rb"))
         except OSError as error:
             raise SettingsError(f"cannot read {source} ({error.strerror})") from error
+
         salvage = Salvage(source, file.fileno(), stack.enter_context(progress_bar("keys saved")))
         is_archived = replace_database(path, salvage.write, archive_path, is_restore=source != path)
 
@@ -129,6 +136,7 @@ def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
     lines.append(f"{source} was damaged. Saved {salvage.keys} keys in {path}, and lost {len(salvage.lost_keys)}")
     if is_archived:
         lines.append(f"the old database is now {archive_path}")
+
     is_complete = not (salvage.lost_keys or salvage.may_have_lost_more)
     document = {
         "path": str(path),

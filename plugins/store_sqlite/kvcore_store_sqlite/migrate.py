@@ -32,8 +32,9 @@ async def migrate(settings: SqliteSettings) -> Sequence[str]:
         if _is_up_to_date(Path(settings.path)):
             return []
         raise
+
     if pending:
-        DatabaseFile(Path(settings.path)).close()
+        DatabaseFile(Path(settings.path)).close()  # opening the database migrates it
     return pending
 
 
@@ -48,6 +49,7 @@ def pending_migrations(settings: SqliteSettings) -> list[str]:
     """
     if not os.path.isfile(settings.path):  # noqa: PTH113 - `Path.is_file` raises for a folder without access
         return []
+
     path = Path(os.path.realpath(settings.path))
     with open_locked(path) as file:
         version = read_schema_version(path, file)

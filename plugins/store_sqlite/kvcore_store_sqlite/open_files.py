@@ -44,9 +44,12 @@ class OpenFiles:
         self._file = file
         self._writer = writer
         self._page_bytes: int = writer.pragma("page_size")
+
         real_path = path.resolve()
         # The paths are strings, because every transaction checks them and `Path` objects take twice as long.
-        self._path, self._wal, self._shm = str(path.absolute()), f"{real_path}-wal", f"{real_path}-shm"
+        self._path = str(path.absolute())
+        self._wal = f"{real_path}-wal"
+        self._shm = f"{real_path}-shm"
         self._initial_stats = {name: Path(name).stat() for name in (self._path, self._wal, self._shm)}
         self._file_bytes = self._wal_bytes = 0
 
@@ -83,12 +86,14 @@ class OpenFiles:
             stat = os.stat(self._wal)  # noqa: PTH116 - see `__init__`
         except OSError:
             return
+
         if stat.st_size < self._wal_bytes and os.path.samestat(stat, self._initial_stats[self._wal]):
             # The WAL has shrunk, but SQLite itself truncates it after some checkpoints. So ask SQLite how many frames
             # it expects, and check that the file is large enough for them.
             frames, _ = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
             if stat.st_size < frames * (self._page_bytes + _FRAME_HEADER_BYTES):
                 raise read_only("not-applied")(_FILE_LOST)
+
         self._wal_bytes = stat.st_size
 
     def check_file(self) -> None:

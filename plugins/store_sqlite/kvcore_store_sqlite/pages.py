@@ -26,6 +26,16 @@ _MIN_PAYLOAD: Final = (_PAGE_BYTES - 12) * 32 // 255 - 23
 _NUMBER_BYTES: Final = (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)
 """The size of a column for each serial type that is neither text nor a blob."""
 _CONSTANTS: Final = {0: None, 8: 0, 9: 1}
+"""The serial types that stand for a value by themselves."""
+_FIRST_STRING_TYPE: Final = 12
+"""From this serial type on, a column is text or a blob, and the type encodes its size."""
+_POINTER_BYTES: Final = 4
+"""The size of a page number."""
+_RIGHTMOST_CHILD_OFFSET: Final = 8
+_FREELIST_OFFSET: Final = 32
+_WAL_HEADER_BYTES: Final = 32
+_FRAME_HEADER_BYTES: Final = 24
+_FRAME_BYTES: Final = _FRAME_HEADER_BYTES + _PAGE_BYTES
 
 
 class Record(NamedTuple):
@@ -57,7 +67,8 @@ class Pages:
 
     def read_trees(self, roots: range) -> Iterator[Record]:
         """Yield the records below these root pages, trusting every pointer."""
-        self._visited, self.unreadable = set(), set()
+        self._visited = set()
+        self.unreadable = set()
         yield from self._walk(list(roots))
 
     def read_used_pages(self, roots: range) -> Iterator[Record]:
@@ -68,7 +79,8 @@ class Pages:
         """
         has_header = self._read(1).startswith(b"SQLite")
         free = self._read_free_pages() if has_header else self._search_free_pages(roots.stop)
-        self._visited, self.unreadable = set(free or ()), set()
+        self._visited = set(free or ())
+        self.unreadable = set()
         yield from self._walk(list(roots))
 
         if free is not None:
@@ -96,15 +108,20 @@ class Pages:
             self._visited.add(number)
 
             page = self._read(number)
-            if page[0] not in _PAGE_TYPES:
+            page_type = page[0]
+            if page_type not in _PAGE_TYPES:
                 self.unreadable.add(number)
                 continue
-            is_interior = page[0] in (_INDEX_INTERIOR, _TABLE_INTERIOR)
-            offsets = _find_cells(page, header_bytes=12 if is_interior else 8)
-            if is_interior:
-                waiting += [int.from_bytes(page[offset : offset + 4]) for offset in (8, *reversed(offsets))]
 
-            for offset in () if page[0] == _TABLE_INTERIOR else offsets:
+            is_interior = page_type in (_INDEX_INTERIOR, _TABLE_INTERIOR)
+            offsets = _find_cells(page, header_bytes=12 if is_interior else 8)
+            if is_interior:  # each cell begins with the number of a child page
+                child_offsets = (_RIGHTMOST_CHILD_OFFSET, *reversed(offsets))
+                waiting += [int.from_bytes(page[offset : offset + _POINTER_BYTES]) for offset in child_offsets]
+            if page_type == _TABLE_INTERIOR:  # its cells have no records
+                continue
+
+            for offset in offsets:
                 try:
                     yield self._parse_cell(page, number * _PAGE_BYTES + offset)
                 except (IndexError, ValueError):
@@ -112,21 +129,25 @@ class Pages:
 
     def _parse_cell(self, page: bytes, position: int) -> Record:
         row_id, size, offset, end = _locate_payload(page, position % _PAGE_BYTES)
-        payload, number = bytearray(page[offset:end]), int.from_bytes(page[end : end + 4])
-        chain = {0}
+        payload = bytearray(page[offset:end])
+
+        # The rest of a long payload is in overflow pages. Each of them begins with the number of the next.
+        number = int.from_bytes(page[end : end + _POINTER_BYTES])
+        chain = {0}  # the number 0 ends a chain
         while len(payload) < size:
             if number in chain:
                 raise ValueError("the chain of overflow pages is broken")
             chain.add(number)
             overflow = self._read(number)
-            payload += overflow[4:]
-            number = int.from_bytes(overflow[:4])
+            payload += overflow[_POINTER_BYTES:]
+            number = int.from_bytes(overflow[:_POINTER_BYTES])
+
         return Record(position, row_id, _parse_columns(bytes(payload)))
 
     def _read_free_pages(self) -> set[int] | None:
         """Return the numbers of the free pages, or None if their list is damaged."""
         header = self._read(1)
-        trunk, expected_count = struct.unpack_from(">II", header, 32)
+        trunk, expected_count = struct.unpack_from(">II", header, _FREELIST_OFFSET)
         free: set[int] = set()
         with suppress(struct.error):
             while trunk and trunk not in free:
@@ -155,6 +176,7 @@ class Pages:
                 destroyed.add(number)
             elif count <= len(leaves) and all(1 < leaf <= self._count for leaf in leaves[:count]):
                 free.update(leaves[:count])
+
         return free if all(number < start for number in destroyed - free) else None
 
 
@@ -168,7 +190,8 @@ def _find_cells(page: bytes, header_bytes: int) -> list[int]:
     pointers = struct.unpack_from(f">{(_PAGE_BYTES - header_bytes) // 2}H", page, header_bytes)
 
     with suppress(IndexError, ValueError, struct.error):
-        used_bytes, previous = _PAGE_BYTES - content_start - fragment_bytes, 0
+        used_bytes = _PAGE_BYTES - content_start - fragment_bytes
+        previous = 0
         while freeblock > previous:
             previous = freeblock
             freeblock, free_bytes = struct.unpack_from(">HH", page, freeblock)
@@ -181,27 +204,40 @@ def _find_cells(page: bytes, header_bytes: int) -> list[int]:
             found += 1
         if used_bytes == 0:
             count = found
+
     return [pointer % _PAGE_BYTES for pointer in pointers[:count]]
 
 
 def _find_cell_end(page: bytes, offset: int) -> int:
     if page[0] == _TABLE_INTERIOR:
-        return _parse_varint(page, offset + 4)[1]
+        _, end = _parse_varint(page, offset + _POINTER_BYTES)
+        return end
+
     _, size, start, end = _locate_payload(page, offset)
     has_overflow = end - start < size
-    return end + 4 if has_overflow else end
+    return end + _POINTER_BYTES if has_overflow else end
 
 
 def _locate_payload(page: bytes, offset: int) -> tuple[int | None, int, int, int]:
     """Return the row id of a cell, the size of its payload, and the start and the end of the part in this page."""
-    size, start = _parse_varint(page, offset + (4 if page[0] == _INDEX_INTERIOR else 0))
-    row_id, max_local = None, _MAX_INDEX_PAYLOAD
+    if page[0] == _INDEX_INTERIOR:
+        offset += _POINTER_BYTES  # skip the number of the child page
+    size, start = _parse_varint(page, offset)
+
+    row_id = None
+    max_local = _MAX_INDEX_PAYLOAD
     if page[0] == _TABLE_LEAF:
         row_id, start = _parse_varint(page, start)
         max_local = _MAX_TABLE_PAYLOAD
 
-    local = size if size <= max_local else _MIN_PAYLOAD + (size - _MIN_PAYLOAD) % (_PAGE_BYTES - 4)
-    return row_id, size, start, start + (local if local <= max_local else _MIN_PAYLOAD)
+    if size <= max_local:
+        return row_id, size, start, start + size
+
+    # SQLite keeps so much in this page that the last overflow page is full. If that is too much, it keeps the minimum.
+    local = _MIN_PAYLOAD + (size - _MIN_PAYLOAD) % (_PAGE_BYTES - _POINTER_BYTES)
+    if local > max_local:
+        local = _MIN_PAYLOAD
+    return row_id, size, start, start + local
 
 
 def _parse_varint(data: bytes, start: int) -> tuple[int, int]:
@@ -223,8 +259,8 @@ def _parse_columns(payload: bytes) -> list[int | bytes | None]:
     columns: list[int | bytes | None] = []
     while offset < header_bytes:
         serial_type, offset = _parse_varint(payload, offset)
-        if serial_type >= 12:
-            end = start + (serial_type - 12) // 2
+        if serial_type >= _FIRST_STRING_TYPE:
+            end = start + (serial_type - _FIRST_STRING_TYPE) // 2
             columns.append(payload[start:end])
         else:
             end = start + _NUMBER_BYTES[serial_type]
@@ -238,18 +274,25 @@ def _find_committed_pages(wal: BinaryIO) -> dict[int, tuple[int, int]]:
 
     As in SQLite, the WAL ends at the first frame with a wrong checksum, which a crash may have left half written.
     """
-    header = wal.read(32).ljust(32, b"\0")
-    words = ">II" if header[3] & 1 else "<II"
-    first, second = struct.unpack_from(">II", header, 24)
+    header = wal.read(_WAL_HEADER_BYTES).ljust(_WAL_HEADER_BYTES, b"\0")
+    is_big_endian = header[3] & 1  # the last bit of the magic number
+    words = ">II" if is_big_endian else "<II"
+    salt = header[16:24]
+    first, second = struct.unpack_from(">II", header, 24)  # the two halves of a checksum, which each frame continues
+
     committed, pending = {}, {}
-    while len(frame := wal.read(24 + _PAGE_BYTES)) == 24 + _PAGE_BYTES:
-        for even, odd in struct.iter_unpack(words, frame[:8] + frame[24:]):
+    while len(frame := wal.read(_FRAME_BYTES)) == _FRAME_BYTES:
+        number_and_size = frame[:8]
+        salt_and_checksum = frame[8:_FRAME_HEADER_BYTES]
+        page = frame[_FRAME_HEADER_BYTES:]
+
+        for even, odd in struct.iter_unpack(words, number_and_size + page):
             first = (first + even + second) & 0xFFFFFFFF
             second = (second + odd + first) & 0xFFFFFFFF
-        if frame[8:24] != header[16:24] + struct.pack(">II", first, second):
+        if salt_and_checksum != salt + struct.pack(">II", first, second):
             break
 
-        number, is_commit = struct.unpack_from(">II", frame)
+        number, is_commit = struct.unpack(">II", number_and_size)  # only a commit states the size of the database
         pending[number] = wal.fileno(), wal.tell() - _PAGE_BYTES
         if is_commit:
             committed.update(pending)

@@ -25,12 +25,16 @@ def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: in
         # GIL once per key: see `disk_thread`.
         bindings = {"now": now_ms, "limit": limit - removed, "bytes": _MAX_PURGE_BYTES}
         record, size_bytes = connection.execute(statement("expired", table), bindings).get
-        if expired := json_decoder().decode(record):
+
+        expired = json_decoder().decode(record)
+        if expired:
             connection.execute(statement("expire", table), (record,))
             changelog.append(connection, expired)
             removed += len(expired)
+
         if removed == limit or size_bytes >= _MAX_PURGE_BYTES:
             return PurgeResult(removed, more=True)
+
     for text, max_rows in (
         (statement("purge", ENTRIES), limit),
         (statement("purge", LONG_ENTRIES), _MAX_PURGE_BYTES // MAX_KEY_BYTES),
@@ -42,4 +46,5 @@ def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: in
         removed += connection.changes()
         if connection.changes() == row_limit:
             return PurgeResult(removed, more=True)
+
     return PurgeResult(removed, more=False)

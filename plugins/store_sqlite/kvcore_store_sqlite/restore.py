@@ -29,7 +29,8 @@ def replace_database(path: Path, write: Callable[[Path], object], archive_path: 
     Raises:
         SettingsError: a node uses the database, or a file cannot be written.
     """
-    new_path, wal = Path(f"{path}.restoring"), Path(f"{path}-wal")
+    new_path = Path(f"{path}.restoring")
+    wal = Path(f"{path}-wal")
     try:
         with _lock_for_owner(path) as old_file:  # the lock keeps a node from starting during the restore
             new_path.unlink(missing_ok=True)  # left by an interrupted restore
@@ -51,8 +52,10 @@ def replace_database(path: Path, write: Callable[[Path], object], archive_path: 
                     if has_wal:
                         Path(f"{archive_path}-wal").hardlink_to(wal)
                     sync_folder(path.parent)
+
                 new_path.replace(path)
                 sync_folder(path.parent)
+
                 wal.unlink(missing_ok=True)
                 Path(f"{path}-shm").unlink(missing_ok=True)
                 sync_folder(path.parent)
@@ -78,10 +81,12 @@ def _lock_for_owner(path: Path) -> Iterator[int]:
     owner = existing.stat()
     if existing.is_file() and os.geteuid() not in (0, owner.st_uid):
         raise path_error(path, f"it belongs to the user {owner.st_uid}; restore it as that user, or as root")
+
     new_folders = [folder for folder in path.parents if not folder.exists()]
     make_folder(path)
     for folder in new_folders:
         _copy_owner(owner, folder)
+
     with open_locked(path) as file:
         _copy_owner(owner, file)
         yield file

@@ -38,6 +38,7 @@ def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]
     try:
         for key, entry in iterate(connection, keys):
             entries.append(entry)
+
             # Searching among long keys is slow even if the values are small, so count each search as 64 KiB.
             if len(key) * 4 > _SHORT_KEY_BYTES and _table(key) == LONG_ENTRIES:
                 read_bytes += MAX_KEY_BYTES
@@ -95,19 +96,26 @@ def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
     tombstones: defaultdict[str, list[_Row]] = defaultdict(list)
     large_values: list[_Row] = []
     large_id = 0
+
     for mutation in mutations:
-        key, entry, value = mutation.key, mutation.entry, mutation.entry.value
+        key = mutation.key
+        entry = mutation.entry
+        value = entry.value
         checksum, value_checksum = compute_checksums(key, entry)
         version, media_type, expires_at_ms = entry.version, entry.media_type, entry.expires_at_ms
         if value is None:
             tombstones[_table(key)].append((key, version, media_type, expires_at_ms, checksum))
             continue
 
-        size_bytes, value_id = len(value), None
+        size_bytes = len(value)
+        value_id = None
         if size_bytes > _SMALL_VALUE_BYTES:
+            # Only the first large value needs a query for its id. The others count up from there.
             large_id = large_id + 1 if large_values else connection.execute(statement("next_large")).get
             large_values.append((large_id, value))
-            value, value_id = None, large_id
+            value = None
+            value_id = large_id
+
         row = key, version, media_type, expires_at_ms, checksum, value_checksum, size_bytes, value_id, value
         values[_table(key)].append(row)
 

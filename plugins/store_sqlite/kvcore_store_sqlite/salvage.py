@@ -51,7 +51,9 @@ class Salvage:
         self.keys = 0
         self.lost_keys: list[str] = []
         self.may_have_lost_more = False
-        self._source, self._file, self._on_progress = source, file, on_progress
+        self._source = source
+        self._file = file
+        self._on_progress = on_progress
         self._damaged_names: set[bytes] = set()
         self._damaged_undo_rows: list[Mutation] = []
 
@@ -60,10 +62,12 @@ class Salvage:
         wal = Path(f"{self._source}-wal")
         has_wal = wal.exists() and not is_backup(self._file)
         target.touch(mode=0o600)
+
         with ExitStack() as stack:
             self._pages = Pages(self._file, stack.enter_context(wal.open("rb")) if has_wal else None)
             self._new = stack.enter_context(closing(apsw.Connection(str(target))))
             migrate_schema(self._new, 0)
+
             # After page 1, an empty database consists of its schema and its root pages, and root pages never move.
             roots = range(2, self._new.pragma("page_count") + 1)
             read = self._pages.read_trees if self._are_trees_complete(roots) else self._pages.read_used_pages
@@ -75,6 +79,7 @@ class Salvage:
                 for save in (self._save_other, self._save_entry):
                     for record in read(roots):
                         save(record)
+
                 self._count_losses()
                 for row in self._damaged_undo_rows:  # last, so that they are listed among the losses
                     rows.write(self._new, [row])
@@ -88,20 +93,21 @@ class Salvage:
         difference = 0  # a sum of hashes, because the names may be too large for memory
         for record in self._pages.read_trees(roots[1:]):  # without the migrations, which look like large values
             match record.row_id, record.columns:
-                case None, [bytes(name), _, _, _, int(), large_id, _, _, _, _]:
+                case None, [bytes(name), _, _, _, int(), large_id, _, _, _, _]:  # an entry with a value
                     difference += hash(name) + (0 if large_id is None else hash(repr(large_id)))
-                case None, [bytes(name)]:
+                case None, [bytes(name)]:  # a name in the index for listings
                     difference -= hash(name)
-                case int(large_id), [None, bytes()]:
+                case int(large_id), [None, bytes()]:  # a large value
                     difference -= hash(repr(large_id))
         return difference == 0 and not self._pages.unreadable
 
     def _save_other(self, record: Record) -> None:
+        """Save a record that is not an entry. Its columns tell which table it is from."""
         execute = self._new.execute
         match record.row_id, record.columns:
-            case None, [bytes(name)]:
+            case None, [bytes(name)]:  # a name in the index for listings
                 execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
-            case int(large_id), [None, bytes()]:
+            case int(large_id), [None, bytes()]:  # a large value
                 execute("INSERT INTO large_positions VALUES (?, ?)", (large_id, record.position))
             case int(), [bytes(digest), int(expires_at), int(checksum), bytes(result)] if checksum == crc32(result):
                 with suppress(apsw.ConstraintError):
@@ -118,7 +124,7 @@ class Salvage:
     def _save_entry(self, record: Record) -> None:
         columns: list[Any] = record.columns
         if len(columns) != 10 or not all(isinstance(column, bytes) for column in columns[:3]):
-            return
+            return  # this record is not an entry
         key, version, media_type, expires_at_ms, size_bytes, large_id, _, checksum, value_checksum, inline = columns
 
         # A flipped bit can give two large values the same id. The checksum then chooses the right value.
@@ -130,6 +136,7 @@ class Salvage:
         for value in values:
             if isinstance(value, int) or (value is None and size_bytes is not None):
                 continue
+
             entry = verify_metadata(key, version, media_type, expires_at_ms, checksum, value)
             if not isinstance(verify_value(entry, value_checksum), UnreadableEntry):
                 # If damage has hidden a row, a later write has added a second row. The newer version wins.
@@ -142,6 +149,7 @@ class Salvage:
             # has another media type, cannot be decoded in part.
             if _UNDO_VALUES.fullmatch(key) and entry.media_type == "application/octet-stream":
                 self._damaged_undo_rows.append(Mutation(key.decode(), entry))
+
         if size_bytes is not None:
             self._damaged_names.add(key)
 
@@ -152,6 +160,7 @@ class Salvage:
                 f"no key in {self._source} can be saved safely, so nothing was changed. The file is too damaged, or was"
                 " not written by this version of kvcore. Restore a good backup with `kvctl sqlite restore`"
             )
+
         self.keys = execute("SELECT count(*) FROM saved WHERE size IS NOT NULL").get
         self.may_have_lost_more = len(self._pages.unreadable) > 1
 
@@ -164,6 +173,7 @@ class Salvage:
         if self._pages.unreadable or listed_count < self.keys + len(self._damaged_names):
             for name in self._damaged_names:
                 execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
+
         lost = execute("SELECT CAST(key AS BLOB) FROM (SELECT key FROM listed EXCEPT SELECT key FROM saved) ORDER BY 1")
         self.lost_keys = [describe_key(name) for (name,) in lost]
 

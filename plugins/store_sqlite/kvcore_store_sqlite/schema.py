@@ -59,6 +59,7 @@ def schema_version(path: Path, connection: apsw.Connection) -> int:
         later = connection.execute("SELECT oldest_version FROM kvcore_migrations WHERE number > ?", (max(known),))
     except apsw.SQLError as error:
         raise path_error(path, _OTHER_LAYOUT.format(name="kvcore_migrations")) from error
+
     if not all(may_use_schema(oldest_version) for (oldest_version,) in later):
         reason = f"a newer version of kvcore has written this database (schema {version}, known: {max(known)})"
         raise NewerSchemaError(*path_error(path, f"{reason}; install a newer kvcore").args)

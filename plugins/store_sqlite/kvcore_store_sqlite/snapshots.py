@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from zlib import crc32
 
 import apsw
 
-from kvcore.plugin import ZERO, Commit, Entry, Snapshot, Transaction, build_change_record, unreadable_result
+from kvcore.plugin import ZERO, Commit, Snapshot, Transaction, Version, build_change_record, unreadable_result
 from kvcore_store_sqlite import changelog, rows
 from kvcore_store_sqlite.damage import KnownDamage
 from kvcore_store_sqlite.errors import REPAIR
@@ -22,7 +23,8 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction, damage:
     Raises:
         ResponseTooLargeError: the values exceed `transaction.max_bytes`.
     """
-    keys, value_keys = transaction.keys, transaction.value_keys
+    keys = transaction.keys
+    value_keys = transaction.value_keys
     entries = rows.read_metadata(connection, [key for key in keys if key not in value_keys])
     size_bytes = 0
     for key, entry in rows.iterate(connection, [key for key in keys if key in value_keys]):
@@ -33,18 +35,22 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction, damage:
             break
     damage.observe(entries, entries.values())
     transaction.check_size(size_bytes)
+
     results = _read_results(connection, transaction, damage) if transaction.digests else {}
     purge_horizon, has_fences = connection.execute(statement("horizon")).get
     if transaction.read_only or not has_fences:
         return Snapshot(entries, results, purge_horizon=purge_horizon)
+
     # A fence only stops a write from creating a key, so skip the keys that have a value which never expires.
-    missing = Entry(ZERO)
-    bounds = (
-        (key, stored.version)
-        for key in keys
-        if (stored := entries.get(key, missing)).value is None or stored.expires_at_ms is not None
-    )
-    return Snapshot(entries, results, find_fences(connection, bounds), purge_horizon)
+    def iter_bounds() -> Iterator[tuple[str, Version]]:
+        for key in keys:
+            stored = entries.get(key)
+            if stored is None:
+                yield key, ZERO
+            elif stored.value is None or stored.expires_at_ms is not None:
+                yield key, stored.version
+
+    return Snapshot(entries, results, find_fences(connection, iter_bounds()), purge_horizon)
 
 
 def _read_results(connection: apsw.Connection, transaction: Transaction, damage: KnownDamage) -> dict[bytes, bytes]:

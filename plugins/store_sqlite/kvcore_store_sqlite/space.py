@@ -58,9 +58,9 @@ class DiskSpace:
     def has_space(self, size_bytes: int) -> bool:
         """Return True if `size_bytes` of new data fit without using the spare space. This may grow the reserve."""
         free_bytes = self._writer.pragma("freelist_count") * self._page_bytes
-        return self._disk_reserve.grow_to(
-            sum(self._required_bytes(free_bytes)) + size_bytes - free_bytes - self._wal_bytes()
-        )
+        growth, spare = self._required_bytes(free_bytes)
+        reusable_bytes = free_bytes + self._wal_bytes()
+        return self._disk_reserve.grow_to(growth + spare + size_bytes - reusable_bytes)
 
     def has_half_the_spare_space(self) -> bool:
         """Return True if the open transaction leaves at least half of the spare space."""
@@ -73,9 +73,12 @@ class DiskSpace:
         A transaction that `frees_space` must leave only `_MIN_SPARE_BYTES`. Others must leave all of the spare space.
         """
         growth, _ = self._required_bytes()
-        return (not growth or self._disk_reserve.grow_to(growth + _MIN_SPARE_BYTES)) and (
-            frees_space or self.has_space(0)
-        )
+        if growth:
+            covers_growth = self._disk_reserve.grow_to(growth + _MIN_SPARE_BYTES)
+            if not covers_growth:
+                return False
+
+        return frees_space or self.has_space(0)
 
     @contextmanager
     def borrow_disk_reserve(self) -> Iterator[None]:
@@ -91,6 +94,7 @@ class DiskSpace:
         """
         if not self._wal_bytes():
             return
+
         self._writer.set_busy_timeout(_READER_TIMEOUT_MS)
         with suppress(apsw.Error):
             with self._disk_reserve.released():
@@ -104,9 +108,12 @@ class DiskSpace:
         The spare space depends on the size of the database, not counting `free_bytes` of unused pages.
         """
         size = self._writer.execute("PRAGMA page_count").get * self._page_bytes
+        growth = max(size - os.fstat(self._file).st_size, 0)
+
         used = size - free_bytes
-        spare = max(min(used + _MIN_SPARE_BYTES, _DEFAULT_SPARE_BYTES), min(used // 16, _MAX_SPARE_BYTES))
-        return max(size - os.fstat(self._file).st_size, 0), spare
+        basic_spare = min(used + _MIN_SPARE_BYTES, _DEFAULT_SPARE_BYTES)
+        proportional_spare = min(used // 16, _MAX_SPARE_BYTES)
+        return growth, max(basic_spare, proportional_spare)
 
     def _wal_bytes(self) -> int:
         with suppress(OSError):

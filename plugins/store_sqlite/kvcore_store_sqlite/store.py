@@ -91,8 +91,10 @@ async def open_sqlite(settings: SqliteSettings, tracker: IdentityTracker | None 
     try:
         database = await asyncio.shield(opening)
     except asyncio.CancelledError:
-        (await opening).close()
+        database = await opening  # a thread cannot be cancelled, so wait for it and close what it has opened
+        database.close()
         raise
+
     store = SqliteStore(database, settings)
     try:
         if tracker is not None:
@@ -118,12 +120,14 @@ class SqliteStore(Store, Status):
         self._damage = database.damage
         self._now_ms = now_ms
         self._writer = DiskWriter(database, lock_timeout_s=0.5)
+
         self._refused_bytes = 0
         """The size of the last write that did not fit, or 0. `ping` reports a full disk until this much fits."""
         self.backup_warnings: dict[str, str] = {}
         """What is wrong with the scheduled backups, by topic. `backups.BackupSchedule` keeps this up to date."""
         self.change_number_at_start: int | None = None
         """The number of the newest record in the change log when the store was opened. None: the log is damaged."""
+
         with suppress(UnavailableError), self._damage.reading():
             self.change_number_at_start = changelog.read_last_number(self._reader)
 
@@ -199,11 +203,13 @@ class SqliteStore(Store, Status):
         """
         if not _has_puts(mutations):
             return await self._delete(mutations)
+
         try:
             results = await self._writer.run(partial(self._write, mutations), frees_space=False)
         except DiskFullError:
             self._refused_bytes = sum(mutation.size_bytes for mutation in mutations)
             raise
+
         self._refused_bytes = 0
         return results
 
@@ -214,6 +220,7 @@ class SqliteStore(Store, Status):
                 snapshot = read_snapshot(self._reader, transaction, self._damage)
             decide(snapshot)
             return
+
         commit = Commit()
 
         def work() -> tuple[None, bool]:
@@ -222,6 +229,7 @@ class SqliteStore(Store, Status):
             for mutation in commit.writes:
                 if reason := _LIMITS.size_error(mutation):
                     raise RejectedByStoreError(reason)
+
             write_commit(self._connection, commit, self._now_ms())
             return None, bool(commit.writes or commit.results)
 
@@ -231,6 +239,7 @@ class SqliteStore(Store, Status):
             self._refused_bytes = sum(mutation.size_bytes for mutation in commit.writes)
             self._refused_bytes += sum(len(result.data) for result in commit.results.values())
             raise
+
         if _has_puts(commit.writes):
             self._refused_bytes = 0
 
@@ -268,13 +277,15 @@ class SqliteStore(Store, Status):
         with self._damage.reading():
             self._reader.pragma("page_count")
         self._damage.forget_replaced_keys(self._reader)
+
         has_recent_commit = (
             time.monotonic() - self._writer.committed_at <= _RECENT_COMMIT_S and self._database.is_in_place()
         )
-        if (self._refused_bytes or not has_recent_commit) and not await self._writer.run(
-            self._test_write, frees_space=True
-        ):
-            raise disk_full()
+        if self._refused_bytes or not has_recent_commit:
+            has_space = await self._writer.run(self._test_write, frees_space=True)
+            if not has_space:
+                raise disk_full()
+
         return f"SQLite {apsw.sqlite_lib_version()}"
 
     async def _delete(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
@@ -284,6 +295,7 @@ class SqliteStore(Store, Status):
         except DiskFullError:
             if len(mutations) <= 1:
                 raise
+
         middle = len(mutations) // 2
         first = await self._delete(mutations[:middle])
         try:
@@ -299,17 +311,20 @@ class SqliteStore(Store, Status):
         allowed = [mutation for mutation in mutations if mutation.key not in results and mutation.entry.version != ZERO]
         written = build_change_record(rows.write(self._connection, allowed))
 
+        # Mutations that have lost against the stored version still need a result, or may repair a damaged entry.
         if len(written) + len(results) < len(mutations):
             unwritten = [write for write in mutations if write.key not in written and write.key not in results]
             stored = self._read_intact(unwritten)
             repairs = [mutation for mutation in unwritten if self._repairs(mutation, stored.get(mutation.key))]
             rows.put(self._connection, repairs)
             written = {**written, **build_change_record(repairs)}
+
             for mutation in unwritten:
                 if mutation.key not in written:
                     results[mutation.key] = evaluate_mutation(mutation, stored.get(mutation.key), now)
 
         changelog.append(self._connection, written)
+
         applied = ApplyStatus.APPLIED
         in_order = [results.get(mutation.key) or ApplyResult(applied, mutation.entry.version) for mutation in mutations]
         return in_order, bool(written)
@@ -340,6 +355,7 @@ class SqliteStore(Store, Status):
             for mutation in mutations
             if mutation.key in fences or mutation.restored or mutation.entry.version < purge_horizon
         ]
+
         stored = self._read_intact(candidates) if candidates else {}
         for mutation in candidates:
             result = evaluate_mutation(
@@ -347,6 +363,7 @@ class SqliteStore(Store, Status):
             )
             if result.status is ApplyStatus.SUPERSEDED:
                 results[mutation.key] = result
+
         for mutation in mutations:
             if reason := _LIMITS.size_error(mutation):
                 results[mutation.key] = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)

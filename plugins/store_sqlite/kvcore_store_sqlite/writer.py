@@ -56,6 +56,7 @@ class DiskWriter:
         if self._closed:
             await self._thread.wait_idle()
             return
+
         self._closed = True
         self._database.reader.close()
         try:
@@ -88,6 +89,8 @@ class DiskWriter:
                     if self._connection.in_transaction:
                         await self._thread.run(self._commit)
                     return result
+
+                # The transaction did not fit on the disk.
                 await self._wait_for_writer()
                 return await self._thread.run(partial(self._on_full_disk, work, frees_space=frees_space))
             except (ReadOnlyError, DamagedStoreError) as error:
@@ -95,6 +98,7 @@ class DiskWriter:
                     self._database.damage.add(str(error))
                 if error.outcome != "not-applied":
                     raise
+
                 if isinstance(error.__cause__, apsw.BusyError) and time.monotonic() < give_up_at:
                     await asyncio.sleep(_LOCK_POLL_S)  # SQLite's own busy timeout would block the event loop
                 elif _is_index_damaged(error.__cause__) and self._may_rebuild_indexes:
@@ -170,13 +174,15 @@ class DiskWriter:
                 raise
         except apsw.Error as error:
             raise to_write_error(error, "unknown") from error
+
         self.committed_at = time.monotonic()
 
     def _on_full_disk(self, work: Work[T], *, frees_space: bool | Callable[[], bool]) -> T:
         """Repeat a transaction that did not fit, with space from the disk reserve and from the change log."""
 
         def fits() -> bool:
-            return self._space.may_borrow(frees_space=frees_space() if callable(frees_space) else frees_space)
+            is_delete = frees_space() if callable(frees_space) else frees_space
+            return self._space.may_borrow(frees_space=is_delete)
 
         self._database.truncate_wal()
         try:
@@ -184,7 +190,8 @@ class DiskWriter:
                 try:
                     result = self._write(work, fits)
                 except DiskFullError:
-                    if not self._trim_change_log_early():
+                    is_trimmed = self._trim_change_log_early()
+                    if not is_trimmed:
                         raise
                 else:
                     self._commit_with_disk_reserve()
@@ -214,6 +221,7 @@ class DiskWriter:
         )
         if not self._connection.in_transaction:
             return False
+
         self._commit_with_disk_reserve()
         if not self._has_logged_early_trim:
             self._has_logged_early_trim = True
