@@ -100,17 +100,20 @@ class BackendConformance:
         """A backend that has a pool knows its connections at any time, and has none once it is closed."""
         if Capability.STATUS not in self.factory.capabilities:
             return
+
         async with self.factory.open(settings) as backend:
             status = require(backend, Capability.STATUS)
             await backend.ping()
             if _is_default(status.pool):
                 return
+
             for stats in [status.pool(), *await _pool_stats_during(status, (backend.ping() for _ in range(100)))]:
                 assert isinstance(stats, PoolStats)
                 assert 0 <= stats.in_use <= stats.open
                 assert stats.open >= 1
                 assert stats.limit is None or stats.in_use <= stats.limit
                 assert stats.retries >= 0
+
         closed = status.pool()
         assert closed is None or closed.open == 0
 
@@ -139,6 +142,7 @@ class BackendConformance:
         """Other processes read a report with its age, until it is replaced or purged."""
         if Capability.REPORTS not in self.factory.capabilities:
             return
+
         one, other = secrets.token_hex(4), secrets.token_hex(4)
         async with self.open_twice(settings) as (first, second):
             assert second is not None, "a backend with the capability REPORTS must be SHARED"
@@ -154,10 +158,12 @@ class BackendConformance:
             await writer.save_report(other, older)
             await asyncio.sleep(0.05)  # the difference between the ages
             await writer.save_report(one, newer)
+
             await writer.purge_reports(60_000)
             ages = await read_ages()
             assert ages.keys() == {older, newer}
             assert 0 <= ages[newer] <= ages[older] - 40 < self.timeout_s * 1000
+
             await writer.purge_reports(0)
             assert await read_ages() == {}
 
@@ -165,10 +171,12 @@ class BackendConformance:
         """Each server has an address and a role. One that does not reply is down, which is not an error."""
         if Capability.STATUS not in self.factory.capabilities:
             return
+
         async with self.factory.open(settings) as backend, asyncio.timeout(self.timeout_s):
             status = require(backend, Capability.STATUS)
             if _is_default(status.servers):
                 return
+
             states = await status.servers()
             assert any(state.status == "up" for state in states)
             assert all(state.address and state.role and "@" not in state.address for state in states)
@@ -221,6 +229,7 @@ class BackendConformance:
             task.cancel()
             await asyncio.wait([task])
         assert task.cancelled()
+
         async with self.factory.open(settings) as backend:
             await backend.ping()
 

@@ -96,6 +96,7 @@ class CacheConformance(BackendConformance):
                 for request in requests:
                     model[request.key], result = transition(model[request.key], request)
                     results.append(result)
+
                 assert list(await perform(cache, requests)) == results
                 assert list(await cache.read(list(model))) == [
                     slot if isinstance(slot, Entry) else None for slot in model.values()
@@ -242,10 +243,12 @@ class CacheConformance(BackendConformance):
         """Newer ones and fills from the store pass, and a lower floor changes nothing."""
         if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
             return
+
         cases = {f"{prefix}older": (4, True), f"{prefix}newer": (6, True), f"{prefix}fill": (4, False)}
         await cache.reserve([ReserveRequest(key, "mine", False, LONG_MS) for key in cases])
         for number in (5, 3):
             await require(cache, Capability.ACCEPTED_WRITES).raise_cache_floor(version(number))
+
         installs = [
             InstallRequest(key, Entry(version(number), b""), "mine", LONG_MS, accepted)
             for key, (number, accepted) in cases.items()
@@ -470,7 +473,8 @@ async def _scan(cache: Cache, prefix: str, cursor: str | None = None) -> dict[st
     while True:
         page = await require(cache, Capability.ACCEPTED_WRITES).scan(prefix, cursor)
         versions.update(page.versions)
-        if (cursor := page.cursor) is None:
+        cursor = page.cursor
+        if cursor is None:
             return versions
 
 

@@ -57,11 +57,13 @@ def histories() -> st.SearchStrategy[list[list[Request]]]:
     unconditional = st.integers(0, 3).map(version)
     versions = unconditional | st.builds(successor, unconditional, st.integers(4, 5).map(version))
     entries = st.builds(Entry, versions, st.sampled_from((None, b"", b"x")))
+
     reserves = st.builds(ReserveRequest, keys, lease_ids, st.booleans(), long)
     installs = st.builds(InstallRequest, keys, entries, lease_ids, long)
     own_or_none = st.sampled_from(("", *LEASE_IDS))
     fresh = st.builds(_refresh_with_entry, keys, entries, own_or_none)
     stale = st.builds(RefreshRequest, keys, versions, st.none(), long, own_or_none)
+
     calls = st.one_of(
         *(st.lists(requests, min_size=1, max_size=4) for requests in (reserves, installs, fresh | stale)),
     )

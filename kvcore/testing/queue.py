@@ -131,10 +131,12 @@ class QueueConformance(BackendConformance):
         mutations = [_mutation(f"{prefix}{n}", n) for n in range(1, 7)]
         for mutation in mutations:  # separately: the mutations of one call may be redelivered as a whole
             await queue.publish("writes", [mutation])
+
         async with queue.consume("writes", 2) as deliveries:
             settled = await self._next(deliveries)
             await settled.settle(_results(settled))
             unacked = await self._next(deliveries)
+
         acked_keys = {message.mutation.key for message in settled.messages}
         received = await self._drain(queue, len(mutations) - len(acked_keys))
         assert {message.mutation.key for message in received} == {mutation.key for mutation in mutations} - acked_keys
@@ -165,6 +167,7 @@ class QueueConformance(BackendConformance):
                 for n in range(1, 9):
                     await queue.publish("writes", [_mutation(f"{prefix}{n}", n)])
                 unacked = await self._next(leaving)
+
             received: dict[str, bool] = {}
             while len(received) < 8:
                 delivery = await self._next(remaining)
@@ -193,6 +196,7 @@ class QueueConformance(BackendConformance):
             for task in consumers:
                 task.cancel()
             await asyncio.gather(*consumers, return_exceptions=True)
+
         assert seen == {f"{prefix}{n}": 1 for n in range(count)}
 
     # --- probes ---
@@ -202,8 +206,10 @@ class QueueConformance(BackendConformance):
         """Each of several probes returns when its own message is settled, even if they are all equal."""
         if Capability.ADMINISTRATION not in self.factory.capabilities:
             return
+
         keys = [prefix if equal else f"{prefix}{n}" for n in range(5)]
         probes = {asyncio.ensure_future(_probe(queue, key)): key for key in keys}
+
         async with queue.consume("writes", 1) as deliveries:
             while probes:
                 delivery = await self._next(deliveries)
@@ -244,8 +250,10 @@ class QueueConformance(BackendConformance):
         await cancel_midway(queue.publish("writes", [_mutation(f"{prefix}perhaps {n}", 1)]) for n in range(50))
         if Capability.ADMINISTRATION in queue.capabilities:
             await cancel_midway(_probe(queue, f"{prefix}perhaps {n}") for n in range(50))
+
         confirmed = [_mutation(f"{prefix}{n}", n + 1) for n in range(50)]
         await asyncio.gather(*(queue.publish("writes", [mutation]) for mutation in confirmed))
+
         async with self._worker(queue, {}) as seen:
             if Capability.ADMINISTRATION in queue.capabilities:
                 await self._with_timeout(_probe(queue, f"{prefix}last"))
@@ -270,6 +278,7 @@ class QueueConformance(BackendConformance):
             await queue.publish("writes", mutations[start : start + 20])
             for task in consumers:
                 await _cancel(task)
+
         received = await self._drain(queue, 60)
         assert {message.mutation.key for message in received} == {mutation.key for mutation in mutations}
         await self._assert_empty(queue)
@@ -289,6 +298,7 @@ class QueueConformance(BackendConformance):
 
             await eventually(lambda: is_told(2000), timeout_s=self.timeout_s, what="the time of the unacked write")
             await delivery.settle(_results(delivery))
+
         await self._drain(queue, 2 - len(delivery.messages))
         await eventually(lambda: is_told(None), timeout_s=self.timeout_s, what="the end of the unacked write")
 
@@ -298,11 +308,13 @@ class QueueConformance(BackendConformance):
         for n in range(1, 4):
             await queue.publish("refreshes", [_mutation(f"{prefix}{n}", n)])
         await self._wait_for_stat(queue, "waiting", 3, channel="refreshes")
+
         async with queue.consume("refreshes", 3) as deliveries:
             delivery = await self._next(deliveries)
             await self._wait_for_stat(queue, "consumers", 1, channel="refreshes")
             await self._wait_for_stat(queue, "unacked", len(delivery.messages), channel="refreshes", at_least=True)
             await delivery.settle(_results(delivery))
+
         await self._wait_for_stat(queue, "consumers", 0, channel="refreshes")
         await self._drain(queue, 3 - len(delivery.messages), channel="refreshes")
         for stat in ("waiting", "unacked"):
@@ -317,20 +329,25 @@ class QueueConformance(BackendConformance):
         results = {
             mutation.key: ApplyResult(ApplyStatus.REJECTED, reason=f"reason {n}") for n, mutation in enumerate(rejected)
         }
+
         await queue.publish("writes", [*rejected[:20], _mutation(f"{prefix}fine", 1), *rejected[20:]])
         await self._drain(queue, len(rejected) + 1, results=results)
-        if (dead_letter_queue := self._dead_letters(queue)) is not None:
+
+        dead_letter_queue = self._dead_letters(queue)
+        if dead_letter_queue is not None:
             letters = await dead_letter_queue.dead_letters(1000)
             assert _sorted(letter.mutation for letter in letters) == _sorted(rejected)
             assert {letter.mutation.key: letter.reason for letter in letters} == {
                 key: result.reason for key, result in results.items()
             }
             assert len({letter.id for letter in letters}) == len(rejected)
+
         await self._assert_empty(queue)
 
     async def test_lists_a_rejected_probe_before_it_returns_if_declared(self, queue: Queue, prefix: str) -> None:
         """When a probe returns, the dead letters of its delivery exist."""
-        if (dead_letter_queue := self._dead_letters(queue)) is None:
+        dead_letter_queue = self._dead_letters(queue)
+        if dead_letter_queue is None:
             return
         results = {f"{prefix}{n}": ApplyResult(ApplyStatus.REJECTED, reason="for a test") for n in range(40)}
         async with self._worker(queue, results):
@@ -342,6 +359,7 @@ class QueueConformance(BackendConformance):
         dead_letter_queue = self._dead_letters(queue)
         if dead_letter_queue is None:
             return
+
         await self._reject(queue, *(f"{prefix}{n}" for n in range(5)))
 
         async def has_count() -> bool:
@@ -360,14 +378,17 @@ class QueueConformance(BackendConformance):
         dead_letter_queue = self._dead_letters(queue)
         if dead_letter_queue is None:
             return
+
         await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
         letters = await dead_letter_queue.dead_letters(10)
+
         assert await dead_letter_queue.replay([letters[0].id, letters[2].id, "no-such-letter"]) == 2
         received = await self._drain(queue, 2)
         assert _sorted(message.mutation for message in received) == _sorted(
             msgspec.structs.replace(letters[n].mutation, restored=True) for n in (0, 2)
         )
         assert [letter.id for letter in await dead_letter_queue.dead_letters(10)] == [letters[1].id]
+
         assert await dead_letter_queue.replay([letters[0].id]) == 0
         assert await dead_letter_queue.replay([]) == 0
         await self._assert_empty(queue)

@@ -62,9 +62,11 @@ class BackgroundServer:
         if extra:
             installed = [point for point in entry_points(group=GROUP) if point.name not in extra]
             plugins = load_plugins(installed, extra={**_OWN_PLUGINS, **extra}.items())
+
         app = Application(resolve_mapping(plugins, settings), plugins)
         with self._portal.wrap_async_context_manager(self._mount(app)) as url:
-            if broken := [str(broken) for broken in plugins.broken if broken.name in extra]:
+            broken = [str(plugin) for plugin in plugins.broken if plugin.name in extra]
+            if broken:
                 raise PluginError("; ".join(broken))
             yield url
 

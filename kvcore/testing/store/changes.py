@@ -39,8 +39,10 @@ class ChangeLogTests(StoreFixtures):
 
     async def test_logs_every_kind_of_write(self, store: Store, prefix: str, write: Write) -> None:
         """Creates, updates and deletes are logged, with or without an expiry. Each has its whole version."""
-        if (reader := await self.open_reader(store)) is None:
+        reader = await self.open_reader(store)
+        if reader is None:
             return
+
         steps = [
             (b"a", None),
             (b"", None),
@@ -50,6 +52,7 @@ class ChangeLogTests(StoreFixtures):
             (None, None),
             (None, None),
         ]
+
         for conditional in (False, True):
             key = f"{prefix}{conditional}"
             for number, (value, expires_at_ms) in enumerate(steps, start=1):
@@ -61,7 +64,8 @@ class ChangeLogTests(StoreFixtures):
         """A batch can have new and existing keys of every kind, and both puts and deletes."""
         keys = [*edge_case_keys(prefix, store.limits.max_key_bytes), *(f"{prefix}key {n}" for n in range(900))]
         await write(store, dict.fromkeys(keys[::3], Entry(version(1), b"old")))
-        if (reader := await self.open_reader(store)) is None:
+        reader = await self.open_reader(store)
+        if reader is None:
             return
         await write(store, {key: Entry(version(n + 2), b"new" if n % 2 else None) for n, key in enumerate(keys)})
         assert await reader.read_new() == {key: version(n + 2) for n, key in enumerate(keys)}
@@ -70,6 +74,7 @@ class ChangeLogTests(StoreFixtures):
         """The count goes on after older records are trimmed. The core limits the log and the tombstones by it."""
         if Capability.CHANGES not in store.capabilities:
             return
+
         log = require(store, Capability.CHANGES)
 
         async def count() -> int:
@@ -86,7 +91,8 @@ class ChangeLogTests(StoreFixtures):
     async def test_does_not_log_what_changes_nothing(self, store: Store, prefix: str) -> None:
         """A repeated write and an older one are not changes."""
         await self.write_entries(store, {prefix: Entry(version(5), b"five")})
-        if (reader := await self.open_reader(store)) is None:
+        reader = await self.open_reader(store)
+        if reader is None:
             return
         for number in (5, 4):
             await store.apply([Mutation(prefix, Entry(version(number), b"five"))])
@@ -97,7 +103,8 @@ class ChangeLogTests(StoreFixtures):
         await purge_all(store, version_at(PAST_MS))
         expired = dict.fromkeys(edge_case_keys(prefix, 255)[:40], Entry(version(1), b"x", expires_at_ms=PAST_MS - 1))
         await write(store, expired | {f"{prefix}deleted": Entry(version(2))})
-        if (reader := await self.open_reader(store)) is None:
+        reader = await self.open_reader(store)
+        if reader is None:
             return
         await purge_all(store, ZERO)
         assert await reader.read_new() == dict.fromkeys(expired, version(1))
@@ -109,8 +116,10 @@ class ChangeLogTests(StoreFixtures):
     ) -> None:
         """Small batches overtake large ones. The log never has a gap, or a key that `versions` does not find yet."""
         async with self.open_twice(settings) as (store, second):
-            if (reader := await self.open_reader(store)) is None:
+            reader = await self.open_reader(store)
+            if reader is None:
                 return
+
             stores = [store, second if Capability.SHARED in store.capabilities else store]
             written: set[str] = set()
             seen: set[str] = set()
@@ -131,11 +140,13 @@ class ChangeLogTests(StoreFixtures):
                     assert ZERO not in await store.versions(keys)
                     seen.update(keys)
                     await asyncio.sleep(0)  # let the writers run
+
             assert seen.union(await reader.read_new()) == written
 
     async def test_logs_a_cancelled_write_that_was_applied(self, store: Store, prefix: str) -> None:
         """The entry and its record are written in one transaction."""
-        if (reader := await self.open_reader(store)) is None:
+        reader = await self.open_reader(store)
+        if reader is None:
             return
         keys = [f"{prefix}{n}" for n in range(30)]
         mutations = [Mutation(key, Entry(version(1), b"x")) for key in keys]
@@ -145,22 +156,27 @@ class ChangeLogTests(StoreFixtures):
 
     async def test_trims_only_the_given_records(self, store: Store, prefix: str, write: Write) -> None:
         """Trimming can be repeated, and changes neither the high watermarks nor other records."""
-        if (reader := await self.open_reader(store)) is None:
+        reader = await self.open_reader(store)
+        if reader is None:
             return
+
         log = reader.log
         for number in range(len(reader.watermarks.numbers) + 1):
             await write(store, {prefix: Entry(version(number + 1), b"x")})
         await reader.read_new()
         end, partition = max((end, partition) for partition, end in enumerate(reader.watermarks.numbers))
         *old, last = [RecordId(partition, number) for number in range(1, end + 1)]
+
         (header,) = await log.log_headers([last])
         assert header is not None
         assert PAST_MS < header.at_us / 1000 < now_ms() + 60_000
+
         for _ in range(2):
             await log.trim_log(old)
         assert list(await log.log_headers([old[-1], last])) == [None, header]
         assert [record is None for record in await log.log_records([old[-1], last])] == [True, False]
         assert [*await log.log_headers([]), *await log.log_records([])] == []
+
         await write(store, {f"{prefix}later": Entry(version(1), b"x")})
         assert await reader.read_new() == {f"{prefix}later": version(1)}
 
@@ -169,9 +185,11 @@ class ChangeLogTests(StoreFixtures):
     ) -> None:
         """A store that keeps its entries keeps its log. If it loses them, old cursors must expire."""
         async with self.factory.open(settings) as store:
-            if (reader := await self.open_reader(store)) is None:
+            reader = await self.open_reader(store)
+            if reader is None:
                 return
             await write(store, {prefix: Entry(version(1), b"x")})
+
         async with self.factory.open(settings) as store:
             reader.log = require(store, Capability.CHANGES)
             if list(await store.versions([prefix])) == [ZERO]:
@@ -184,12 +202,15 @@ class ChangeLogTests(StoreFixtures):
     ) -> None:
         """An empty store numbers its records from 1 again, so only a new epoch keeps old cursors from skipping them."""
         async with self.factory.open(settings) as store:
-            if (reader := await self.open_reader(store)) is None:
+            reader = await self.open_reader(store)
+            if reader is None:
                 return
             await self.write_entries(store, {prefix: Entry(version(1), b"x")})
+
         settings = replace_store()
         if self.factory.migrate is not None:
             await self.factory.migrate(settings)
+
         async with self.factory.open(settings) as store:
             assert list(await store.versions([prefix])) == [ZERO], "not empty: override the fixture `replace_store`"
             assert (await require(store, Capability.CHANGES).log_watermarks()).epoch != reader.watermarks.epoch
@@ -206,7 +227,8 @@ class ChangeLogTests(StoreFixtures):
     async def test_returns_records_in_request_order(self, store: Store, prefix: str, write: Write) -> None:
         """A record that does not exist yet is None, and the others have a size."""
         await write(store, {prefix: Entry(version(1), b"x")})
-        if (reader := await self.open_reader(store)) is None:
+        reader = await self.open_reader(store)
+        if reader is None:
             return
         end, partition = max((end, partition) for partition, end in enumerate(reader.watermarks.numbers))
         ids = [RecordId(partition, number) for number in (end + 1, end)]

@@ -50,6 +50,7 @@ class ExpiryTests(StoreFixtures):
     ) -> None:
         """The value goes at once, and the version stops older writes until the expiry is older than the bound."""
         await write(store, {prefix: Entry(version(5), bytes(1000), expires_at_ms=PAST_MS - 1)})
+
         for bound in (ZERO, version_at(PAST_MS - 1)):
             await purge_all(store, bound)
             (entry,) = await store.get([prefix])
@@ -57,6 +58,7 @@ class ExpiryTests(StoreFixtures):
             assert (entry.version, entry.value) == (version(5), None)
             results = await store.apply([Mutation(prefix, Entry(version(4), b"older"))])
             assert list(results) == [ApplyResult(ApplyStatus.SUPERSEDED, version(5))]
+
         await purge_all(store, version_at(PAST_MS))
         assert list(await store.get([prefix])) == [None]
 
@@ -88,12 +90,14 @@ class ExpiryTests(StoreFixtures):
         """In a durable store an entry expires when it should, also if the store was closed in between."""
         if Capability.DURABLE not in self.factory.capabilities:
             return
+
         entries = {
             f"{prefix}expired": Entry(version(5), b"five", expires_at_ms=PAST_MS),
             f"{prefix}live": Entry(version(5), b"five", expires_at_ms=FUTURE_MS),
         }
         async with self.factory.open(settings) as store:
             await write(store, entries)
+
         async with self.factory.open(settings) as store:
             assert list(await store.get(list(entries))) == list(entries.values())
             await purge_all(store, ZERO)

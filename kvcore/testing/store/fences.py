@@ -36,7 +36,8 @@ class FenceTests(StoreFixtures):
 
     async def test_compares_a_create_by_its_base(self, store: Store, prefix: str) -> None:
         """A key that was created below a fence would let queued writes through."""
-        if (fences := self.get_fences(store)) is None:
+        fences = self.get_fences(store)
+        if fences is None:
             return
         await fences.add_prefix_fence(prefix, unique_version(20))
         creates = [Mutation(f"{prefix}{ms}", Entry(successor(version_at(ms), version_at(50)), b"")) for ms in (10, 30)]
@@ -47,8 +48,10 @@ class FenceTests(StoreFixtures):
 
     async def test_passes_fences_to_the_pure_function(self, store: Store, prefix: str, write: Write) -> None:
         """Writes of every kind before, between and after two fences give the same result as `evaluate_mutation`."""
-        if (fences := self.get_fences(store)) is None:
+        fences = self.get_fences(store)
+        if fences is None:
             return
+
         versions = [unique_version(20), unique_version(40)]
         entries = [
             *STORED_ENTRIES.values(),
@@ -59,9 +62,11 @@ class FenceTests(StoreFixtures):
             (current, Mutation(f"{prefix}in/{number}", Entry(version_at(ms), value), restored=restored))
             for number, (current, ms, value, restored) in enumerate(kinds)
         ]
+
         await write(store, {mutation.key: current for current, mutation in cases if current is not None})
         await fences.add_prefix_fence(f"{prefix}in/", versions[1])
         await fences.add_prefix_fence(prefix, versions[0])
+
         results = await store.apply([mutation for _, mutation in cases])
         stored_versions = await store.versions([mutation.key for _, mutation in cases])
         for (current, mutation), result, stored in zip(cases, results, stored_versions, strict=True):
@@ -71,8 +76,10 @@ class FenceTests(StoreFixtures):
 
     async def test_a_fence_covers_a_key_once_it_expires(self, store: Store, prefix: str) -> None:
         """A write that comes after the expiry would create the key. No purge is needed for that."""
-        if (fences := self.get_fences(store)) is None:
+        fences = self.get_fences(store)
+        if fences is None:
             return
+
         expires_at_ms, numbers = now_ms() + SOON_MS, itertools.count(2)
         await self.write_entries(store, {prefix: Entry(version(1), b"x", expires_at_ms=expires_at_ms)})
         await fences.add_prefix_fence(prefix, unique_version(20))
@@ -89,7 +96,8 @@ class FenceTests(StoreFixtures):
     )
     async def test_a_fence_covers_its_prefix_and_nothing_else(self, store: Store, prefix: str, end: str) -> None:
         """A prefix is no pattern, and covers the key that equals it."""
-        if (fences := self.get_fences(store)) is None:
+        fences = self.get_fences(store)
+        if fences is None:
             return
         keys = edge_case_keys(prefix, store.limits.max_key_bytes)
         await fences.add_prefix_fence(prefix + end, unique_version(20))
@@ -100,7 +108,8 @@ class FenceTests(StoreFixtures):
     async def test_no_write_commits_behind_a_fence(self, settings: msgspec.Struct, prefix: str) -> None:
         """A concurrent write is visible when `fence` returns, or never."""
         async with self.open_twice(settings) as (store, second):
-            if (fences := self.get_fences(second if Capability.SHARED in store.capabilities else store)) is None:
+            fences = self.get_fences(second if Capability.SHARED in store.capabilities else store)
+            if fences is None:
                 return
             for iteration in range(10):
                 keys = [f"{prefix}{iteration}/{n}" for n in range(300)]
@@ -113,7 +122,8 @@ class FenceTests(StoreFixtures):
 
     async def test_a_purge_removes_fences_by_age(self, store: Store, prefix: str) -> None:
         """A fence that is older than the bound is removed, and counts once. The horizon then stops what it stopped."""
-        if (fences := self.get_fences(store)) is None:
+        fences = self.get_fences(store)
+        if fences is None:
             return
         await purge_all(store, version_at(PAST_MS))
         versions = {f"{prefix}early": unique_version(PAST_MS - 1), f"{prefix}at the bound": unique_version(PAST_MS)}

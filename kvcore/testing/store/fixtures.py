@@ -86,10 +86,12 @@ class _Reader(msgspec.Struct):
         """Return the keys of all records since the last call."""
         before, self.watermarks = self.watermarks, await self.log.log_watermarks()
         assert self.watermarks.epoch == before.epoch
+
         ids: list[RecordId] = []
         for partition, (read, end) in enumerate(zip(before.numbers, self.watermarks.numbers, strict=True)):
             assert end >= read
             ids += [RecordId(partition, number + 1) for number in range(read, end)]
+
         keys: dict[str, Version] = {}
         for id_, record in zip(ids, await self.log.log_records(ids), strict=True):
             assert record, (

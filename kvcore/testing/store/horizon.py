@@ -57,6 +57,7 @@ class HorizonTests(StoreFixtures):
         """Puts and deletes are refused. A key that exists takes them, and restored entries and newer writes pass."""
         await self.write_entries(store, {f"{prefix}gone": Entry(_STAMP), f"{prefix}live": Entry(version(1), b"x")})
         await purge_all(store, _BOUND)
+
         refused = ApplyResult(ApplyStatus.SUPERSEDED, _STAMP, stopped_by="purge_horizon")
         old, applied = Entry(version(5), b"late"), ApplyResult(ApplyStatus.APPLIED, version(5))
         expected = {
@@ -66,6 +67,7 @@ class HorizonTests(StoreFixtures):
             Mutation(f"{prefix}restored", old, restored=True): applied,
             Mutation(f"{prefix}new", Entry(_BOUND, b"x")): ApplyResult(ApplyStatus.APPLIED, _BOUND),
         }
+
         assert list(await store.apply(list(expected))) == list(expected.values())
         assert list(await store.get([mutation.key for mutation in expected])) == [
             mutation.entry if result != refused else None for mutation, result in expected.items()

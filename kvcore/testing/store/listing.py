@@ -31,12 +31,15 @@ class ListingTests(StoreFixtures):
 
         It omits tombstones and expired entries.
         """
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
+
         live = Entry(version(1), b"12345", "text/plain", FUTURE_MS)
         dead_entries = {f"{prefix}b": Entry(version(2)), f"{prefix}c": Entry(version(3), b"old", expires_at_ms=PAST_MS)}
         await write(store, {f"{prefix}a": live, **dead_entries})
         assert await scan_all(listing, prefix) == [KeyMetadata(f"{prefix}a", version(1), 5, "text/plain", FUTURE_MS)]
+
         again = Entry(version(4), b"abc", "a/b")
         await write(store, {f"{prefix}a": Entry(version(4)), **dict.fromkeys(dead_entries, again)})
         assert await scan_all(listing, prefix) == [KeyMetadata(key, version(4), 3, "a/b", None) for key in dead_entries]
@@ -44,15 +47,18 @@ class ListingTests(StoreFixtures):
     @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
     async def test_lists_the_size_of_any_value(self, store: Store, prefix: str, write: Write, value: bytes) -> None:
         """A listing has the size of each value. An empty value is not a tombstone."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
         await write(store, {prefix: Entry(version(1), value)})
         assert [item.size_bytes for item in await scan_all(listing, prefix)] == [len(value)]
 
     async def test_lists_as_a_dictionary_would_after_any_history(self, store: Store, prefix: str) -> None:
         """Any sequence of mutations gives the same listing as the model, even with the smallest pages."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
+
         numbers = itertools.count()
 
         async def check(history: list[list[Mutation]]) -> None:
@@ -61,6 +67,7 @@ class ListingTests(StoreFixtures):
                 mutations = [with_prefix(namespace, mutation) for mutation in call]
                 await store.apply(mutations)
                 model.apply(mutations)
+
             for limit in (1, 100):
                 assert await scan_all(listing, namespace, limit) == model.listing(namespace)
             assert await scan_all(listing, namespace, 2, reverse=True) == model.listing(namespace)[::-1]
@@ -70,7 +77,8 @@ class ListingTests(StoreFixtures):
     @pytest.mark.parametrize("limit", [1, 7, 1000])
     async def test_lists_keys_of_every_kind_in_order(self, store: Store, prefix: str, write: Write, limit: int) -> None:
         """Keys of any characters, up to the longest, come in the byte order of UTF-8, whatever the size of a page."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
         keys = edge_case_keys(prefix, min(store.limits.max_key_bytes, MAX_KEY_BYTES))
         await write(store, {key: Entry(version(1), b"") for key in keys})
@@ -103,7 +111,8 @@ class ListingTests(StoreFixtures):
     )
     async def test_a_prefix_means_its_characters_and_nothing_else(self, store: Store, prefix: str, inner: str) -> None:
         """A prefix has no wildcards, and may end with the highest code point."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
         keys = [key for key in edge_case_keys(prefix) if len(key) < 1000]
         keys += [key + suffix for key in keys if key != prefix for suffix in ("x", "\U0010ffff")]
@@ -115,7 +124,8 @@ class ListingTests(StoreFixtures):
 
     async def test_lists_a_thousand_keys_in_one_call(self, store: Store, prefix: str) -> None:
         """Where nothing was deleted a call returns as many keys as it was asked for, and then that there is no more."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
         keys = [f"{prefix}{n:04}" for n in range(1000)]
         await self.write_entries(store, {key: Entry(version(1), b"value") for key in keys})
@@ -132,24 +142,31 @@ class ListingTests(StoreFixtures):
 
         They need not exist, and the range may be empty or have no end.
         """
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
+
         keys = [prefix + name for name in ("b", "b\x01", "d")]
         await self.write_entries(store, {key: Entry(version(1), b"") for key in keys})
+
         for start, end in itertools.product([*keys, *(prefix + name for name in "ace")], repeat=2):
             page = await listing.scan(KeyRange(start, end, reverse), 9)
             expected = sorted((key for key in keys if start <= key < end), reverse=reverse)
             assert ([item.key for item in page.items], page.after) == (expected, None), f"from {start} to {end}"
+
         page = await listing.scan(KeyRange(keys[0], None, reverse), 1)
         first_key = page.items[0].key if page.items else page.after or ""
         assert first_key >= keys[-1] if reverse else first_key == keys[0]  # other tests may have left higher keys
 
     async def test_begins_after_any_text(self, store: Store, prefix: str) -> None:
         """`after` need not be a key that exists, nor begin with the prefix."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
+
         keys = [f"{prefix}in/{name}" for name in "ace"]
         await self.write_entries(store, {key: Entry(version(1), b"") for key in (*keys, f"{prefix}im", f"{prefix}io")})
+
         for after, expected in (
             (f"{prefix}in/a", keys[1:]),
             (f"{prefix}in/b", keys[1:]),
@@ -160,11 +177,13 @@ class ListingTests(StoreFixtures):
         ):
             page = await listing.scan(KeyRange().with_prefix(f"{prefix}in/").after(after), 9)
             assert [item.key for item in page.items] == expected, f"after {after}"
+
         assert [item.key for item in (await listing.scan(KeyRange().after(f"{prefix}im"), 3)).items] == keys
 
     async def test_continues_after_a_deleted_key(self, store: Store, prefix: str, write: Write) -> None:
         """A listing continues even if its last key was deleted or purged."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
         keys = [f"{prefix}{n}" for n in range(6)]
         await write(store, {key: Entry(version(1), b"") for key in keys})
@@ -176,8 +195,10 @@ class ListingTests(StoreFixtures):
 
     async def test_skips_many_deleted_keys(self, store: Store, prefix: str) -> None:
         """Each call makes progress through deleted and expired keys, and all existing keys are found."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
+
         keys = [f"{prefix}{n:06}" for n in range(DELETED_KEY_COUNT)]
         dead_entries = [Entry(version(1)), Entry(version(1), b"x", expires_at_ms=PAST_MS)]
         for start in range(0, DELETED_KEY_COUNT, 1000):
@@ -185,15 +206,20 @@ class ListingTests(StoreFixtures):
             await self.write_entries(store, {key: dead_entries[n % 2] for n, key in batch})
         live = keys[-2:]
         await self.write_entries(store, {key: Entry(version(2), b"live") for key in live})
+
         for limit in (1, 1000):
             assert [item.key for item in await scan_all(listing, prefix, limit)] == live
         assert [item.key for item in await scan_all(listing, prefix, reverse=True)] == live[::-1]
 
     async def test_lists_each_stable_key_once(self, store: Store, prefix: str, write: Write) -> None:
         """During writes, deletes and purges, a listing has each key that always existed, and none twice."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
-        stable_keys, rng, numbers = [f"{prefix}{n:03}" for n in range(100)], random.Random(1), itertools.count(2)
+
+        stable_keys = [f"{prefix}{n:03}" for n in range(100)]
+        rng = random.Random(1)
+        numbers = itertools.count(2)
 
         async def change() -> None:
             """Write and delete keys around the permanent ones, rewrite some of those, and sometimes purge."""
@@ -213,7 +239,8 @@ class ListingTests(StoreFixtures):
 
     async def test_lists_what_was_written_before_it(self, store: Store, prefix: str, write: Write) -> None:
         """A write is visible to listings as soon as it returns, even under concurrency."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
 
         async def use(key: str) -> None:
@@ -227,7 +254,8 @@ class ListingTests(StoreFixtures):
 
     async def test_lists_an_entry_until_it_expires(self, store: Store, prefix: str, write: Write) -> None:
         """An expired key disappears from listings without being accessed."""
-        if (listing := self.get_listing(store)) is None:
+        listing = self.get_listing(store)
+        if listing is None:
             return
         soon_ms = now_ms() + SOON_MS
         await write(store, {prefix: Entry(version(1), b"value", expires_at_ms=soon_ms)})
@@ -264,11 +292,13 @@ async def scan_all(
     while True:
         page, _ = await asyncio.gather(listing.scan(key_range.after(after), limit), during_scan())
         assert len(page.items) <= limit
+
         keys = [item.key for item in page.items]
         scanned_keys = keys if page.after is None or page.after in keys[-1:] else [*keys, page.after]
         assert all(key.startswith(prefix) for key in scanned_keys)
         in_order = scanned_keys if after is None else [after, *scanned_keys]
         assert in_order == sorted(set(in_order), key=str.encode, reverse=reverse), "the listing makes no progress"
+
         items += page.items
         if page.after is None:
             return items

@@ -75,6 +75,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
         entry = stored if stored is not None and write_name == "same-version" else WRITES[write_name]
         if stored is not None:
             await write(store, {prefix: stored})
+
         mutation = Mutation(prefix, entry)
         result = evaluate_mutation(mutation, stored, NOW_MS)
         assert list(await store.apply([mutation])) == [result]
@@ -119,10 +120,12 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
         stored = {prefix + name: entry for name, entry in STORED_ENTRIES.items()}
         await self.write_entries(store, {key: entry for key, entry in stored.items() if entry is not None})
         reader = await self.open_reader(store)
+
         probes = [Mutation(key, Entry(ZERO, value)) for key in stored]
         expected = [ApplyResult(ApplyStatus.SUPERSEDED, entry.version if entry else ZERO) for entry in stored.values()]
         assert list(await store.apply(probes)) == expected
         assert reader is None or await reader.read_new() == {}
+
         results = await store.apply([*probes, Mutation(prefix, Entry(version(1), b"x"))])
         assert list(results) == [*expected, ApplyResult(ApplyStatus.APPLIED, version(1))]
         assert reader is None or await reader.read_new() == {prefix: version(1)}
@@ -162,6 +165,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
                 Mutation(f"{prefix}after", valid),
             ],
         )
+
         applied, rejected = ApplyStatus.APPLIED, ApplyStatus.REJECTED
         assert [result.status for result in results] == [applied, rejected, rejected, applied]
         assert [bool(result.reason) for result in results] == [False, True, True, False]
@@ -271,6 +275,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
         """A purge removes only tombstones that are older than the bound, by the last part of their version."""
         bound, early, late = version_at(PAST_MS), version_at(PAST_MS - 1), version_at(PAST_MS + 1)
         await purge_all(store, bound)
+
         purgeable = {"deleted": Entry(early), "deleted on a condition": Entry(successor(version(2), early))}
         kept = {
             "live": Entry(early, b"x"),
@@ -280,6 +285,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
             "deleted later": Entry(late),
         }
         await write(store, {f"{prefix}{name}": entry for name, entry in (purgeable | kept).items()})
+
         assert (await purge_up_to(store, bound, 100)).removed == len(purgeable)
         actual = dict(
             zip(purgeable | kept, await store.get([f"{prefix}{name}" for name in purgeable | kept]), strict=True)

@@ -138,6 +138,7 @@ class TransactionTests(StoreFixtures):
         store = nodes[0]
         keys = [*edge_case_keys(prefix, store.limits.max_key_bytes), *(f"{prefix}key {n}" for n in range(1000))][:1000]
         await self.write_entries(store, dict.fromkeys(keys[::3], Entry(version(1), bytes(300), "a/b", FUTURE_MS + 1)))
+
         new = successor(version(1), version(2))
         kinds = [
             Entry(new),
@@ -146,8 +147,10 @@ class TransactionTests(StoreFixtures):
             _NEW,
         ]
         entries = {key: kinds[n % len(kinds)] for n, key in enumerate(keys)}
+
         reader = await self.open_reader(store)
         await transact(store, keys, lambda _: Commit([Mutation(key, entries[key]) for key in keys]))
+
         assert await read_all(nodes[1].get, keys) == list(entries.values())
         assert (await read_snapshot(nodes[1], keys)).entries == entries
         assert reader is None or await reader.read_new() == {key: entries[key].version for key in keys}
@@ -161,15 +164,19 @@ class TransactionTests(StoreFixtures):
     @pytest.mark.parametrize("too_large", ["key", "value"])
     async def test_a_refused_write_aborts_the_transaction(self, nodes: _Nodes, prefix: str, too_large: str) -> None:
         """No write before or after it remains, nor a result or a record."""
-        store, digest, keys = nodes[0], secrets.token_bytes(16), [f"{prefix}{n:03}" for n in range(999)]
+        store = nodes[0]
+        digest = secrets.token_bytes(16)
+        keys = [f"{prefix}{n:03}" for n in range(999)]
         if too_large == "key":
             refused = {make_key_of_size(keys[-2], store.limits.max_key_bytes + 1): _NEW}
         else:
             refused = {keys[-2]: Entry(version(2), bytes(store.limits.max_value_bytes + 1))}
         await self.write_entries(store, {keys[0]: _OLD})
         reader = await self.open_reader(store)
+
         with pytest.raises(RejectedByStoreError):
             await commit_entries(store, dict.fromkeys(keys, _NEW) | refused, {digest: b"result"})
+
         snapshot = await read_snapshot(store, keys, [digest], read_only=True)
         assert snapshot == Snapshot({keys[0]: _OLD})
         assert reader is None or await reader.read_new() == {}
@@ -201,8 +208,11 @@ class TransactionTests(StoreFixtures):
             return commit
 
         for step in _STEPS:
-            keys, digest, decided = [f"{prefix}{step}/{n}" for n in range(20)], secrets.token_bytes(16), asyncio.Event()
+            keys = [f"{prefix}{step}/{n}" for n in range(20)]
+            digest = secrets.token_bytes(16)
+            decided = asyncio.Event()
             commit = Commit([Mutation(key, _NEW) for key in keys], to_save({digest: b"result"}))
+
             async with asyncio.timeout(self.timeout_s):
                 task = asyncio.create_task(transact(nodes[0], keys, partial(decide, commit, decided), [digest]))
                 if after_decide:
@@ -212,9 +222,11 @@ class TransactionTests(StoreFixtures):
                 await asyncio.wait([task])
                 with suppress(asyncio.CancelledError):
                     task.result()
+
                 # The commit may still be running, so the log is read before and after the snapshot.
                 logged = {} if reader is None else await reader.read_new()
                 snapshot = await read_snapshot(nodes[1], keys, [digest])
+
             if snapshot == Snapshot({}):
                 assert logged.keys().isdisjoint(keys)
             else:
@@ -245,7 +257,8 @@ class TransactionTests(StoreFixtures):
 
     async def test_the_log_shows_all_of_a_commit_at_once(self, nodes: _Nodes, prefix: str) -> None:
         """No high watermark lies inside a transaction."""
-        if (reader := await self.open_reader(nodes[1])) is None:
+        reader = await self.open_reader(nodes[1])
+        if reader is None:
             return
         entries = {f"{prefix}{n}": _NEW for n in range(1000)}
         async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
@@ -359,6 +372,7 @@ class TransactionTests(StoreFixtures):
                 transact(nodes[n % 2], [key], partial(_save_missing, key, [digest]), [digest])
                 for n, key in enumerate(keys)
             )
+
             winners = [key for key, snapshot in zip(keys, snapshots, strict=True) if not snapshot.results]
             assert len(winners) == 1, "each of these transactions found no result under the same digest"
             saved = {digest: winners[0].encode()}
@@ -410,14 +424,17 @@ class TransactionTests(StoreFixtures):
         """Fences nest and repeat, and concern every key that is missing, is deleted or has an expiry."""
         if Capability.FENCES not in self.factory.capabilities:
             return
+
         ends = ("a/b", "a", "a/a", "a/b/c", "%", "_", "\U0010ffff", "a/a", "stored/")
         fences = {unique_version(20 + n): prefix + end for n, end in enumerate(ends)}
         entries = {
             f"{prefix}stored/{name}": entry for name, entry in STORED_ENTRIES.items() if entry and name != "live"
         }
+
         await self.write_entries(nodes[0], entries)
         for fence, fenced_prefix in reversed(fences.items()):
             await require(nodes[0], Capability.FENCES).add_prefix_fence(fenced_prefix, fence)
+
         keys = [
             *edge_case_keys(prefix, nodes[0].limits.max_key_bytes),
             *(prefix + end for end in ("a/a", "a/b", "a/b/c/d", "a/b/d", "a/c")),
