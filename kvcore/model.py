@@ -44,6 +44,7 @@ __all__ = (
     "LARGE_VALUE_BYTES",
     "MAX_TTL_S",
     "RESERVED_PREFIX",
+    "TIMESTAMP_DIGITS",
     "VERSION_PATTERN",
     "ZERO",
     "Ack",
@@ -72,9 +73,13 @@ A timestamp has 24 digits: 48 bits of Unix milliseconds, 16 bits of counter, 32 
 has one. A write that depends on what it replaces has two: see `successor`.
 """
 
+TIMESTAMP_DIGITS: Final = 24
+_MS_DIGITS: Final = slice(-TIMESTAMP_DIGITS, -12)
+"""Where a version has the milliseconds of its last timestamp. The counter and the node tag take the last 12 digits."""
+
 VERSION_PATTERN: Final = "[0-9a-f]{24}(?:[0-9a-f]{24})?"
 
-ZERO: Final = Version("0" * 24)
+ZERO: Final = Version("0" * TIMESTAMP_DIGITS)
 """The version of a key that was never written."""
 
 JSON: Final = "application/json"
@@ -96,6 +101,8 @@ A node uses its queue only if the queue is at least as durable as the store.
 """
 
 _VERSION: Final = re.compile(VERSION_PATTERN)
+_MUTATION_OVERHEAD_BYTES: Final = 64
+"""About the size of an encoded mutation, besides its key and value."""
 
 
 def is_version(text: str) -> bool:
@@ -105,12 +112,12 @@ def is_version(text: str) -> bool:
 
 def version_base(version: Version) -> Version:
     """Return the first timestamp of a version. It orders the write among unconditional writes."""
-    return Version(version[:24])
+    return Version(version[:TIMESTAMP_DIGITS])
 
 
 def version_stamp(version: Version) -> Version:
     """Return the last timestamp of a version. It says when the write was made."""
-    return Version(version[-24:])
+    return Version(version[-TIMESTAMP_DIGITS:])
 
 
 def successor(replaced: Version, stamp: Version) -> Version:
@@ -129,12 +136,12 @@ def just_above(version: Version) -> Version:
 
 def version_ms(version: Version) -> int:
     """Return the time of a write in Unix milliseconds."""
-    return int(version[-24:-12], 16)
+    return int(version[_MS_DIGITS], 16)
 
 
 def version_at(ms: int) -> Version:
     """Return the lowest version of a millisecond."""
-    return Version(f"{max(ms, 0):012x}{0:012x}")
+    return Version(f"{max(ms, 0):012x}{0:012x}")  # the counter and the node tag are 0
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -145,10 +152,14 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     def size_error(self, mutation: Mutation) -> str:
         """Return why a mutation exceeds the limits, or an empty string if it does not."""
-        if (key_bytes := len(mutation.key.encode())) > self.max_key_bytes:
+        key_bytes = len(mutation.key.encode())
+        if key_bytes > self.max_key_bytes:
             return f"the key has {key_bytes} bytes; the limit is {self.max_key_bytes}"
-        if (value_bytes := len(mutation.entry.value or b"")) > self.max_value_bytes:
+
+        value_bytes = len(mutation.entry.value or b"")
+        if value_bytes > self.max_value_bytes:
             return f"the value has {value_bytes} bytes; the limit is {self.max_value_bytes}"
+
         return ""
 
 
@@ -207,7 +218,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def size_bytes(self) -> int:
         """The approximate size of the encoded mutation."""
-        return len(self.key) + len(self.entry.value or b"") + 64
+        return len(self.key) + len(self.entry.value or b"") + _MUTATION_OVERHEAD_BYTES
 
 
 class ApplyStatus(StrEnum):
@@ -254,17 +265,25 @@ def evaluate_mutation(
     not change the key. `prefix_fences` are the versions of the fences that cover the key, and `purge_horizon` is the
     purge horizon of the store.
     """
-    stored, version = ZERO if current is None else current.version, mutation.version
-    if stored > version or mutation.is_probe or (mutation.restored and version_stamp(stored) > version_stamp(version)):
+    stored = ZERO if current is None else current.version
+    version = mutation.version
+    if stored > version or mutation.is_probe:
         return ApplyResult(ApplyStatus.SUPERSEDED, stored)
+
+    restores_earlier_write = mutation.restored and version_stamp(stored) > version_stamp(version)
+    if restores_earlier_write:
+        return ApplyResult(ApplyStatus.SUPERSEDED, stored)
+
     # The lower bounds only keep a mutation from creating a key. A key that exists now was created before the prefix
     # fence or above it. In the first case the deletion will list and delete the key, so the mutation does no harm.
     key_is_absent = stored != version and (current is None or not current.is_live(now_ms))
     if key_is_absent and not mutation.restored:
-        if (prefix_fence := max(prefix_fences, default=ZERO)) > version:
+        prefix_fence = max(prefix_fences, default=ZERO)
+        if prefix_fence > version:
             return ApplyResult(ApplyStatus.SUPERSEDED, prefix_fence, stopped_by="prefix_fence")
         if purge_horizon > version:  # the store may have purged a tombstone or a fence that would stop the mutation
             return ApplyResult(ApplyStatus.SUPERSEDED, purge_horizon, stopped_by="purge_horizon")
+
     return ApplyResult(ApplyStatus.APPLIED, version)
 
 

@@ -37,7 +37,7 @@ from kvcore.errors import (
     outcome_not_applied,
     unwrap,
 )
-from kvcore.model import ZERO, Entry, Version
+from kvcore.model import TIMESTAMP_DIGITS, ZERO, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.reader import EntryCallback
 from kvcore.node.clock import HybridClock
@@ -108,8 +108,11 @@ class ReadPath:
         self._metrics = metrics
         self._reads = metrics.reads.results
         self._max_staleness_ms = 1000 * settings.cache.max_staleness_s
+
         # Requests that wait for a version may take half of the concurrency limit, so that others are served meanwhile.
-        self._version_waiters, self._max_version_waiters = 0, max(1, settings.limits.concurrent_requests // 2)
+        self._max_version_waiters = max(1, settings.limits.concurrent_requests // 2)
+        self._version_waiters = 0
+
         self._store_get = store.guarded("get", store.backend.get, results_for="first")
         observer = metrics.tiers.batch_observer
         self._store_batcher: Batcher[str, Entry] = store.batcher(
@@ -139,16 +142,20 @@ class ReadPath:
         """Return a result or an error for each key. See `KeyValueService.read`."""
         if min_version != ZERO and self._clock.is_ahead(min_version):
             raise RequestError(f"min_version {min_version} is in the future: send a version from an ETag")
+
         counter = _ValueCounter(max_bytes, min_version)
         hits: Sequence[ReadResult | None] = [None] * len(keys)
         if self.cache_is_in_process and not from_store:
             hits = await self.read_hits(keys, [min_version] * len(keys), counter.count)
+
         results: dict[str, ReadResult | KvcoreError] = {}
-        if not counter.refusal and (others := [key for key, hit in zip(keys, hits, strict=True) if hit is None]):
+        other_keys = [] if counter.refusal else [key for key, hit in zip(keys, hits, strict=True) if hit is None]
+        if other_keys:
             async for chunk in self.iter_reads(
-                others, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=counter.count
+                other_keys, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=counter.count
             ):
                 results |= chunk
+
         counter.claim_small_values()
         if counter.refusal:  # the whole read fails, so the values that did fit are freed too
             return [copy_error(counter.refusal) for _ in keys]
@@ -162,22 +169,32 @@ class ReadPath:
         The result is None for a key that needs the store. Call `read` for such a key, which also counts it in the
         metrics. `on_entry` is called with each hit. If it raises an error, the result for that key is None.
         """
-        if not (keys and self._cache.exists and self._invalidator.trusts_cache()) or self._validator.invalid_keys(keys):
+        if not keys:
+            return []
+
+        can_use_cache = self._cache.exists and self._invalidator.trusts_cache()
+        if not can_use_cache or self._validator.invalid_keys(keys):
             return [None] * len(keys)
+
         now_ms = self._clock.now_ms()
         try:
             entries = await self._cache.read_all(keys)
         except UnavailableError:
             return [None] * len(keys)
-        if min_versions.count(ZERO) < len(keys):
-            # A `min_version` with a timestamp in the future must not be a hit, because `read` has to refuse it.
+
+        has_min_version = min_versions.count(ZERO) < len(keys)
+        if has_min_version:
+            # If either timestamp of a `min_version` is in the future, the key is no hit, because `read` must refuse it.
             future = self._clock.future_version()
             entries = [
-                entry if version < future and version[24:] < future else None
+                entry if version < future and version[TIMESTAMP_DIGITS:] < future else None
                 for entry, version in zip(entries, min_versions, strict=False)
             ]
+
         hits = self._find_hits(entries, min_versions, now_ms, on_entry)
-        return hits if len(hits) == len(keys) else hits + [None] * (len(keys) - len(hits))
+        if len(hits) != len(keys):  # the cache has returned only the first keys
+            hits += [None] * (len(keys) - len(hits))
+        return hits
 
     def _find_hits(
         self,
@@ -190,18 +207,22 @@ class ReadPath:
         hits: list[ReadResult | None] = []
         versions: list[Version] = []
         reads = self._reads
+
         for entry, min_version in zip(entries, min_versions):  # noqa: B905 - a keyword makes this hot call slower
-            if (
-                isinstance(entry, Entry)
-                and entry.version >= min_version
-                and ((is_live := entry.is_live(now_ms)) or not self._may_be_renewed(entry, now_ms))
-                and (not on_entry or _accepts(on_entry, entry))
-            ):
-                hits.append(ReadResult(entry if is_live else None, "hit"))
-                reads["hit" if is_live else "negative"].value += 1
-                versions.append(entry.version)
-            else:
+            if not isinstance(entry, Entry) or entry.version < min_version:
                 hits.append(None)
+                continue
+
+            is_live = entry.is_live(now_ms)
+            needs_store = not is_live and self._may_be_renewed(entry, now_ms)
+            if needs_store or (on_entry and not _accepts(on_entry, entry)):
+                hits.append(None)
+                continue
+
+            hits.append(ReadResult(entry if is_live else None, "hit"))
+            reads["hit" if is_live else "negative"].value += 1
+            versions.append(entry.version)
+
         self._clock.observe_all(versions)
         return hits
 
@@ -224,12 +245,15 @@ class ReadPath:
         A key that is requested twice may be yielded twice. `on_entry` is called with each entry that arrives, and may
         stop the read by raising an error. For that and for `inline`, see `Batcher.iter_results`.
         """
-        if invalid := self._validator.invalid_keys(keys):
+        invalid = self._validator.invalid_keys(keys)
+        if invalid:
             yield invalid
             keys = [key for key in keys if key not in invalid]
-        remaining: dict[str, CacheStatus] = {}
-        expired: dict[str, Entry] = {}
+
+        remaining: dict[str, CacheStatus] = {}  # the keys that need the store, each with the reason
+        expired: dict[str, Entry] = {}  # the keys that have just expired in the cache, and may have been renewed
         now_ms = self._clock.now_ms()
+
         if from_store or not self._cache.exists:
             self._reads["bypass"].inc(len(keys))
             remaining = dict.fromkeys(keys, "bypass")
@@ -240,16 +264,18 @@ class ReadPath:
             if expired:
                 yield await self._revalidate(expired, min_version, now_ms, remaining)
         else:
-            # The cached values stay in memory until the store has confirmed their versions. So they are counted here,
-            # even for a caller that sends each value at once and therefore passes no `on_entry`.
+            # The cache is not trusted, so its values stay in memory until the store has confirmed their versions. They
+            # are therefore counted here, even for a caller that sends each value at once and passes no `on_entry`.
             count = on_entry or _ValueCounter(math.inf, min_version).count
             cached = {key: entry async for chunk in self._cache.read(keys, count) for key, entry in chunk}
             yield await self._revalidate(cached, min_version, now_ms, remaining)
             del cached
+
             # A key that another reader fills would not be trusted either, so read missing keys from the store.
             remaining = {
                 key: "bypass" if cache_status == "miss" else cache_status for key, cache_status in remaining.items()
             }
+
         if remaining:
             async for results in self._read_remaining(remaining, min_version, wait_s, now_ms, on_entry):
                 yield results
@@ -266,14 +292,18 @@ class ReadPath:
         deadline_at = asyncio.get_running_loop().time() + self._deadline_s
         miss_reads = self._read_through([key for key in remaining if remaining[key] == "miss"], deadline_at, on_entry)
         bypass_reads = self._from_store([key for key in remaining if remaining[key] != "miss"], deadline_at, on_entry)
+
         if min_version == ZERO:
             for chunks in (miss_reads, bypass_reads):
                 async for entries in chunks:
                     yield self._build_results(entries, remaining, now_ms)
             return
+
         entries = await _merge_chunks(miss_reads, min_version) | await _merge_chunks(bypass_reads, min_version)
         results = self._build_results(entries, remaining, now_ms)
-        if outdated := [key for key, old in entries.items() if isinstance(old, Entry) and old.version < min_version]:
+
+        outdated = [key for key, entry in entries.items() if isinstance(entry, Entry) and entry.version < min_version]
+        if outdated:
             results |= await self._reread(outdated, remaining, min_version, wait_s, on_entry)
         yield results
 
@@ -292,6 +322,7 @@ class ReadPath:
         """
         results: dict[str, ReadResult | KvcoreError] = {}
         hits = self._find_hits([entry for _, entry in cached], repeat(min_version), now_ms)
+
         for (key, entry), hit in zip(cached, hits, strict=True):
             if hit is not None:
                 results[key] = hit
@@ -306,6 +337,7 @@ class ReadPath:
                 reason: Literal["miss", "stale"] = "miss" if entry is None else "stale"
                 remaining[key] = reason
                 self._reads[reason].value += 1
+
         return results
 
     async def _revalidate(
@@ -323,19 +355,21 @@ class ReadPath:
         entries = {
             key: entry for key, entry in cached.items() if isinstance(entry, Entry) and entry.version >= min_version
         }
-        results = self._collect_hits(
-            [item for item in cached.items() if item[0] not in entries], min_version, now_ms, remaining, {}
-        )
+        unusable = [(key, entry) for key, entry in cached.items() if key not in entries]
+        results = self._collect_hits(unusable, min_version, now_ms, remaining, expired={})
+
         cache_status: CacheStatus = "unconfirmed"
         stored_versions: dict[str, Version] = {}
         if not self._invalidator.store_is_down:
             deadline_at = asyncio.get_running_loop().time() + self._deadline_s
             try:
-                stored_versions, cache_status = await self.versions(list(entries), deadline_at), "stale"
+                stored_versions = await self.versions(list(entries), deadline_at)
+                cache_status = "stale"
             except OverloadedError as error:
                 return results | dict.fromkeys(entries, error)
             except UnavailableError as error:
                 logger.debug("serving unconfirmed entries: %s", error)
+
         self._reads[cache_status].inc(len(entries))
         current = {key: entry for key, entry in entries.items() if entry.version >= stored_versions.get(key, ZERO)}
         remaining.update((key, "stale") for key in entries if key not in current)
@@ -346,6 +380,7 @@ class ReadPath:
     ) -> dict[str, ReadResult | KvcoreError]:
         """Turn entries into results. An entry that is deleted or has expired becomes a missing key."""
         self._clock.observe_all([entry.version for entry in entries.values() if isinstance(entry, Entry)])
+
         results: dict[str, ReadResult | KvcoreError] = {}
         for key, entry in entries.items():
             if isinstance(entry, Entry):
@@ -369,8 +404,10 @@ class ReadPath:
         error = VersionNotReachedError(
             f"the key has not reached version {min_version} within {wait_s:g} s: try again, or wait longer"
         )
+
         deadline_at = asyncio.get_running_loop().time() + self._deadline_s
-        reached, now_ms = [key for key in outdated if key not in timed_out], self._clock.now_ms()
+        reached = [key for key in outdated if key not in timed_out]
+        now_ms = self._clock.now_ms()
         newer = await _merge_chunks(self._from_store(reached, deadline_at, on_entry), ZERO)
         return self._build_results(dict.fromkeys(timed_out, error) | newer, cache_statuses, now_ms)
 
@@ -384,23 +421,27 @@ class ReadPath:
             UnavailableError: the store does not respond.
         """
         loop = asyncio.get_running_loop()
-        deadline_at, delays = loop.time() + wait_s, exponential_delays(_MIN_POLL_DELAY_S, _MAX_POLL_DELAY_S)
+        deadline_at = loop.time() + wait_s
+        delays = exponential_delays(_MIN_POLL_DELAY_S, _MAX_POLL_DELAY_S)
+
         missing = await self._missing_versions(min_versions)
         if not missing:
             return set()
+
         if self._version_waiters >= self._max_version_waiters:
             self._metrics.http.count_limit_hit("waiting-readers")
             raise OverloadedError("too many requests wait for a version: try again")
+
         self._version_waiters += 1
         try:
             while missing and loop.time() < deadline_at:
                 # A store does not announce new versions, so poll it. With more waiters, each polls less often.
-                await asyncio.sleep(
-                    min(max(next(delays), self._version_waiters / _MAX_POLLS_PER_S), deadline_at - loop.time())
-                )
+                delay_s = max(next(delays), self._version_waiters / _MAX_POLLS_PER_S)
+                await asyncio.sleep(min(delay_s, deadline_at - loop.time()))
                 missing = await self._missing_versions(missing)
         finally:
             self._version_waiters -= 1
+
         return set(missing)
 
     async def _missing_versions(self, min_versions: Mapping[str, Version]) -> dict[str, Version]:
@@ -430,7 +471,9 @@ class ReadPath:
     ) -> AsyncIterator[dict[str, Entry | KvcoreError]]:
         """Yield what the store has, and fill the cache with it. Keys that another reader fills come a moment later."""
         loop = asyncio.get_running_loop()
-        delays, fill_deadline_at = exponential_delays(_MIN_POLL_DELAY_S, _MAX_POLL_DELAY_S), loop.time() + _FILL_WAIT_S
+        delays = exponential_delays(_MIN_POLL_DELAY_S, _MAX_POLL_DELAY_S)
+        fill_deadline_at = loop.time() + _FILL_WAIT_S
+
         while keys and loop.time() < fill_deadline_at:
             async for chunk in self._fill_batcher.iter_results(keys, deadline_at, on_entry):
                 by_key = {key: entry for key, entry in chunk if entry is not None}
@@ -438,11 +481,14 @@ class ReadPath:
                 yield by_key
             if not keys:
                 return
+
             await asyncio.sleep(next(delays))  # the reader with the lease may be on another node, so poll the cache
             async for chunk in self._cache.read(keys, on_entry):
                 by_key = {key: entry for key, entry in chunk if isinstance(entry, Entry)}
                 keys = [key for key in keys if key not in by_key]
                 yield by_key
+
+        # The other reader has not filled these keys in time.
         async for by_key in self._from_store(keys, deadline_at, on_entry):
             yield by_key
 
@@ -477,13 +523,17 @@ class _ValueCounter:
         """
         if entry is None or entry.value is None or entry.version < self._min_version:
             return
+
         if self._total_bytes and self._total_bytes + len(entry.value) > self._max_bytes:
             raise ResponseTooLargeError(
                 f"the values of one batch may have {self._max_bytes} bytes together: read this key in another request"
             )
+
         self._total_bytes += len(entry.value)
-        if (claim := self._claim) is None:
+        claim = self._claim
+        if claim is None:
             return
+
         size_bytes = response_bytes(len(entry.value))
         if self._unclaimed_bytes + size_bytes < _CLAIM_STEP_BYTES:
             self._unclaimed_bytes += size_bytes
@@ -503,6 +553,7 @@ class _ValueCounter:
 
 
 def _accepts(on_entry: EntryCallback, entry: Entry) -> bool:
+    """Pass an entry to the callback. Return False if the callback refuses the entry by raising an error."""
     try:
         on_entry(entry)
     except KvcoreError:

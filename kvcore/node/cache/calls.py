@@ -52,6 +52,7 @@ class CacheCalls:
         self.exists = tier.settings.backend != NO_CACHE
         has_accepted_writes = Capability.ACCEPTED_WRITES in tier.backend.capabilities
         self.accepted_writes = require(tier.backend, Capability.ACCEPTED_WRITES) if has_accepted_writes else None
+
         # Two thirds of a request's time are left for the store.
         self._stall_s = min(_MAX_STALL_S, limits.read_deadline_s / 3, limits.write_deadline_s / 3)
 
@@ -75,26 +76,33 @@ class CacheCalls:
             always: Make the call even if the circuit breaker is open, and close the breaker if the call succeeds.
                 Writes need this, because other nodes may still read from the cache.
         """
-        tier, breaker, deadline_s = self.tier, self.tier.breaker, self.tier.settings.deadline_s
+        tier = self.tier
+        breaker = tier.breaker
+        deadline_s = tier.settings.deadline_s
         if tier.backend.in_process:  # it cannot stall, and a timer would cost more than the call
             return tier.without_breaker().guarded(operation, call, deadline_s=math.inf, results_for=results_for)
+
         has_two_attempts = is_repeatable and 2 * deadline_s <= self._stall_s
         long_deadline_s = round(self._stall_s - deadline_s if has_two_attempts else self._stall_s, 2)
+
         short_attempt = tier.without_breaker().guarded(operation, call, results_for=results_for)
         long_attempt = tier.guarded(operation, call, deadline_s=long_deadline_s, results_for=results_for)
         trial = tier.guarded(operation, call, results_for=results_for)
 
         async def wrapper(items: Sequence[Item]) -> Sequence[Result]:
             if breaker.state is not BreakerState.CLOSED:
-                results = await (short_attempt if always else trial)(items)
+                attempt = short_attempt if always else trial
+                results = await attempt(items)
                 breaker.record_success()
                 return results
+
             if has_two_attempts:
                 try:
                     return await short_attempt(items)
                 except UnavailableError as error:
                     if isinstance(error, (BackendError, OverloadedError)):  # the cache is not silent
                         raise
+
             return await long_attempt(items)
 
         return wrapper

@@ -29,12 +29,15 @@ class CacheCoordinator:
     def __init__(
         self, settings: Settings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics, tag: str, tuning: Tuning
     ) -> None:
-        calls, ttl_policy = CacheCalls(cache, settings.limits), TtlPolicy(settings, tuning=tuning)
+        calls = CacheCalls(cache, settings.limits)
+        ttl_policy = TtlPolicy(settings, tuning=tuning)
         self._issuer = LeaseIssuer(cache, tag)
+
         self.invalidator = Invalidator(settings.cache, cache, store, metrics)
         self.reader = CacheReader(calls, self._issuer, ttl_policy, metrics)
         self.writer = CacheWriter(calls, self._issuer, ttl_policy, metrics)
         self.refresher = CacheRefresher(calls, self._issuer, ttl_policy, self.invalidator)
+
         self.is_shared = Capability.SHARED in cache.backend.capabilities
         self.shows_accepted_writes = calls.accepted_writes is not None
 

@@ -213,8 +213,10 @@ class Invalidator:
     @property
     def problem(self) -> str:
         """Why the cache was not confirmed within `cache.max_staleness_s`, or an empty string."""
-        if (lag_s := self.lag_s()) <= self._max_staleness_s:
+        lag_s = self.lag_s()
+        if lag_s <= self._max_staleness_s:
             return ""
+
         reason = self._error or "the invalidator is behind"
         return f"the cache was not confirmed for {lag_s:.0f} s, so reads need the store: {reason}"
 
@@ -266,7 +268,9 @@ class Invalidator:
 
     async def _run_round_without_log(self) -> None:
         """Clear the cache, and go back to sleep unless another write has failed meanwhile."""
-        started_at, distrust_count = self._now_s(), self._distrust_count
+        started_at = self._now_s()
+        distrust_count = self._distrust_count
+
         await self._check_store()  # do not clear the cache while the store is down: readers have nothing else
         await self._clear_cache("it may have missed a write")
 
@@ -298,7 +302,8 @@ class Invalidator:
     # --- confirming ---------------------------------------------------------------------------------------------------
 
     async def _take_sample(self, log: ChangeLogReader) -> _Sample:
-        started_at, distrust_count = self._now_s(), self._distrust_count
+        started_at = self._now_s()
+        distrust_count = self._distrust_count
         watermarks = await log.watermarks()
         self.store_is_down = False
         return _Sample(started_at, distrust_count, watermarks)

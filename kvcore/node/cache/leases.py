@@ -75,6 +75,7 @@ class LeaseIssuer:
     """Gives each attempt its lease id, and releases leases in the background. `tag` is unique to the process."""
 
     def __init__(self, cache: Tier[Cache], tag: str) -> None:
+        # Returns the tag and a counter in hex. It is made of built-ins, because every write calls it.
         self._next_id = map(f"{tag}%x".__mod__, itertools.count()).__next__
         self._refresh = background_refresh(cache.without_breaker())
         self._releases: list[RefreshRequest] = []

@@ -35,17 +35,21 @@ class CacheReader:
     """
 
     def __init__(self, calls: CacheCalls, issuer: LeaseIssuer, ttl_policy: TtlPolicy, metrics: Metrics) -> None:
-        cache, backend = calls.tier, calls.tier.backend
+        cache = calls.tier
+        backend = cache.backend
         self.exists = calls.exists
         self.is_in_process = backend.in_process
         self._issuer = issuer
         self._ttl_policy = ttl_policy
         self._leases_refused = metrics.reads.leases_refused
+
         self._read = calls.guarded("read", backend.read, results_for="first")
         self._observe_read = metrics.tiers.batch_observer("cache", "read")
         self._reads = cache.batcher(isolated(self._read), item_size=len, coalesce=True, observe=self._observe_read)
+
         peek = calls.guarded("read", backend.read, results_for="first", always=True)
         self._peeks: Batcher[str, Entry | None] = cache.batcher(isolated(peek), item_size=len, coalesce=True)
+
         # A read succeeds without its fill. So a fill does not wait for a cache that stalls, and opens no breaker.
         self._reserve = cache.without_breaker().guarded("reserve", backend.reserve, results_for="all")
         self._install = cache.without_breaker().guarded("install", backend.install, results_for="all")
@@ -67,6 +71,7 @@ class CacheReader:
         """
         if not self.is_in_process:
             return _read_first(self._reads, keys)
+
         self._observe_read(len(keys))
         return self._read(keys)
 
@@ -111,25 +116,32 @@ class CacheReader:
                 if error.outcome == "unknown":
                     leases.open.update(keys)
                 return await load(keys)
+
             wanted: list[str] = []
             for key, reservation in zip(keys, reservations, strict=True):
                 if reservation.granted:
                     leases.open.add(key)
                 if reservation.granted or reservation.holder.startswith(WRITER_PREFIX):
                     wanted.append(key)
+
             self._leases_refused.inc(len(keys) - len(wanted))
             if not wanted:
                 return [None] * len(keys)
+
             entries = dict(zip(wanted, await load(wanted), strict=False))
             await self._install_loaded({key: entry for key, entry in entries.items() if key in leases.open}, leases)
+
         # If `load` has stopped early, end the results before the first key that it has left out.
-        count = len(keys) if len(entries) == len(wanted) else keys.index(wanted[len(entries)])
-        return [entries.get(key) for key in keys[:count]]
+        if len(entries) < len(wanted):
+            first_left_out = wanted[len(entries)]
+            keys = keys[: keys.index(first_left_out)]
+        return [entries.get(key) for key in keys]
 
     async def _install_loaded(self, loaded: Mapping[str, Entry | KvcoreError], leases: Leases) -> None:
         entries = {key: entry for key, entry in loaded.items() if isinstance(entry, Entry) and not entry.is_large}
         if not entries:
             return
+
         ttl_ms = self._ttl_policy.entry_ms
         try:
             await self._install(

@@ -33,6 +33,7 @@ class CacheRefresher:
         self._issuer = issuer
         self._ttl_policy = ttl_policy
         self._invalidator = invalidator
+
         self._refresh = isolated_refresh(calls.guarded("refresh", cache.backend.refresh, always=True))
         # A worker uses the circuit breaker, so that a cache that hangs does not delay every delivery.
         self._refresh_for_worker = background_refresh(cache)
@@ -50,17 +51,21 @@ class CacheRefresher:
         """
         if not self.exists:
             return True
+
         requests = build_refreshes(mutations, results, self._ttl_policy)
         if stored:
             requests += _build_invalidations(stored.items())
+
         try:
-            if restored := _find_restored(mutations, results):
+            restored = _find_restored(mutations, results)
+            if restored:
                 requests += await self._build_tombstone_invalidations(restored)
             await self._refresh(requests)
         except UnavailableError:
             self._invalidator.distrust_cache()
             self._issuer.release((mutation.key, mutation.lease_id) for mutation in mutations)
             return False
+
         return True
 
     def record_failed_write(self, error: UnavailableError) -> None:
@@ -81,16 +86,22 @@ class CacheRefresher:
         """
         if not self.exists:
             return {}
+
         requests = build_refreshes(mutations, results, self._ttl_policy)
         pairs = list(zip(mutations, results, strict=True))
+
         try:
-            if rejected := [mutation.version for mutation, result in pairs if result.status is ApplyStatus.REJECTED]:
+            rejected = [mutation.version for mutation, result in pairs if result.status is ApplyStatus.REJECTED]
+            if rejected:
                 await self._prevent_installs(up_to=max(rejected))
-            if restored := _find_restored(mutations, results):
+
+            restored = _find_restored(mutations, results)
+            if restored:
                 requests += await self._build_tombstone_invalidations(restored)
             await self._refresh_for_worker(requests)
         except UnavailableError as error:
             logger.debug("could not refresh the cache: %s", error)
+
             # The invalidators repair the keys in the change log. Superseded and rejected writes are not in that log.
             unlogged = {
                 mutation.key
@@ -98,6 +109,7 @@ class CacheRefresher:
                 if result.status is not ApplyStatus.APPLIED or not self._invalidator.is_shared
             }
             return {request.key: request.version for request in requests if request.key in unlogged}
+
         return {}
 
     async def invalidate(self, stored: Iterable[tuple[str, Version]]) -> None:
@@ -114,7 +126,8 @@ class CacheRefresher:
         A worker can reject a write before the node that accepted it has installed it. The worker's refresh would then
         find nothing to drop, and the rejected write would stay in the cache.
         """
-        if (backend := self._calls.accepted_writes) is not None:
+        backend = self._calls.accepted_writes
+        if backend is not None:
             raise_floor = self._calls.tier.guarded("floor", backend.raise_cache_floor, deadline_s=BACKGROUND_DEADLINE_S)
             await raise_floor(just_above(up_to))
 
@@ -138,22 +151,27 @@ def build_refreshes(
     """
     by_key: dict[str, RefreshRequest] = {}
     rejected = ApplyStatus.REJECTED
+
     for mutation, result in zip(mutations, results, strict=True):
-        stored_version, entry = result.version, None
+        stored_version = result.version
+        entry = None  # without an entry, the request only drops older entries
         if result.status is rejected:
             stored_version = max(stored_version, just_above(mutation.version))
         elif stored_version == mutation.entry.version != ZERO and not mutation.restored:
             # A restored entry is not cached, because the store may already have had its version with another value.
             entry = None if mutation.entry.is_large else mutation.entry
+
         existing = by_key.get(mutation.key)
-        if (
+        is_best_request = (
             existing is None
             or existing.version < stored_version
             or (existing.version == stored_version and existing.entry is None)
-        ):
+        )
+        if is_best_request:
             by_key[mutation.key] = RefreshRequest(
                 mutation.key, stored_version, entry, ttl_policy.entry_ms(entry), mutation.lease_id
             )
+
     return list(by_key.values())
 
 

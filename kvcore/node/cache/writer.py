@@ -26,18 +26,23 @@ class CacheWriter:
     """Reserves slots for writes, and puts accepted writes into the cache."""
 
     def __init__(self, calls: CacheCalls, issuer: LeaseIssuer, ttl_policy: TtlPolicy, metrics: Metrics) -> None:
-        cache, backend, observer = calls.tier, calls.tier.backend, metrics.tiers.batch_observer
+        cache = calls.tier
+        backend = cache.backend
+        observer = metrics.tiers.batch_observer
+
         self._cache = cache
         self._exists = calls.exists
         self._accepted_writes = calls.accepted_writes
         self._issuer = issuer
         self._ttl_ms = ttl_policy.accepted_ms
+
         # `Leases.id_of` explains why a `reserve` must not be repeated.
         self._reserve = isolated(calls.guarded("reserve", backend.reserve, is_repeatable=False, always=True))
         self._observe_reserve = observer("cache", "reserve")
         self._reserves: Batcher[ReserveRequest, Reservation] = cache.batcher(
             self._reserve, item_size=lambda request: len(request.key), observe=self._observe_reserve
         )
+
         self._installs: Batcher[InstallRequest, bool] = cache.batcher(
             isolated(calls.guarded("install", backend.install)),
             item_size=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
@@ -61,6 +66,7 @@ class CacheWriter:
         leases = self._issuer.for_writer()
         if not self._exists:
             return leases
+
         unique_keys = dict.fromkeys(keys)
         requests = leases.build_requests(unique_keys)
         try:
@@ -73,16 +79,19 @@ class CacheWriter:
             leases.open.update(unique_keys)
             leases.release()
             raise
+
         overload = None
         for key, reservation in zip(unique_keys, reservations, strict=True):
             if not isinstance(reservation, Reservation):
-                overload = reservation if isinstance(reservation, BatcherFullError) else overload
+                if isinstance(reservation, BatcherFullError):
+                    overload = reservation
                 leases.open.add(key)  # the cache may have granted the lease before the call failed
             elif reservation.version is not None:
                 leases.versions[key] = reservation.version
             elif reservation.granted:
                 leases.granted.add(key)
         leases.open |= leases.granted
+
         if overload is not None:
             leases.release()
             raise overload
@@ -96,6 +105,7 @@ class CacheWriter:
         if self._accepted_writes is None:
             self._issuer.release((write.key, write.lease_id) for write in mutations)
             return [False] * len(mutations)
+
         results = await self._installs.many(
             [InstallRequest(write.key, write.entry, write.lease_id, self._ttl_ms, accepted=True) for write in mutations]
         )
@@ -112,10 +122,14 @@ class CacheWriter:
         Raises:
             UnavailableError: the cache does not respond.
         """
-        if (backend := self._accepted_writes) is None:
+        backend = self._accepted_writes
+        if backend is None:
             return
+
         cache = self._cache.without_breaker()
-        await cache.guarded("floor", backend.raise_cache_floor, deadline_s=_SCAN_DEADLINE_S)(cache_floor)
+        raise_floor = cache.guarded("floor", backend.raise_cache_floor, deadline_s=_SCAN_DEADLINE_S)
+        await raise_floor(cache_floor)
+
         scan = cache.guarded("scan", backend.scan, deadline_s=_SCAN_DEADLINE_S)
         page = await scan(prefix, None)
         yield page.versions

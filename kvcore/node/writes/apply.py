@@ -34,8 +34,9 @@ async def apply_all(apply: BulkCall[Mutation, ApplyResult], mutations: Sequence[
     Raises:
         UnavailableError: with the outcome "unknown" if any mutation may have been applied.
     """
-    if mutations and len({mutation.key for mutation in mutations}) == len(mutations):
+    if mutations and len({mutation.key for mutation in mutations}) == len(mutations):  # no key appears twice
         return list(await apply(mutations))
+
     # The key is part of the index, because restored entries of different keys can have the same version.
     results_by_version: dict[tuple[str, Version], ApplyResult] = {}
     remaining: Sequence[Mutation] = mutations
@@ -46,19 +47,24 @@ async def apply_all(apply: BulkCall[Mutation, ApplyResult], mutations: Sequence[
             results = await apply(sent)
         except UnavailableError as error:
             raise error.after(may_have_applied=bool(results_by_version)) from error.__cause__
+
         retries: list[Mutation] = []
         for run, newest, result in zip(runs, sent, results, strict=True):
             results_by_version[newest.key, newest.version] = result
             older = [mutation for mutation in run if mutation.version != newest.version]
+
             # Only a write that was stored can supersede the older ones. If version 6 is rejected, version 5 must still
             # be applied. If the store is unavailable for the key, version 5 must be tried again, as version 6 is.
             if result.status is ApplyStatus.REJECTED:
                 retries += older
                 continue
+
             if result.version >= newest.version:
                 result = replace(result, status=ApplyStatus.SUPERSEDED)
             results_by_version |= {(mutation.key, mutation.version): result for mutation in older}
+
         remaining = [*retries, *remaining]
+
     return [results_by_version[mutation.key, mutation.version] for mutation in mutations]
 
 
@@ -70,6 +76,7 @@ def _split_first_runs(mutations: Iterable[Mutation]) -> tuple[list[list[Mutation
     runs: dict[str, list[Mutation]] = {}
     remaining: list[Mutation] = []
     ended_keys: set[str] = set()
+
     for mutation in mutations:
         run = runs.get(mutation.key)
         if run is None:
@@ -79,6 +86,7 @@ def _split_first_runs(mutations: Iterable[Mutation]) -> tuple[list[list[Mutation
         else:
             ended_keys.add(mutation.key)
             remaining.append(mutation)
+
     return list(runs.values()), remaining
 
 
@@ -98,6 +106,7 @@ class WriteObserver:
             if self._log_mutations:
                 status = result.status.value
                 logger.info("a mutation was %s", status, extra=mutation_log_fields(mutation, apply_status=status))
+
         if self._feed is not None:
             self._feed.wake()
 

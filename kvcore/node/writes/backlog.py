@@ -44,6 +44,7 @@ class Backlog:
         # Other nodes on a shared store may have a queue. No node can have one if the store has no fences.
         self.may_exist = has_queue or {Capability.SHARED, Capability.FENCES} <= store.capabilities
         self._may_be_cached = self.may_exist and cache.shows_accepted_writes
+
         self._deadline_s = settings.limits.write_deadline_s
         self._cache_reader = cache.reader
         self._read_path = read_path
@@ -55,7 +56,8 @@ class Backlog:
 
     async def store_keys(self, keys: Sequence[str]) -> None:
         """Store the accepted writes that the cache has for these keys. Raises the same errors as `store`."""
-        if cached := await self.peek(keys):
+        cached = await self.peek(keys)
+        if cached:
             await self.store(cached, asyncio.get_running_loop().time() + self._deadline_s)
 
     async def store(self, cached: Mapping[str, Version], deadline_at: float) -> dict[str, Version]:
@@ -70,13 +72,17 @@ class Backlog:
         with outcome_not_applied():
             stored = await self._read_path.versions(list(cached), deadline_at)
             keys = [key for key, version in cached.items() if version > stored[key]]
+
             while keys:
                 found = await self._cache_reader.peek_first(keys)
                 entries = [(key, unwrap(entry)) for key, entry in zip(keys, found, strict=False) if entry is not None]
                 keys = keys[len(found) :]
+
                 writes = [Mutation(key, entry) for key, entry in entries if entry.version > stored[key]]
-                for write, result in zip(writes, await self._direct_writer.store(writes, deadline_at), strict=True):
+                results = await self._direct_writer.store(writes, deadline_at)
+                for write, result in zip(writes, results, strict=True):
                     stored[write.key] = unwrap(result).version
+
         return stored
 
     async def catch_up(

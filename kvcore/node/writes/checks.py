@@ -68,7 +68,8 @@ class WriteChecks:
         """Return the error of the first plugin that refuses a write, or None. Any thread may call this."""
         for plugin, check in self._checks:
             try:
-                if (result := check(write)) is not None:  # `return False` must not let the write pass
+                result = check(write)
+                if result is not None:  # `return False` must not let the write pass
                     raise TypeError(
                         f"a check returns None or raises RefusedByPluginError, but it returned {type(result)}"
                     )
@@ -82,10 +83,12 @@ class WriteChecks:
                 return RefusedByPluginError(
                     f"the plugin {plugin!r} crashed while it checked this write: see the node's log"
                 )
+
         return None
 
     def check_all(self, writes: Iterable[ProposedWrite]) -> None:
         """Raise `RefusedByPluginError` if a plugin refuses one of the writes."""
         for write in writes:
-            if refusal := self.find_refusal(write):
+            refusal = self.find_refusal(write)
+            if refusal:
                 raise refusal

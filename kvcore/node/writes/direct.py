@@ -36,10 +36,12 @@ class DirectWriter:
         self._cache_refresher = cache.refresher
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
+
         observe = metrics.tiers.batch_observer("store", "apply")
         self._batcher: Batcher[Mutation, ApplyResult] = store.batcher(
             partial(self._apply_batch, isolated_apply(store)), item_size=attrgetter("size_bytes"), observe=observe
         )
+
         # A large value can take seconds. So large values have their own batcher, which sends them one by one, and other
         # writes do not wait behind them. Each counts as one full batch, or two of them would exceed the waiting limit.
         self._large_batcher: Batcher[Mutation, ApplyResult] = store.batcher(
@@ -77,11 +79,16 @@ class DirectWriter:
             results = await apply_all(apply, writes)
         except UnavailableError as error:
             self._cache_refresher.record_failed_write(error)
+
             deletes = [write for write in writes if write.entry.value is None]
-            if not isinstance(error, DiskFullError) or error.outcome == "unknown" or len(deletes) in (0, len(writes)):
+            is_refused_for_space = isinstance(error, DiskFullError) and error.outcome != "unknown"
+            has_puts_and_deletes = 0 < len(deletes) < len(writes)
+            if not (is_refused_for_space and has_puts_and_deletes):
                 raise
+
             deleted = iter(await self._apply_batch(apply, deletes))
             return [next(deleted) if write.entry.value is None else copy_error(error) for write in writes]
+
         await self._cache_refresher.refresh(writes, results)
         self._written.inc(len(writes))
         self._observer.add(writes, results)

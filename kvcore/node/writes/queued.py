@@ -70,9 +70,12 @@ class QueuedWriter:
         errors = await self._publish.many(mutations, deadline_at, requesters)
         queued = [mutation for mutation, error in zip(mutations, errors, strict=True) if error is None]
         self._metrics.by_destination["queue"].inc(len(queued))
+
+        # These are the results other than "accepted", by version.
         other_results = await self._make_visible(queued, deadline_at)
         if len(queued) < len(mutations):
             other_results |= await self._store_unpublished(mutations, errors, deadline_at, requesters)
+
         return [
             other_results.get(mutation.entry.version) or error or WriteResult(mutation.entry.version, stored=False)
             for mutation, error in zip(mutations, errors, strict=True)
@@ -84,6 +87,7 @@ class QueuedWriter:
         Return, by version, the results of the mutations that must not be reported as accepted.
         """
         installed = await self._cache.writer.install_accepted(mutations)
+
         # An entry in the cache is not enough in two cases. If the cache is not trusted, the invalidator may be about to
         # clear it. If the deadline has passed, this process was paused, and a worker may have rejected the write
         # before the entry was installed.
@@ -96,15 +100,18 @@ class QueuedWriter:
         ]
         if not hidden:
             return {}
+
         self._metrics.uncached.inc(len(hidden))
         results = await self._direct_writer.store(
             [mutation for mutation, _ in hidden], max(deadline_at, now_s + _MIN_STORE_WAIT_S)
         )
-        return {
-            mutation.version: other
-            for (mutation, install_result), result in zip(hidden, results, strict=True)
-            if (other := _result_instead_of_202(result, install_result))
-        }
+
+        other_results: dict[Version, SendResult] = {}
+        for (mutation, install_result), result in zip(hidden, results, strict=True):
+            other_result = _result_instead_of_202(result, install_result)
+            if other_result:
+                other_results[mutation.version] = other_result
+        return other_results
 
     async def _store_unpublished(
         self,
@@ -124,9 +131,11 @@ class QueuedWriter:
         ]
         if not failed or asyncio.get_running_loop().time() >= deadline_at:
             return {}
+
         store_results = await self._direct_writer.store(
             [mutation for mutation, _, _ in failed], deadline_at, [requester for _, requester, _ in failed]
         )
+
         results: dict[Version, SendResult] = {}
         for (mutation, _, may_be_queued), result in zip(failed, store_results, strict=True):
             if isinstance(result, ApplyResult):
@@ -148,12 +157,14 @@ def _result_instead_of_202(result: ApplyResult | KvcoreError, install_result: bo
         return result.after(may_have_applied=True)  # an overloaded store still serves reads, which would miss the write
     if isinstance(result, KvcoreError):
         return None  # the store is down, but the queue keeps the write, and that is what "accepted" promises
+
     if result.status is ApplyStatus.REJECTED:
         return result
     if result.stopped_by is None:
         # Even a superseded write counts as accepted. A worker may have applied it just before the newer write came, so
         # sending it again could apply it twice. The order of such writes therefore depends on the nodes' clocks.
         return None
+
     # The store will drop the queued copy too. The writer may send the write again with a higher version, but only if
     # no reader can have seen the first version in the cache. Otherwise that reader would see the write happen twice.
     return result if install_result is False else result_of_repeat(result)

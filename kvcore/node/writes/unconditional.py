@@ -107,6 +107,7 @@ class WritePath:
         """Return a result or an error for each write, none of which has a condition. See `KeyValueService.write`."""
         pending_writes = list(map(_PendingWrite, writes, itertools.count()))
         started_ms = self._clock.now_ms()
+
         for pending in pending_writes:
             write = pending.write
             try:
@@ -117,19 +118,24 @@ class WritePath:
                     pending.result = self._checks.find_refusal(proposed)
             except RequestError as error:
                 pending.result = error
+
         loop = asyncio.get_running_loop()
         deadline_at = loop.time() + self._deadline_s
         delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
+
         remaining = _without_result(pending_writes)
         while remaining and loop.time() < deadline_at:
             await self._attempt(remaining, ack, started_ms, deadline_at)
-            attempted, remaining = remaining, _without_result(remaining)
+            attempted = remaining
+            remaining = _without_result(attempted)
+
             if remaining:
                 for pending in attempted:
                     if on_early_result is not None and isinstance(pending.result, WriteResult):
                         on_early_result(pending.position, pending.result)
                 self._metrics.retries.inc(len(remaining))
                 await asyncio.sleep(next(delays))  # the writer with the higher version may still be busy
+
         return [
             pending.result if isinstance(pending.result, WriteResult) else _build_error(pending)
             for pending in pending_writes
@@ -144,7 +150,8 @@ class WritePath:
         """
         results: dict[str, RestoreStatus | KvcoreError] = {}
         mutations: list[Mutation] = []
-        checks, now_ms = self._checks, self._clock.now_ms()
+        now_ms = self._clock.now_ms()
+
         for key, entry in entries.items():
             try:
                 self._validator.check_key(key)
@@ -153,13 +160,22 @@ class WritePath:
             except (RequestError, ClockSkewError) as error:
                 results[key] = error
                 continue
+
             if not entry.is_live(now_ms):
                 results[key] = RestoreStatus(entry.version, "expired")
-            elif checks and (refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, caller, now_ms))):
+                continue
+
+            refusal = None
+            if self._checks is not None:
+                refusal = self._checks.find_refusal(ProposedWrite.from_entry(key, entry, caller, now_ms))
+            if refusal:
                 results[key] = refusal
             else:
                 mutations.append(Mutation(key, entry, traceparent=REQUEST_CONTEXT.get().traceparent, restored=True))
-        for mutation, result in zip(mutations, await (apply or self._apply)(mutations), strict=True):
+
+        apply = apply or self._apply
+        store_results = await apply(mutations)
+        for mutation, result in zip(mutations, store_results, strict=True):
             if isinstance(result, KvcoreError):
                 results[mutation.key] = result
             elif result.status is ApplyStatus.REJECTED:
@@ -168,6 +184,7 @@ class WritePath:
                 results[mutation.key] = RestoreStatus(
                     result.version, "restored" if result.status is ApplyStatus.APPLIED else "newer"
                 )
+
         return [results[key] for key in entries]
 
     async def _apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
@@ -184,17 +201,21 @@ class WritePath:
         send: _Send = self._direct_writer.store
         uses_queue = False
         if self._queued_writer and ack == "accepted" and not _has_large_value(writes):
-            send, uses_queue = self._queued_writer.accept, True
+            send = self._queued_writer.accept
+            uses_queue = True
+
         try:
             leases = await self._cache_writer.reserve([pending.write.key for pending in writes])
         except OverloadedError as error:
             for pending in writes:
                 pending.result = copy_error(error)
             return
+
         with leases:
             mutations, requesters = self._build_mutations(writes, leases, started_ms)
-            if len(mutations) < len(writes):
+            if len(mutations) < len(writes):  # some writes have got an error instead of a version
                 writes = _without_result(writes)
+
             results = await send(mutations, deadline_at, requesters)
             for pending, mutation, result in zip(writes, mutations, results, strict=True):
                 if not isinstance(result, ApplyResult):
@@ -204,6 +225,7 @@ class WritePath:
                 else:
                     pending.may_be_queued = uses_queue
                     self._record_unapplied(pending, mutation, result)
+
                 if mutation.lease_id and not isinstance(result, KvcoreError):
                     leases.open.discard(mutation.key)  # `send` has updated the slot, which ends the lease
 
@@ -214,15 +236,18 @@ class WritePath:
 
         A write gets an error instead if its client has gone, or if the clock of this node is too far behind.
         """
-        traceparent, now_ms = REQUEST_CONTEXT.get().traceparent, self._clock.now_ms()
+        traceparent = REQUEST_CONTEXT.get().traceparent
+        now_ms = self._clock.now_ms()
         current = get_requester()
         requesters = [pending.write.requester or current for pending in writes]
         poll_requesters(requesters)  # after reading the clock: see `kvcore.node.requester`
+
         mutations: list[Mutation] = []
         for pending, requester in zip(writes, requesters, strict=True):
             if requester.is_gone:
                 pending.result = abandoned_error()
                 continue
+
             write = pending.write
             try:
                 if write.key in leases.versions:
@@ -233,9 +258,11 @@ class WritePath:
             except ClockSkewError as error:
                 pending.result = error
                 continue
+
             entry = write.build_entry(version, started_ms)
             trace = write.traceparent or traceparent
             mutations.append(Mutation(write.key, entry, trace, lease_id=leases.id_of(write.key)))
+
         if len(mutations) < len(writes):
             requesters = [pending.write.requester or current for pending in _without_result(writes)]
         return mutations, requesters
@@ -266,7 +293,9 @@ class WritePath:
         """
         if result.stopped_by is not None:
             return False  # a deletion by prefix or the purge has stopped the write, and no other write has replaced it
-        return pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
+
+        is_second_attempt = pending.superseded_by != ZERO
+        return is_second_attempt or self._clock.is_own_version(result.version)
 
 
 def _has_large_value(writes: list[_PendingWrite]) -> bool:
@@ -282,6 +311,7 @@ def _build_error(pending: _PendingWrite) -> KvcoreError:
     error = pending.result
     if not isinstance(error, KvcoreError):
         error = UnavailableError("the write did not succeed in time: try again", outcome="not-applied")
+
     error = error.after(may_have_applied=pending.may_be_queued)
     if isinstance(error, UnavailableError) and error.outcome == "unknown":
         return error.with_message(f"{error}; sending it again is safe")
