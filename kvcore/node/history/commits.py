@@ -70,6 +70,7 @@ class Committer:
         self._size = size
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
+
         refusals = (ResponseTooLargeError, RejectedByStoreError)
         self._transact = store.for_writes().guarded("transact", store.backend.transact, refusals=refusals)
         self._transact_read_only = store.guarded("transact", store.backend.transact, refusals=refusals)
@@ -109,8 +110,9 @@ class Committer:
         """
         if history_keys:
             transaction = self._with_version_rows(transaction, history_keys)
+
         clock = self._clock.fork()  # the node's clock is not safe to use from another thread
-        last_run: list[tuple[CommitBuilder, T] | KvcoreError] = []
+        last_run: list[tuple[CommitBuilder, T] | KvcoreError] = []  # one item, which each run replaces
 
         def run(snapshot: Snapshot) -> Commit:
             builder = CommitBuilder(snapshot, clock)
@@ -123,11 +125,15 @@ class Committer:
             except KvcoreError as error:  # passed through the store, it would count as a failure of the store
                 last_run[:] = [error]
                 return Commit()
+
             return Commit([*builder.writes, *builder.rows.values()], builder.results)
 
         transact = self._transact_read_only if transaction.read_only else self._transact
+        if is_large:
+            transact = self._transact_large
+
         try:
-            await (self._transact_large if is_large else transact)(transaction, run)
+            await transact(transaction, run)
         except UnavailableError as error:
             if transaction.read_only:
                 raise error.with_outcome("not-applied") from error.__cause__
@@ -135,6 +141,7 @@ class Committer:
             raise
         finally:
             self._clock.absorb(clock)
+
         if not last_run:
             raise BackendError("the store did not run the transaction")
         builder, result = unwrap(last_run[0])
@@ -155,15 +162,20 @@ class Committer:
         """Refresh the cache after a commit, and count what was written."""
         if builder.rows or builder.versions:
             self._size.count(builder)
+
         writes = builder.writes
         if not (writes or builder.outdated):
             return
+
         if leases is not None and leases.granted:
             writes = [replace(write, lease_id=leases.id_of(write.key)) for write in writes]
         applied = ApplyStatus.APPLIED
         results = [ApplyResult(applied, write.entry.version) for write in writes]
-        if await self._cache_refresher.refresh(writes, results, builder.outdated) and leases is not None:
+
+        is_refreshed = await self._cache_refresher.refresh(writes, results, builder.outdated)
+        if is_refreshed and leases is not None:
             leases.open.difference_update([write.key for write in writes], builder.outdated)
+
         if writes:
             self._written.inc(len(writes))
             self._observer.add(writes, results)

@@ -151,10 +151,12 @@ class Deletions:
         digests = [blake2b(request, digest_size=16).digest()] if idempotency_key else []
 
         def decide(builder: CommitBuilder) -> Version:
-            for saved in builder.snapshot.results.values():
-                if error := find_unreadable_result(saved):
+            for saved in builder.snapshot.results.values():  # only a retry finds a saved result
+                error = find_unreadable_result(saved)
+                if error:
                     raise error
                 return Version(saved.decode())
+
             expires_at_ms = builder.now_ms + int(1000 * self._settings.undo_s)
             record = DeletionRecord(prefix, author, expires_at_ms, is_fenced)
             builder.added_bytes += put_deletion(builder, new_id, record)
@@ -167,8 +169,10 @@ class Deletions:
 
     async def _measure(self, key_range: KeyRange) -> int:
         """Return the space that the keys in a range need. Stop early if that takes too long, or is too much already."""
-        loop, size_bytes = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
         deadline_at = loop.time() + _MEASURE_S
+        size_bytes = 0
+
         async for page in self._store.scanner.pages(key_range):
             check_requester(get_requester())
             size_bytes += sum(_kept_sizes(page.items)) + self._version_bytes(page.items)
@@ -186,7 +190,8 @@ class Deletions:
         """
         sizes = _kept_sizes(listed.items)
         listed = listed.first(self._count_fitting(sizes))
-        keys, page = [item.key for item in listed.items], PageName(deletion_id, self._clock.stamp())
+        keys = [item.key for item in listed.items]
+        page = PageName(deletion_id, self._clock.stamp())
         size_bytes = sum(sizes[: len(keys)])
         await wait_for_memory(2 * size_bytes)
 
@@ -196,10 +201,12 @@ class Deletions:
                 raise NotInHistoryError(
                     "this token has no such deletion in progress: start again, with no cursor and a new Idempotency-Key"
                 )
+
             # The keys may have changed since the listing. Some may be gone, and larger values may shorten the page.
             entries = [(key, builder.snapshot.entries.get(key, _MISSING)) for key in keys]
             count = self._count_fitting(kept_bytes(key, old.media_type, len(old.value or b"")) for key, old in entries)
             existing = [(key, old) for key, old in entries[:count] if old.value is not None]
+
             builder.clock.observe(latest_timestamp(old.version for _, old in existing))
             kept = [_delete_key(builder, record, key, old) for key, old in existing]
             if kept:
@@ -208,6 +215,7 @@ class Deletions:
                 record.size_bytes += page_bytes
                 record.keys += len(kept)
                 record.pages += 1
+
             deleted = listed.first(count)
             record.is_complete = deleted.after is None
             put_deletion(builder, deletion_id, record)
@@ -243,13 +251,16 @@ class Deletions:
     async def list(self, before: str | None, limit: int) -> tuple[Sequence[tuple[Version, DeletionRecord]], str | None]:
         """Return a page of the deletions that keep keys, newest first, and the `before` of the next page."""
         # List pages instead of records, because a deletion that found no key has a record, but nothing to undo.
-        key_range = KeyRange(reverse=True).with_prefix(PAGES).after(before and PAGES + before)
+        key_range = KeyRange(reverse=True).with_prefix(PAGES).after(PAGES + before if before else before)
         page = await self._store.scanner.page(key_range, _LISTED_ROWS)
         names = [item.key for item in page.items] + ([page.after] if page.after else [])
         ids = sorted({PageName.parse(name).deletion_id for name in names}, reverse=True)
-        has_more, ids = page.after is not None or len(ids) > limit, ids[:limit]
+
+        has_more = page.after is not None or len(ids) > limit
+        ids = ids[:limit]
         if not ids:
             return [], None
+
         await wait_for_memory(2 * len(ids) * MAX_KEY_BYTES)  # a record is mostly its prefix
         stored = await self._store.read([DELETIONS + deletion_id for deletion_id in ids])
         records = [(deletion_id, read_deletion(stored, deletion_id)) for deletion_id in ids]
@@ -272,20 +283,20 @@ class Deletions:
         # A page has two rows. If a third row follows, this is not the last page.
         listed = await self._store.scanner.page(KeyRange().with_prefix(PAGES + deletion_id).after(last_row), 3)
         if not listed.items:
-            await self.get(deletion_id)
+            await self.get(deletion_id)  # raises if the deletion is gone
             return KeptPage(None, [], {}, listed.after and PageName.parse(listed.after).stamp)
+
         page = PageName.parse(listed.items[0].key)
         await wait_for_memory(3 * sum(row.size_bytes for row in listed.items if row.key in page.rows))
         stored = await self._store.read(page.rows)
         kept = read_page(stored, page)
+
         damaged = {item.key for item, value in kept if not item.matches(value)}
-        entries = {
-            item.key: entry
-            for item, value in kept
-            if (entry := Entry(item.tombstone, value, item.media_type, item.expires_at_ms)).is_live(stored.now_ms)
-            and not item.is_undone
-            and item.key not in damaged
-        }
+        entries: dict[str, Entry] = {}
+        for item, value in kept:
+            entry = Entry(item.tombstone, value, item.media_type, item.expires_at_ms)
+            if entry.is_live(stored.now_ms) and not item.is_undone and item.key not in damaged:
+                entries[item.key] = entry
 
         is_last = listed.after is None and listed.items[-1].key in page.rows
         has_lost_keys = not kept and any(map(stored.has, page.rows))
@@ -313,26 +324,33 @@ class Deletions:
         Raises:
             NotInHistoryError: the deletion is not kept any more.
         """
-        if (page := found.name) is None:
+        page = found.name
+        if page is None:
             return UndoResult(found.after)
         if found.has_lost_keys:
             name = page.keys_row.replace(RESERVED_PREFIX, "history:")
             return UndoResult(found.after, skipped=[(name, "refused", _DAMAGED_PAGE)])
 
         def decide(builder: CommitBuilder) -> UndoResult:
-            record, result = _read_record(builder, page.deletion_id), UndoResult(found.after)
+            record = _read_record(builder, page.deletion_id)
+            result = UndoResult(found.after)
+
             # Read the keys again, because another undo or an erasure may have changed the page since `find_page`.
             items = read_keys(builder, page)
             for item in items:
                 if item.is_undone:
                     result.already_undone += 1
-                elif obstacle := _find_obstacle(builder, found, item):
+                    continue
+
+                obstacle = _find_obstacle(builder, found, item)
+                if obstacle:
                     result.skipped.append((item.key, *obstacle))
                 elif item.key in refusals:
                     result.skipped.append((item.key, "refused", str(refusals[item.key])))
                 else:
                     _bring_back(builder, item, found.entries[item.key])
                     result.undone += 1
+
             if result.undone:
                 record.undone_keys += result.undone
                 builder.put(page.keys_row, items, record.expires_at_ms)
@@ -358,17 +376,23 @@ def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: E
     error = find_unreadable(key, old)
     if error and not is_damaged(old):
         raise error
-    stamp, value = builder.clock.stamp(builder.now_ms), old.value or b""
+
+    stamp = builder.clock.stamp(builder.now_ms)
     tombstone = successor(old.version, stamp) if record.is_fenced else stamp
     builder.writes.append(Mutation(key, Entry(tombstone, expires_at_ms=record.expires_at_ms)))
+
     if error:  # keep only the name of a damaged key, so that an undo reports the key
-        return KeptKey(key, tombstone, 0, "", None), b""
+        return KeptKey(key, tombstone, size_bytes=0, media_type="", expires_at_ms=None), b""
+
+    value = old.value or b""
     return KeptKey(key, tombstone, len(value), old.media_type, old.expires_at_ms, checksum=crc32(value)), value
 
 
 def _find_obstacle(stored: SnapshotReader, page: KeptPage, item: KeptKey) -> tuple[_SkipReason, str] | None:
     """Return the reason and the detail if an undo must skip a key."""
-    entry, current = page.entries.get(item.key), stored.snapshot.entries.get(item.key)
+    entry = page.entries.get(item.key)
+    current = stored.snapshot.entries.get(item.key)
+
     if is_damaged(current):
         return "refused", _DAMAGED_VALUE
     if current is None or current.version != item.tombstone:

@@ -69,14 +69,17 @@ class Eraser:
         if text or not is_prefix:
             self._validator.check_key(text)
         require(self._store.backend, Capability.LISTING)
-        loop, erased = asyncio.get_running_loop(), 0
+
+        loop = asyncio.get_running_loop()
         deadline_at = loop.time() + _REQUEST_S
+        erased = 0
         with outcome_unknown_if(may_have_applied=True):
             async with aclosing(self._steps(text, is_prefix, RESERVED_PREFIX + (after or ""))) as steps:
                 async for count, last_name in steps:
                     erased += count
                     if loop.time() > deadline_at:
                         return erased, last_name.removeprefix(RESERVED_PREFIX)
+
         self._size.measure_soon()
         return erased, None
 
@@ -86,12 +89,13 @@ class Eraser:
             async for names in self._list_rows(DELETIONS, after):
                 await self._store.commit(partial(_remove_deletions, names, text), read_values=names)
                 yield 0, names[-1]
-        async for names in self._list_rows(VERSIONS + key_head(text) if is_prefix else list_name(text), after):
+
+        versions_prefix = VERSIONS + key_head(text) if is_prefix else list_name(text)
+        async for names in self._list_rows(versions_prefix, after):
             lists = set(map(_list_of, names))
-            yield (
-                await self._store.commit(partial(_remove_versions, names, text), read_values=lists, lock_rows=names),
-                names[-1],
-            )
+            count = await self._store.commit(partial(_remove_versions, names, text), read_values=lists, lock_rows=names)
+            yield count, names[-1]
+
         async for names in self._list_rows(PAGES, after):
             for page in dict.fromkeys(map(PageName.parse, names)):  # after a repair, a page may have only one row
                 yield await self._erase_from_page(page, text, is_prefix), page.values_row
@@ -109,6 +113,7 @@ class Eraser:
             # The record still exists if the deletion began after the first step of this erasure.
             await self._store.commit(partial(_remove_deletions, [name], text), read_values=[name])
             return await self._remove_page(page)
+
         if not text.startswith(record.prefix):
             return 0
         return await self._remove_keys(page, lambda key: key.startswith(text) if is_prefix else key == text)
@@ -139,8 +144,11 @@ class Eraser:
             _release_tombstones(builder, erased)
             for row in page.rows:
                 builder.remove(row)
-            if (record := read_deletion(builder, page.deletion_id)) is None:
+
+            record = read_deletion(builder, page.deletion_id)
+            if record is None:
                 return
+
             others = []
             for item, value in read_page(builder, page):
                 if matches(item.key):
@@ -149,6 +157,7 @@ class Eraser:
                     record.size_bytes = max(0, record.size_bytes - kept_bytes(item.key, item.media_type, len(value)))
                 else:
                     others.append((item, value))
+
             if others:
                 put_page(builder, page, others, record)
             elif builder.has(page.keys_row):
@@ -166,7 +175,8 @@ class Eraser:
 def _release_tombstones(builder: CommitBuilder, items: Iterable[KeptKey]) -> None:
     """Remove the expiry from the tombstones of a deletion, so that the purge need not keep them for an undo."""
     for item in items:
-        if (entry := builder.snapshot.entries.get(item.key)) and entry.version == item.tombstone:
+        entry = builder.snapshot.entries.get(item.key)
+        if entry and entry.version == item.tombstone:
             builder.rows[item.key] = Mutation(item.key, Entry(entry.version))  # readers see no change
 
 
@@ -174,15 +184,23 @@ def _remove_deletions(names: Sequence[str], prefix: str, builder: CommitBuilder)
     """Remove the records of those deletions whose keys all begin with `prefix`."""
     for name in names:
         with suppress(UnreadableValueError):
-            if not prefix or ((record := builder.read(name, DeletionRecord)) and record.prefix.startswith(prefix)):
+            record = builder.read(name, DeletionRecord) if prefix else None  # the empty prefix needs no readable row
+            if not prefix or (record and record.prefix.startswith(prefix)):
                 builder.remove(name)
 
 
 def _remove_versions(names: Sequence[str], prefix: str, builder: CommitBuilder) -> int:
     """Remove those rows of versions whose key begins with `prefix`. Return the number of removed values."""
     matches = {name: _has_prefix(builder, name, prefix) for name in set(map(_list_of, names))}
-    removed = [name for name in names if matches[_list_of(name)] and builder.remove(name)]
-    return sum(name not in matches for name in removed)
+
+    removed_values = 0
+    for name in names:
+        if matches[_list_of(name)]:
+            existed = builder.remove(name)
+            is_list = name in matches
+            if existed and not is_list:
+                removed_values += 1
+    return removed_values
 
 
 def _has_prefix(builder: CommitBuilder, name: str, prefix: str) -> bool:
@@ -192,7 +210,8 @@ def _has_prefix(builder: CommitBuilder, name: str, prefix: str) -> bool:
     in the name decides.
     """
     with suppress(UnreadableValueError):
-        if versions := builder.read(name, VersionList):
+        versions = builder.read(name, VersionList)
+        if versions:
             return versions.key.startswith(prefix)
     return key_head_of(name).startswith(key_head(prefix))
 

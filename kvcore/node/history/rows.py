@@ -229,6 +229,7 @@ def _versions_bytes(key: str, value_sizes: Sequence[int | None]) -> int:
     """Return about how much space versions take, given the sizes of their values. None stands for a delete."""
     if not value_sizes:
         return 0
+
     name = list_name(key)
     value_name = value_row_name(name, 0)
     value_bytes = sum(row_bytes(value_name, size) for size in value_sizes if size is not None)
@@ -250,9 +251,12 @@ class SnapshotReader:
         """Return the value of a row or key, or None if it does not exist. May raise `UnreadableValueError`."""
         if not self.has(name):
             return None
-        if error := find_unreadable(name.replace(RESERVED_PREFIX, "history:"), self.snapshot.entries[name]):
+
+        entry = self.snapshot.entries[name]
+        error = find_unreadable(name.replace(RESERVED_PREFIX, "history:"), entry)
+        if error:
             raise error
-        return self.snapshot.entries[name].value
+        return entry.value
 
     def read(self, name: str, type_: type[T]) -> T | None:
         """Return the decoded content of a row, or None if it does not exist. May raise `UnreadableValueError`."""
@@ -338,7 +342,8 @@ def read_deletion(stored: SnapshotReader, deletion_id: str) -> DeletionRecord | 
     prefix, which lets a token for all keys undo the deletion.
     """
     name = DELETIONS + deletion_id
-    if stored.has(name) and is_damaged(entry := stored.snapshot.entries[name]):
+    entry = stored.snapshot.entries[name] if stored.has(name) else None
+    if entry is not None and is_damaged(entry):
         expires_at_ms = entry.expires_at_ms or stored.now_ms + int(1000 * HistorySettings().undo_s)
         return DeletionRecord("", "(damaged record)", expires_at_ms, is_fenced=False)
     return stored.read(name, DeletionRecord)
@@ -372,7 +377,8 @@ class _NewVersion(NamedTuple):
 
 def read_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:
     """Return the list of the versions of a key, oldest first. May raise `UnreadableValueError`."""
-    return found.records if (found := stored.read(list_name(key), VersionList)) else []
+    versions = stored.read(list_name(key), VersionList)
+    return versions.records if versions else []
 
 
 def record_versions(
@@ -391,22 +397,30 @@ def record_versions(
     by_key: dict[str, list[_NewVersion]] = {}
     for write, author in builder.versions:
         by_key.setdefault(write.key, []).append(_NewVersion(write.entry, author, builder.now_ms))
+
     for key, added in by_key.items():
         name = list_name(key)
         # A damaged list is replaced, because it would otherwise block every write of its key.
         records = [] if is_damaged(builder.snapshot.entries.get(name)) else read_records(builder, key)
+
         replaced = builder.snapshot.entries.get(key)
-        last = records[-1] if records and replaced and records[-1].version == replaced.version else None
+        replaced_record = None  # what the list has about the replaced entry
+        if records and replaced and records[-1].version == replaced.version:
+            replaced_record = records[-1]
+
         if replaced is None or not replaced.is_live(builder.now_ms):
-            if replaced is not None and records and last is None:  # a delete that was not recorded
+            if replaced is not None and records and replaced_record is None:  # a delete that was not recorded
                 added.insert(0, _NewVersion(Entry(replaced.version), None, version_ms(replaced.version)))
         elif key in value_keys and not find_unreadable(key, replaced):
-            if last is None:
+            if replaced_record is None:  # a put that was not recorded
                 added.insert(0, _NewVersion(replaced, None, version_ms(replaced.version)))
-            elif not builder.has(value_row_name(name, last.value_row or 0)):  # an erasure has removed only the value
-                added.insert(0, _NewVersion(replaced, last.author, records.pop().at_ms))
+            elif not builder.has(value_row_name(name, replaced_record.value_row or 0)):
+                # An erasure has removed only the value, so record the version again.
+                records.pop()
+                added.insert(0, _NewVersion(replaced, replaced_record.author, replaced_record.at_ms))
             else:
                 _renew_last_version(builder, VersionList(key, records), replaced, settings)
+
         _append_versions(builder, VersionList(key, records), added, settings, free_bytes)
 
 
@@ -416,7 +430,8 @@ def _renew_last_version(builder: CommitBuilder, versions: VersionList, entry: En
     Otherwise, with a retention of 30 days, a value that is overwritten on its 29th day could be reverted for one day.
     The history does not grow by this, so it also happens if there is no space for the new version.
     """
-    name, last = list_name(versions.key), versions.records[-1]
+    name = list_name(versions.key)
+    last = versions.records[-1]
     kept_until_ms = builder.now_ms + int(1000 * settings.retention_s)
     versions.records[-1] = replace(last, kept_until_ms=kept_until_ms)
 
@@ -429,10 +444,13 @@ def _append_versions(
     builder: CommitBuilder, old: VersionList, added: Sequence[_NewVersion], settings: HistorySettings, free_bytes: int
 ) -> None:
     """Append versions to a list, and keep the last `settings.versions`. The new values reuse the rows of old ones."""
-    name, count = list_name(old.key), settings.versions
-    added = added[-count:]
+    name = list_name(old.key)
+    max_versions = settings.versions
+    added = added[-max_versions:]
     old_records = [record for record in old.records if record.kept_until_ms > builder.now_ms]
-    records = old_records[max(0, len(old_records) + len(added) - count) :]
+    surplus = max(0, len(old_records) + len(added) - max_versions)
+    records = old_records[surplus:]
+
     added_sizes = [None if entry.value is None else len(entry.value) for entry, _, _ in added]
     new_bytes = _versions_bytes(old.key, _value_sizes(records) + added_sizes)
     growth_bytes = new_bytes - _versions_bytes(old.key, _value_sizes(old_records))
@@ -440,15 +458,29 @@ def _append_versions(
         builder.dropped_bytes += _versions_bytes(old.key, added_sizes)
         return
     builder.added_bytes += growth_bytes
+
     kept_until_ms = builder.now_ms + int(1000 * settings.retention_s)
-    unused_rows = sorted(set(range(count)).difference(record.value_row for record in records), reverse=True)
+    unused_rows = sorted(set(range(max_versions)).difference(record.value_row for record in records), reverse=True)
     for entry, author, at_ms in added:
         if entry.value is None:
             records.append(VersionRecord(entry.version, at_ms, author, kept_until_ms=kept_until_ms))
             continue
-        builder.put(value_row_name(name, value_row := unused_rows.pop()), entry.value, kept_until_ms)
-        details = len(entry.value), entry.media_type, entry.expires_at_ms, kept_until_ms, value_row
-        records.append(VersionRecord(entry.version, at_ms, author, *details))
+
+        value_row = unused_rows.pop()
+        builder.put(value_row_name(name, value_row), entry.value, kept_until_ms)
+        records.append(
+            VersionRecord(
+                entry.version,
+                at_ms,
+                author,
+                size_bytes=len(entry.value),
+                media_type=entry.media_type,
+                expires_at_ms=entry.expires_at_ms,
+                kept_until_ms=kept_until_ms,
+                value_row=value_row,
+            )
+        )
+
     for value_row in unused_rows:
         builder.remove(value_row_name(name, value_row))
     builder.put(name, VersionList(old.key, records), kept_until_ms)

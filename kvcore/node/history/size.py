@@ -60,6 +60,7 @@ class HistorySize:
         self._metrics = metrics.history
         self._scanner = Scanner(store, deadline_s=settings.limits.write_deadline_s)
         self._measurement = SharedCall(self._measure)
+
         self._measured_bytes = 0
         # What this node has added since the measurement, and how much it may add before it measures again. That
         # allowance is 0 at first, because the node knows nothing before its first measurement.
@@ -77,9 +78,11 @@ class HistorySize:
         """Count the rows of a transaction that has been committed."""
         self._metrics.written.inc(builder.written_bytes)
         self._metrics.dropped.inc(builder.dropped_bytes)
+
         self._added_bytes += builder.added_bytes
         if self._added_bytes > self._allowance_bytes:
             self._is_outdated.set()
+
         if builder.dropped_bytes and not self.problem:
             self.problem = f"the history is full, so new versions of keys are not recorded: {_ADVICE}"
             logger.warning("%s", self.problem)
@@ -100,11 +103,14 @@ class HistorySize:
                 f"the keys need more than the {self.max_deletion_bytes} bytes that deletions may keep for an undo"
                 " (history.max_bytes)"
             )
+
         # Never refuse because of an old estimate: rows may have expired, or another node may have erased them.
         exceeds_allowance = self._added_bytes + self._pending_bytes + size_bytes > self._allowance_bytes
         if exceeds_allowance or size_bytes > self._free_deletion_bytes():
             await self.measure()
-        if size_bytes > (free_bytes := self._free_deletion_bytes()):
+
+        free_bytes = self._free_deletion_bytes()
+        if size_bytes > free_bytes:
             raise HistoryFullError(
                 f"the keys need {size_bytes} bytes for an undo, but earlier deletions and versions leave only"
                 f" {max(0, free_bytes)} until they expire or are erased (history.max_bytes)"
@@ -125,12 +131,16 @@ class HistorySize:
 
     async def run(self) -> None:
         """Measure the history whenever the estimate is outdated, and otherwise once a minute, until cancelled."""
-        loop, duration_s, is_failing = asyncio.get_running_loop(), 0.0, False
+        loop = asyncio.get_running_loop()
+        duration_s = 0.0
+        is_failing = False
+
         async with aclosing(self._measurement):
             while True:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(max(_INTERVAL_S, _IDLE_FACTOR * duration_s)):
                         await self._is_outdated.wait()
+
                 started_at = loop.time()
                 try:
                     await self.measure()
@@ -139,6 +149,7 @@ class HistorySize:
                     if not is_failing:
                         logger.warning("could not measure the size of the history: %s", error)
                     is_failing = True
+
                 duration_s = loop.time() - started_at
                 await asyncio.sleep(max(_MIN_PAUSE_S, duration_s))  # leave half of the time to requests
 
@@ -148,7 +159,8 @@ class HistorySize:
 
     async def _measure(self) -> None:
         self._is_outdated.clear()
-        added_before_bytes, total_bytes = self._added_bytes, 0
+        added_before_bytes = self._added_bytes
+        total_bytes = 0
         try:
             async for page in self._scanner.pages(KeyRange(RESERVED_PREFIX)):
                 total_bytes += sum(row_bytes(row.key, row.size_bytes) for row in page.items)
@@ -160,6 +172,8 @@ class HistorySize:
             self.problem = ""
         elif self._measured_bytes <= self.max_deletion_bytes:
             logger.warning("the history is nearly full, so deletions with an undo are refused: %s", _ADVICE)
-        self._measured_bytes, self._allowance_bytes = total_bytes, self._max_bytes // 10
+
+        self._measured_bytes = total_bytes
+        self._allowance_bytes = self._max_bytes // 10
         self._added_bytes -= added_before_bytes  # the listing may have missed the rows that were added during it
         self._metrics.size.set(total_bytes)

@@ -78,6 +78,7 @@ class HistoryStore:
         def decide_with_versions(builder: CommitBuilder) -> T:
             if client_keys and not is_dry_run:
                 check_requester(requester)  # an abandoned write must not replace the client's later writes
+
             result = decide(builder)
             builder.versions = [(write, author) for write in builder.writes if write.key in history_keys]
             return result

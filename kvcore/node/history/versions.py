@@ -46,9 +46,12 @@ class Versions:
     async def list(self, key: str) -> Sequence[VersionRecord]:
         """Return the versions of a key, newest first. The current value is always one of them."""
         self._validator.check_key(key)
-        page = await self._store.scanner.page(KeyRange(key, key + "\x01"), 1)
+
+        only_this_key = KeyRange(key, key + "\x01")
+        page = await self._store.scanner.page(only_this_key, 1)
         stored = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
         records = _find_records(stored, key)
+
         current = stored.snapshot.entries.get(key)
         if current is not None and not (records and records[0].version == current.version):
             # The history lacks the current version, or its value. Describe it from the key's own entry.
@@ -59,13 +62,15 @@ class Versions:
                 records.insert(0, VersionRecord(*write, size_bytes, current.media_type, current.expires_at_ms))
             elif records:
                 records.insert(0, VersionRecord(*write))
+
         return records[: self._store.settings.versions]
 
     async def read(self, key: str, version: str) -> Entry:
         """Return a version of a key. Raise `NotInHistoryError` if `list` does not have it."""
         record = next((record for record in await self.list(key) if record.version == version), None)
-        if record is not None and record.media_type is None:
+        if record is not None and record.media_type is None:  # the version is a delete
             return Entry(record.version)
+
         if record is not None:
             await wait_for_memory(record.size_bytes)
             if record.value_row is None:  # the current value, which only the key itself has
@@ -80,8 +85,10 @@ class Versions:
                 # If the record has left the list meanwhile, a newer version may have reused its row.
                 value_rows = {listed.version: listed.value_row for listed in read_records(stored, key)}
                 value = stored.value(name) if value_rows.get(record.version) == record.value_row else None
+
             if value is not None:
                 return Entry(record.version, value, record.media_type or "", record.expires_at_ms)
+
         raise NotInHistoryError("the history of the key does not have this version")
 
     async def restore(self, mutations: Sequence[Mutation], author: str) -> Sequence[ApplyResult | KvcoreError]:
@@ -111,7 +118,8 @@ def _find_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:
 
     An erasure leaves a tombstone. A value without any row was lost in a repair, which says nothing about older values.
     """
-    name, records = list_name(key), []
+    name = list_name(key)
+    records = []
     for record in reversed(read_records(stored, key)):
         if record.kept_until_ms <= stored.now_ms:
             break

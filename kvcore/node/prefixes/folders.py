@@ -53,29 +53,37 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
     rest = request.key_range.with_prefix(request.prefix)
     items: list[KeyMetadata] = []
     folders: list[str] = []
-    page_bytes, scan_limit = 0, 1
+    page_bytes = 0
+    scan_limit = 1
+
     while True:
-        page, folder = await scan(rest, scan_limit), None
+        page = await scan(rest, scan_limit)
+        folder = None
         for item in page.items:
             if item.key not in rest:  # in the folder that was just listed
                 continue
+
             folder = _get_folder(item.key, request)
             value_bytes = item.size_bytes if request.with_values and folder is None else 0
             page_bytes += len(msgspec.json.encode(folder or item.key)) + value_bytes
             count = len(items) + len(folders)
-            if count == request.limit or (count and page_bytes > request.max_bytes):
+            is_page_full = count == request.limit or (count > 0 and page_bytes > request.max_bytes)
+            if is_page_full:
                 return FolderPage(items, folders, rest)
+
             if folder is None:
                 items.append(item)
                 rest = rest.after(item.key)
             else:
                 folders.append(folder)
                 rest = rest.after_prefix(folder)
+
         rest = rest.after(page.after)
         if page.after is None or rest.is_empty:
             return FolderPage(items, folders, None)
         if not page.items or loop.time() > deadline_at:  # an empty scan has spent its time on expired keys
             return FolderPage(items, folders, rest)
+
         # After a folder, the next key is probably in a folder too, so one key is enough. After a plain key, scan more
         # at once. One item beyond the limit shows whether there is another page.
         missing = request.limit - len(items) - len(folders) + 1
@@ -85,6 +93,11 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
 
 def _get_folder(key: str, request: FolderRequest) -> str | None:
     """Return the folder directly below the prefix that a key is in, or None."""
+    ends = []
+    for delimiter in request.delimiters:
+        index = key.find(delimiter, len(request.prefix))
+        if index >= 0:
+            ends.append(index + len(delimiter))
+
     # Take the shortest candidate, so that all keys in a folder agree on its name even if the delimiters overlap.
-    ends = [index + len(text) for text in request.delimiters if (index := key.find(text, len(request.prefix))) >= 0]
     return key[: min(ends)] if ends else None

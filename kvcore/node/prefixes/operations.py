@@ -98,6 +98,7 @@ class PrefixOperations:
         self._backlog = backlog
         self._committer = committer
         self._deletions = deletions
+
         self._scanner = Scanner(store)
         # A deletion gets more time than a listing, so that it can remove the keys that make listings too slow.
         self._deletion_scanner = Scanner(store, deadline_s=_PREFIX_TIMEOUT_S)
@@ -138,57 +139,67 @@ class PrefixOperations:
         write: _WriteKeys,
     ) -> DeletionResult:
         """Delete a page of keys. See `KeyValueService.delete_prefix`. Without an undo, `write` deletes them."""
-        key_range = _CLIENT_KEYS.with_prefix(prefix).after(after and after.key)
+        key_range = _CLIENT_KEYS.with_prefix(prefix).after(None if after is None else after.key)
         keeps_values = undo and self._deletions.are_kept
+
         with outcome_unknown_if(after is not None):
             self._check_prefix(prefix)
             if self._checks is not None:
                 self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
+
             if after is None:
                 deletion_id, may_have_deleted = await self._begin(
                     prefix, caller, idempotency_key, keeps_values=keeps_values
                 )
             elif keeps_values and after.deletion_id is None:
                 # The earlier pages were deleted for good, so the deletion that can be undone begins here.
-                new_id, may_have_deleted = self._clock.stamp(), True
+                may_have_deleted = True
+                new_id = self._clock.stamp()
                 deletion_id = await self._deletions.begin(
                     new_id, prefix, key_range, caller, idempotency_key, is_fenced=False
                 )
             else:
                 deletion_id = after.deletion_id if undo else None
                 may_have_deleted = True
+
         with outcome_unknown_if(may_have_deleted):
             page = await self._scan_for_deletion(key_range, limit)
             if deletion_id is None:
                 await self._delete_for_good(page, write)
             else:
                 page = await self._delete_and_keep(deletion_id, prefix, caller, page)
+
         position = None if page.after is None else DeletionPosition(page.after, deletion_id)
         return DeletionResult([metadata.key for metadata in page.items], deletion_id, position)
 
     async def _begin(
         self, prefix: str, caller: str, idempotency_key: bytes, *, keeps_values: bool
     ) -> tuple[Version | None, bool]:
-        """Take the four steps before the first page.
+        """Take the four steps before the first page, which the docstring of the module lists.
 
         Return the id of the deletion if it keeps values, and whether keys may be gone already.
         """
-        version, needs_fence = self._clock.stamp(), self._backlog.may_exist
+        version = self._clock.stamp()
+        needs_fence = self._backlog.may_exist
         if needs_fence:
             await self._store_accepted(prefix, version)
+
         key_range = _CLIENT_KEYS.with_prefix(prefix)
         await self._check_keys(key_range, caller)
+
         deletion_id = None
         if keeps_values:
             deletion_id = await self._deletions.begin(
                 version, prefix, key_range, caller, idempotency_key, is_fenced=needs_fence
             )
+
         # A retry gets the id of its first attempt, which may have deleted keys, and uses the same fence.
         is_retry = deletion_id not in (None, version)
         if needs_fence:
             with outcome_unknown_if(is_retry):
                 check_requester(get_requester())  # a late fence would stop what the client has written since it left
                 await self._guarded_fence(prefix, deletion_id or version)
+
         return deletion_id, needs_fence or is_retry
 
     async def _store_accepted(self, prefix: str, cache_floor: Version) -> None:
@@ -204,11 +215,13 @@ class PrefixOperations:
         """Raise `RefusedByPluginError` if a plugin refuses to delete one of the first keys."""
         if self._checks is None:
             return
+
         pages = 0
         async for page in self._deletion_scanner.pages(key_range):
             check_requester(get_requester())
             self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
-            if (pages := pages + 1) == _CHECKED_PAGES:
+            pages += 1
+            if pages == _CHECKED_PAGES:
                 return
 
     async def _fence_store(self, prefix: str, version: Version) -> None:
@@ -218,7 +231,8 @@ class PrefixOperations:
         """List the next keys to delete. End the page early if too many have a history for one commit."""
         page = await self._deletion_scanner.page(key_range, limit)
         keys = [metadata.key for metadata in page.items]
-        surplus = self._committer.filter_history_keys(keys)[self._committer.max_history_keys :]
+        history_keys = self._committer.filter_history_keys(keys)
+        surplus = history_keys[self._committer.max_history_keys :]
         return page.first(keys.index(surplus[0])) if surplus else page
 
     async def _delete_and_keep(self, deletion_id: Version, prefix: str, caller: str, page: ScanPage) -> ScanPage:
@@ -226,13 +240,16 @@ class PrefixOperations:
         keys = [metadata.key for metadata in page.items]
         if self._checks is not None:
             self._checks.check_all(ProposedWrite(key, caller=caller) for key in keys)
+
         await self._backlog.store_keys(keys)  # keep the newest values, even if they were accepted after step 1
         return await self._deletions.delete_page(deletion_id, prefix, caller, page)
 
     async def _delete_for_good(self, page: ScanPage, write: _WriteKeys) -> None:
         self._clock.observe_all(metadata.version for metadata in page.items)  # the deletes must get higher versions
         results = await write([Write(metadata.key) for metadata in page.items])
-        if errors := [result for result in results if isinstance(result, KvcoreError)]:
+
+        errors = [result for result in results if isinstance(result, KvcoreError)]
+        if errors:
             may_have_applied = len(errors) < len(results) or any(error.outcome == "unknown" for error in errors)
             raise errors[0].after(may_have_applied=may_have_applied)
 

@@ -89,7 +89,8 @@ class ResponseBudget:
 
     def charge(self, result: TransactionResult | Deferral) -> None:
         """Subtract the values of a result."""
-        if isinstance(result, list) and (size_bytes := sum(map(_size_bytes, result))):
+        if isinstance(result, list):
+            size_bytes = sum(map(_size_bytes, result))
             self.remaining_bytes -= size_bytes
             if size_bytes > _UNCOUNTED_BYTES and self.claim is not None:
                 self.claim.add(response_bytes(size_bytes))
@@ -138,27 +139,38 @@ class PendingTransaction:
         self.traceparent = traceparent
         self.is_batch = is_batch
         self.refusal = request.refusal
-        self.may_defer = self.reads_replaced = True
+
+        self.may_defer = True
+        self.reads_replaced = True
         self.in_doubt = False
+
         self.write_keys: set[str] = set()
         self.read_keys: set[str] = set()
         self.value_keys: set[str] = set()
         self.history_keys: Sequence[str] = ()
         self.size_bytes = 0
         for operation in self.operations:
-            key, content = operation.key, None
+            key = operation.key
+            content = None
             if isinstance(operation, Write):
-                content, self.traceparent = operation.value, operation.traceparent or traceparent
+                content = operation.value
+                self.traceparent = operation.traceparent or traceparent
                 self.write_keys.add(key)
             elif isinstance(operation, Patch):
                 content = operation.merge
                 self.write_keys.add(key)
                 self.value_keys.add(key)
-            elif isinstance(operation, Get) or (content := operation.value) is not None:
+            elif isinstance(operation, Get):
                 self.value_keys.add(key)
-            if not isinstance(operation, Write) or operation.condition is not None:
+            elif operation.value is not None:  # a check that compares the value
+                content = operation.value
+                self.value_keys.add(key)
+
+            is_blind_write = isinstance(operation, Write) and operation.condition is None
+            if not is_blind_write:
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
+
         self.is_large = self.size_bytes > LARGE_VALUE_BYTES
         self.is_read_only = not (self.write_keys or self.digest)
 
@@ -171,16 +183,21 @@ def _patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: 
         UnreadableValueError: a store wrapper has not decoded the value.
     """
     expires_at_ms = None if patch.ttl_s is UNSET or patch.ttl_s is None else now_ms + 1000 * patch.ttl_s
-    if patch.increment is None and patch.merge is None:
+
+    sets_only_ttl = patch.increment is None and patch.merge is None
+    if sets_only_ttl:
         if current is None:
             raise KeyNotFoundError("Key not found")
         return Entry(version, _readable(patch.key, current).value, current.media_type, expires_at_ms)
+
     value = b"0"  # for a missing key: a counter starts at 0, and a merge replaces anything that is not an object
     if current is not None:
         if current.media_type != JSON:
             _readable(patch.key, current)  # an undecoded value has another media type too, but its own error
             raise WrongTypeError(f"the value has the media type {current.media_type}, and this update needs {JSON}")
-        value, expires_at_ms = current.value or b"", current.expires_at_ms
+        value = current.value or b""
+        expires_at_ms = current.expires_at_ms  # an increment or a merge sets the TTL only if it creates the key
+
     value = increment_counter(value, patch.increment or 0) if patch.merge is None else json.merge(value, patch.merge)
     return Entry(version, value, JSON, expires_at_ms)
 
@@ -227,12 +244,15 @@ class Evaluation:
         self._snapshot = snapshot = builder.snapshot
         self._writes: dict[str, Mutation] = {}
         self._entries = dict(snapshot.entries)
+
         # Suppose that a renewal begins at second 9, its key expires at 10, and a deletion by prefix runs at 11. The
         # deletion does not list the expired key, so it writes no tombstone. If the renewal reaches the store at 12, it
         # still sees a live key, because `now_ms` is 9. So an expired key below a prefix fence counts as deleted.
         for key, fence in snapshot.prefix_fences.items():
-            if (entry := self._entries.get(key)) and entry.version < fence and not entry.is_live(builder.now_ms):
+            entry = self._entries.get(key)
+            if entry and entry.version < fence and not entry.is_live(builder.now_ms):
                 self._entries[key] = Entry(entry.version)
+
         self._cached = cached
         self._clock = builder.clock
         self._now_ms = now_ms
@@ -240,6 +260,7 @@ class Evaluation:
         self._validator = validator
         self._checks = checks
         self._max_bytes = max_bytes
+
         self._request_bytes = 0  # of the values that the running request has read and updated
         self._max_parsed_bytes = max_parsed_bytes(validator.limits.max_value_bytes)
         self._returned_bytes: dict[MemoryClaim, int] = {}
@@ -252,6 +273,7 @@ class Evaluation:
         """
         results: list[TransactionResult | Deferral] = []
         group_bytes = parsed_bytes = 0
+
         # Versions get `builder.now_ms`, which is from before this check: see `kvcore.node.requester`.
         poll_requesters([pending.requester for pending in group])
         for pending in group:
@@ -266,9 +288,11 @@ class Evaluation:
                 parsed_bytes += self._json.parsed_bytes
             else:
                 results.append(self._replay_or_run(pending))
+
             group_bytes += self._request_bytes
             if group_bytes >= self._max_bytes or parsed_bytes >= self._max_parsed_bytes:
                 break
+
         self._builder.writes += self._writes.values()
         return results
 
@@ -288,20 +312,26 @@ class Evaluation:
 
     def _replay_or_run(self, pending: PendingTransaction) -> TransactionResult | Deferral:
         """Return the saved result of a request, or run it and save its result."""
-        if pending.digest and (saved := self._saved_result(pending.digest)):
+        saved = self._saved_result(pending.digest) if pending.digest else None
+        if saved:
             self._request_bytes = len(saved)
             first_result = find_unreadable_result(saved) or decode_result(
                 saved, pending.request, pending.fingerprint, self._read_for_retry, is_batch=pending.is_batch
             )
-            if overload := self._count_response(pending, first_result):
+            overload = self._count_response(pending, first_result)
+            if overload:
                 return overload.after(may_have_applied=True)  # the first attempt was committed
             return first_result
-        if pending.may_defer and (deferral := self._find_deferral(pending)):
+
+        deferral = self._find_deferral(pending) if pending.may_defer else None
+        if deferral:
             return deferral
+
         try:
             result = pending.refusal or self._run_request(pending)
         except (ClockSkewError, UnreadableValueError) as error:
             return error  # do not save this result, because a retry on another node may succeed
+
         if pending.digest and not isinstance(result, NoMemoryError):  # a retry may find enough memory
             self._builder.results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
         return result
@@ -314,12 +344,16 @@ class Evaluation:
         claim = pending.budget.claim
         if claim is None or not isinstance(result, list):
             return None
-        if (value_bytes := sum(map(_size_bytes, result))) <= _UNCOUNTED_BYTES:
+
+        value_bytes = sum(map(_size_bytes, result))
+        if value_bytes <= _UNCOUNTED_BYTES:
             return None
+
         size_bytes = response_bytes(value_bytes)
         own_bytes = 0 if claim.is_group else self._returned_bytes.get(claim, 0)
         if not claim.fits(own_bytes + size_bytes, uncounted_bytes=self._all_returned_bytes - own_bytes):
             return NoMemoryError()
+
         self._returned_bytes[claim] = own_bytes + size_bytes
         self._all_returned_bytes += size_bytes
         return None
@@ -333,11 +367,16 @@ class Evaluation:
         for key in keys:
             if key in self._cached and self._is_unstored(key, self._cached[key]):
                 cached[key] = self._cached[key]
+
         expected: dict[str, Version] = {}
-        for operation in pending.operations if self._may_have_backlog else ():
-            version = None if isinstance(operation, Get) or not operation.condition else operation.condition.version
-            if version and self._is_unstored(operation.key, version):
-                expected[operation.key] = version
+        if self._may_have_backlog:
+            for operation in pending.operations:
+                if isinstance(operation, Get) or not operation.condition:
+                    continue
+                version = operation.condition.version
+                if version and self._is_unstored(operation.key, version):
+                    expected[operation.key] = version
+
         return Deferral(cached, expected) if cached or expected else None
 
     def _is_unstored(self, key: str, version: Version) -> bool:
@@ -348,8 +387,10 @@ class Evaluation:
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all operations succeed."""
         for key in pending.history_keys:  # an unreadable list of versions must fail this request, not the group
-            if not is_damaged(versions := self._entries.get(list_name(key), _NEVER_WRITTEN)):
+            versions = self._entries.get(list_name(key), _NEVER_WRITTEN)
+            if not is_damaged(versions):
                 _readable(key, versions)
+
         written: dict[str, Entry] = {}
         entries: list[Entry | None] = []
         failures: list[FailedCondition] = []
@@ -365,12 +406,18 @@ class Evaluation:
             except RequestError as error:
                 if not failures:  # report a failed condition instead, because it may exist to prevent this error
                     return operation_error(error, index, is_batch=pending.is_batch)
+
         if failures:
             return conditions_error(failures, is_batch=pending.is_batch)
-        if self._checks is not None and (refusal := self._check(self._checks, pending, written)):
+
+        refusal = None if self._checks is None else self._check(self._checks, pending, written)
+        if refusal:
             return refusal
-        if pending.value_keys and (overload := self._count_response(pending, entries)):
+
+        overload = self._count_response(pending, entries) if pending.value_keys else None
+        if overload:
             return overload
+
         self._keep_writes(pending, written)
         return entries
 
@@ -383,21 +430,22 @@ class Evaluation:
         its saved result, even if a plugin would refuse the request now.
         """
         for key, entry in written.items():
-            if refusal := checks.find_refusal(
-                ProposedWrite.from_entry(key, entry, pending.request.caller, self._now_ms)
-            ):
-                index = max(
+            proposed = ProposedWrite.from_entry(key, entry, pending.request.caller, self._now_ms)
+            refusal = checks.find_refusal(proposed)
+            if refusal:
+                last_write_index = max(
                     index
                     for index, operation in enumerate(pending.operations)
                     if operation.key == key and isinstance(operation, Write | Patch)
                 )
-                return operation_error(refusal, index, is_batch=pending.is_batch)
+                return operation_error(refusal, last_write_index, is_batch=pending.is_batch)
         return None
 
     def _keep_writes(self, pending: PendingTransaction, written: Mapping[str, Entry]) -> None:
         for key, entry in written.items():
             self._entries[key] = entry
             self._writes[key] = Mutation(key, entry, traceparent=pending.traceparent)
+
         for key in pending.history_keys:
             self._builder.versions.append((self._writes[key], pending.request.caller))
 
@@ -423,19 +471,25 @@ class Evaluation:
         """Return the result of an operation whose condition holds. Add its write to `written`."""
         if isinstance(operation, Get):
             self._count_bytes(_size_bytes(current))
-            return current and _readable(operation.key, current)
+            return None if current is None else _readable(operation.key, current)
         if isinstance(operation, Check):
             return None if current is None else Entry(current.version)
+
         key = operation.key
         version = written[key].version if key in written else self._new_version(key, was_read=key in pending.read_keys)
         if isinstance(operation, Write):
             written[key] = operation.build_entry(version, self._now_ms)
             return Entry(version)
-        self._count_bytes(size_bytes := _size_bytes(current))
+
+        # The operation is a patch. The larger of its old and its new value counts towards the limit of the request.
+        old_bytes = _size_bytes(current)
+        self._count_bytes(old_bytes)
         entry = _patch_entry(operation, current, version, self._now_ms, self._json)
-        if (added_bytes := _size_bytes(entry) - size_bytes) > 0:
+        added_bytes = _size_bytes(entry) - old_bytes
+        if added_bytes > 0:
             self._validator.check_value(entry.value or b"")
             self._count_bytes(added_bytes)
+
         written[key] = entry
         return entry
 
@@ -451,15 +505,17 @@ class Evaluation:
         """
         entry = self._entries.get(key, _NEVER_WRITTEN)
         is_live = entry.is_live(self._now_ms)
-        lower_bound = max(
-            self._snapshot.prefix_fences.get(key, ZERO), ZERO if is_live else self._snapshot.purge_horizon
-        )
+        prefix_fence = self._snapshot.prefix_fences.get(key, ZERO)
+        lower_bound = max(prefix_fence, ZERO if is_live else self._snapshot.purge_horizon)
+
         for version in (entry.version, lower_bound):
             if version != ZERO:
                 self._clock.observe(version)
-        if (cached := self._cached.get(key, entry.version)) != entry.version:
+        cached = self._cached.get(key, entry.version)
+        if cached != entry.version:
             self._clock.observe(cached)
         stamp = self._clock.stamp(self._builder.now_ms)
+
         if not was_read:
             return stamp
         replaced = entry.version if is_live else max(entry.version, lower_bound)
@@ -472,6 +528,7 @@ class Evaluation:
 
 
 def _readable(key: str, entry: Entry) -> Entry:
+    """Return the entry, or raise the error that says why its value cannot be read."""
     if error := find_unreadable(key, entry):
         raise error
     return entry

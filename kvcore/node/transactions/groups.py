@@ -79,6 +79,7 @@ class _Call:
         """Set the result of a request."""
         if isinstance(result, UnavailableError):
             result = _with_advice(pending, result.after(may_have_applied=pending.in_doubt))
+
         self.results[position] = result
         if self._deliver is not None:
             self._deliver(position, result)
@@ -118,6 +119,7 @@ class TransactionPath:
         self._committer = committer
         self._has_history = bool(settings.history.prefixes)
         self._metrics = metrics.writes
+
         # A batcher counts requests and bytes, but not operations. Each operation counts as at least this many bytes, so
         # that the limit on the bytes of a group also limits its operations.
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
@@ -138,7 +140,8 @@ class TransactionPath:
             )
 
         # Requests that only read have their own groups, so that they never wait for a lock.
-        self._readers, self._writers = build_batcher(), build_batcher()
+        self._readers = build_batcher()
+        self._writers = build_batcher()
         # Large requests wait apart and are committed one group at a time, so that other writes do not wait behind them.
         self._large_writers = build_batcher(in_flight=1)
 
@@ -169,6 +172,7 @@ class TransactionPath:
         deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
         traceparent = REQUEST_CONTEXT.get().traceparent
         call = _Call(deadline_at, on_early_result)
+
         waiting: dict[int, PendingTransaction] = {}
         for position, request in enumerate(requests):
             try:
@@ -176,6 +180,7 @@ class TransactionPath:
             except RequestError as error:
                 call.results[position] = error
                 continue
+
             if request.operations:
                 pending = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
                 waiting[position] = pending
@@ -184,6 +189,7 @@ class TransactionPath:
                     pending.is_large |= len(pending.history_keys) > self._committer.max_history_keys
             else:
                 call.results[position] = []
+
         await self._submit(call, waiting)
         results = [call.results[position] for position in range(len(requests))]
         self._metrics.count_transactions(results)
@@ -193,13 +199,20 @@ class TransactionPath:
         """Run requests until each has a result in `call`. `waiting` has the requests by their position in the call."""
         parts: dict[_GroupBatcher, dict[int, PendingTransaction]] = defaultdict(dict)
         for position, pending in waiting.items():
-            writers = self._large_writers if pending.is_large else self._writers
-            parts[self._readers if pending.is_read_only else writers][position] = pending
-        if len(parts) != 1:
+            if pending.is_read_only:
+                parts[self._readers][position] = pending
+            elif pending.is_large:
+                parts[self._large_writers][position] = pending
+            else:
+                parts[self._writers][position] = pending
+
+        if len(parts) != 1:  # submit the requests of each batcher separately
             await asyncio.gather(*(self._submit(call, part) for part in parts.values()))
             return
+
         (batcher,) = parts
         outcomes = await batcher.many(list(waiting.values()), call.deadline_at)
+
         deferred: dict[int, tuple[PendingTransaction, Deferral]] = {}
         repeated: dict[int, PendingTransaction] = {}
         for (position, pending), outcome in zip(waiting.items(), outcomes, strict=True):
@@ -210,11 +223,15 @@ class TransactionPath:
                 repeated[position] = pending
             else:
                 call.finish(position, pending, outcome)
+
         if deferred or repeated:
             call.deliver_early()
+
             # The node can store a cached write at once, but must wait for a worker if the cache has lost the write, and
             # waits in vain if a client has named a version that never existed. So resume the two kinds separately.
-            slow = {position: pair for position, pair in deferred.items() if pair[1].needs_workers}
+            slow = {
+                position: deferred[position] for position, (_, deferral) in deferred.items() if deferral.needs_workers
+            }
             fast = {position: pair for position, pair in deferred.items() if position not in slow}
             await asyncio.gather(
                 self._submit(call, repeated), *(self._resume(call, part) for part in (fast, slow) if part)
@@ -228,7 +245,9 @@ class TransactionPath:
         """
         if error.outcome == "not-applied" or not pending.digest or pending.in_doubt:
             return False
-        age_s = asyncio.get_running_loop().time() - (pending.deadline_at - self._limits.write_deadline_s)
+
+        started_at = pending.deadline_at - self._limits.write_deadline_s
+        age_s = asyncio.get_running_loop().time() - started_at
         return age_s < self._settings.store.deadline_s / 2
 
     async def _resume(self, call: _Call, deferred: Mapping[int, tuple[PendingTransaction, Deferral]]) -> None:
@@ -236,12 +255,14 @@ class TransactionPath:
         waiting = {position: pending for position, (pending, _) in deferred.items()}
         cached = _newest(deferral.cached for _, deferral in deferred.values())
         expected = _newest(deferral.expected for _, deferral in deferred.values())
+
         try:
             await self._backlog.catch_up(cached, expected, call.deadline_at)
         except UnavailableError as error:
             for position, pending in waiting.items():
                 call.finish(position, pending, copy_error(error))
             return
+
         for pending in waiting.values():
             pending.may_defer = False
         await self._submit(call, waiting)
@@ -249,6 +270,7 @@ class TransactionPath:
     def _check_request(self, request: TransactionRequest, *, is_batch: bool) -> None:
         if len(request.operations) > self._limits.batch_operations:
             raise RequestError(f"a transaction may have at most {self._limits.batch_operations} operations")
+
         for index, operation in enumerate(request.operations):
             try:
                 self._check_operation(operation, is_batch=is_batch)
@@ -258,9 +280,11 @@ class TransactionPath:
     def _check_operation(self, operation: Operation, *, is_batch: bool) -> None:
         if is_batch and isinstance(operation, (Write, Patch)) and operation.idempotency_key:
             raise RequestError("a transaction has one idempotency key for all operations: send Idempotency-Key")
+
         if isinstance(operation, Write):
             check_write(operation, self._validator, self._clock)
             return
+
         self._validator.check_key(operation.key)
         if isinstance(operation, Patch):
             self._check_patch(operation)
@@ -274,6 +298,7 @@ class TransactionPath:
             check_ttl(patch.ttl_s)
         elif patch.increment is None and patch.merge is None:
             raise RequestError("a patch needs increment, merge or ttl")
+
         if patch.merge is not None:
             if patch.increment is not None:
                 raise RequestError("a patch takes either increment or merge")
@@ -290,16 +315,20 @@ class TransactionPath:
     async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
         """Return the results of a group whose commit has failed, or None to make `bisect` try each half of it."""
         # After a refusal, the store has changed nothing, and may accept a part of the group.
-        if isinstance(error, RequestError) or (isinstance(error, DiskFullError) and error.outcome == "not-applied"):
-            if _reduce_history(group, error):
+        is_refused_for_space = isinstance(error, DiskFullError) and error.outcome == "not-applied"
+        if isinstance(error, RequestError) or is_refused_for_space:
+            is_reduced = _reduce_history(group, error)
+            if is_reduced:
                 return await self._run_group(group)
             if len(group) > 1:
                 return None
+
         if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
             # The values are too large now, but this may be a retry of a request that succeeded when they were smaller.
             # So run the request without reading values: it gets its saved result if there is one, or else this error.
             group[0].refusal = response_too_large_error(self._max_bytes)
             return await self._run_group(group)
+
         # `BackendError` can mean that one value triggers a bug in the store, so the halves should run separately. But
         # the commit may have succeeded, so that is safe only if every request has an idempotency key.
         may_be_one_value = isinstance(error, BackendError) and error.outcome != "not-applied" and len(group) > 1
@@ -307,21 +336,28 @@ class TransactionPath:
             for pending in group:
                 pending.in_doubt = True
             return None
+
         return await split_on_damage(group, error)
 
     async def _reserve_and_commit(self, group: _Group) -> _GroupResults:
         """Find the cached versions of a group's keys, and run the group. This may return only the first results."""
-        if over_budget := list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group)):
+        over_budget = list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group))
+        if over_budget:
             # A `RequestError` would say that the request has failed for good. But this may be a retry of a request that
             # was applied, so the client must send it again to learn its result.
             return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
-        group = group[: next((end for end, pending in enumerate(group) if pending.budget.remaining_bytes < 0), None)]
+
+        # End the group before the first request that has used up its budget.
+        end = next((index for index, pending in enumerate(group) if pending.budget.remaining_bytes < 0), None)
+        group = group[:end]
         keys = sorted({operation.key for pending in group for operation in pending.operations})
         write_keys = {key for pending in group for key in pending.write_keys}
+
         with await self._cache.writer.reserve(sorted(write_keys)) as leases:
             # Do not reserve keys that are only read: that would take the lease of a reader that is filling the cache.
             cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
             results = await self._commit(group, keys, cached, leases)
+
         for pending, result in zip(group, results, strict=False):
             if pending.value_keys:
                 pending.budget.charge(result)
@@ -336,6 +372,7 @@ class TransactionPath:
         if self._has_history:
             history_keys = {key for pending in group for key in pending.history_keys}
             value_keys += [key for pending in group if pending.reads_replaced for key in pending.history_keys]
+
         transaction = Transaction(
             keys=keys,
             value_keys=frozenset(value_keys),
@@ -344,7 +381,8 @@ class TransactionPath:
             read_only=group[0].is_read_only,
             deadline_s=self._settings.store.deadline_s,
         )
-        loop_time, now_ms = asyncio.get_running_loop().time, self._clock.now_ms()
+        loop_time = asyncio.get_running_loop().time
+        now_ms = self._clock.now_ms()
         validator = EntryValidator(self._validator.limits)
 
         def decide(builder: CommitBuilder) -> _GroupResults:
@@ -358,8 +396,9 @@ class TransactionPath:
                 max_bytes=self._max_bytes,
             )
             results = evaluation.run(group, loop_time())
-            # Also refresh a key that is not written if the group has its lease, or if its cached entry is stale, as
-            # after a commit whose reply was lost.
+
+            # A key that is not written needs a refresh too in two cases: the group has its lease, or its cached entry
+            # is stale, as after a commit whose reply was lost.
             unwritten = evaluation.unwritten_versions(keys)
             builder.clock.observe_all(unwritten.values())
             builder.outdated = {
@@ -378,15 +417,18 @@ def _reduce_history(group: _Group, error: KvcoreError) -> bool:
     """Make a failed group keep less history, if that can let it succeed. Return True if the group should run again."""
     if not any(pending.history_keys for pending in group):
         return False
+
     if isinstance(error, ResponseTooLargeError) and len(group) == 1 and group[0].reads_replaced:
         group[0].reads_replaced = False  # the values that it replaces are too large to read together
         return True
+
     operations = (operation for pending in group for operation in pending.operations)
     if isinstance(error, DiskFullError) and not any(map(_is_put, operations)):
         # Deletes must work on a full disk, because they are the way to free it.
         for pending in group:
             pending.history_keys = ()
         return True
+
     return False
 
 
@@ -403,10 +445,13 @@ def _with_advice(pending: PendingTransaction, error: UnavailableError) -> Unavai
     """Return the error of a request. If the request may have been committed, say whether a retry is safe."""
     if not pending.write_keys or error.outcome == "not-applied":
         return error.with_outcome("not-applied")
+
     if pending.digest:
         return error.with_message(f"{error}; sending it again with the same Idempotency-Key is safe")
+
     if not pending.is_batch and isinstance(pending.operations[0], Write):
         # If the first attempt was committed, the condition of a retry would fail on the version of that attempt.
         advice = "read the key before sending it again" if pending.read_keys else "sending it again is safe"
         return error.with_message(f"{error}; {advice}")
+
     return error.with_message(f"{error}; without an Idempotency-Key, sending it again may apply it twice")

@@ -53,7 +53,10 @@ def increment_counter(value: bytes, amount: int) -> bytes:
     match = _INTEGER.fullmatch(value)
     if match is None:
         raise WrongTypeError("the value is not a JSON integer, so it cannot be incremented")
-    if len(match[1]) > _MAX_COUNTER_LENGTH or (count := int(match[1])) not in COUNTER_RANGE:
+
+    digits = match[1]
+    count = int(digits) if len(digits) <= _MAX_COUNTER_LENGTH else None
+    if count is None or count not in COUNTER_RANGE:
         raise CounterOverflowError("the value is outside the range of a signed 64-bit integer")
     if count + amount not in COUNTER_RANGE:
         raise CounterOverflowError("the counter would leave the range of a signed 64-bit integer")
@@ -80,6 +83,7 @@ class JsonWork:
         """
         if not _OBJECT_START.match(patch):
             return patch
+
         try:
             return _encode(self._merge_object(value, patch))
         except _DECODE_ERRORS:
@@ -101,7 +105,9 @@ class JsonWork:
             raise TooMuchWorkError(
                 f"a value of more than {LARGE_VALUE_BYTES} bytes is too large to compare as JSON: use if_match"
             )
-        self._count(size_bytes := len(value) + len(expected))
+
+        size_bytes = len(value) + len(expected)
+        self._count(size_bytes)
         try:
             return call_without_gc(size_bytes, _has_same_content, value, expected)
         except _DECODE_ERRORS:
@@ -146,6 +152,7 @@ def _has_same_content(left: bytes, right: bytes) -> bool:
     first, second = _decode_exact(left), _decode_exact(right)
     if first != second:
         return False
+
     # In Python, True equals 1. The texts without their numbers show that difference.
     has_booleans = any(word in text for text in (left, right) for word in (b"true", b"false"))
     return not has_booleans or _encode_without_numbers(first) == _encode_without_numbers(second)

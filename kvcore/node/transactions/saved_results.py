@@ -110,7 +110,8 @@ def key_digest(request: TransactionRequest) -> bytes:
 
 def request_fingerprint(request: TransactionRequest, *, is_batch: bool) -> bytes:
     """Return a hash of a request's content. It is the same on every node."""
-    return _hash(request.description or (is_batch, list(map(_describe, request.operations))))[:_FINGERPRINT_BYTES]
+    content = request.description or (is_batch, list(map(_describe, request.operations)))
+    return _hash(content)[:_FINGERPRINT_BYTES]
 
 
 def _hash(parts: tuple[object, ...]) -> bytes:
@@ -120,7 +121,8 @@ def _hash(parts: tuple[object, ...]) -> bytes:
 def _describe(operation: Operation) -> tuple[object, ...]:
     if isinstance(operation, Get):
         return "get", operation.key
-    condition = operation.condition and (operation.condition.exists, operation.condition.version)
+
+    condition = (operation.condition.exists, operation.condition.version) if operation.condition else None
     if isinstance(operation, Check):
         return "check", operation.key, condition, operation.value
     if isinstance(operation, Patch):
@@ -160,11 +162,16 @@ def _save_entries(entries: Sequence[Entry | None], operations: Sequence[Operatio
     saved: list[_SavedEntry | None] = []
     omitted: list[Entry] = []
     free_bytes = _MAX_VALUE_BYTES
+
     for entry, operation in zip(entries, operations, strict=True):
         if entry is None:
             saved.append(None)
             continue
-        version, media_type = bytes.fromhex(entry.version), None if entry.media_type == JSON else entry.media_type
+
+        version = bytes.fromhex(entry.version)
+        media_type = None if entry.media_type == JSON else entry.media_type
+
+        # A counter is always saved. Any other value is saved only if it still fits.
         if entry.value is not None and not (isinstance(operation, Patch) and operation.increment is not None):
             size_bytes = len(entry.value) + len(media_type or "")
             if size_bytes > free_bytes:
@@ -172,7 +179,9 @@ def _save_entries(entries: Sequence[Entry | None], operations: Sequence[Operatio
                 saved.append(_SavedEntry(version, None, entry.expires_at_ms))
                 continue
             free_bytes -= size_bytes
+
         saved.append(_SavedEntry(version, entry.value, entry.expires_at_ms, media_type))
+
     return _Success(saved, _size_bytes(omitted), _checksum(omitted)) if omitted else _Success(saved)
 
 
@@ -180,6 +189,7 @@ def _save_error(error: KvcoreError) -> _FailedConditions | _Failure:
     if isinstance(error, ConditionFailedError):
         failures = error.operations or (FailedCondition(0, "", error.version),)
         return _FailedConditions({failure.index: bytes.fromhex(failure.version or "") for failure in failures})
+
     return _Failure(
         next(kind for kind in _ERRORS if isinstance(error, _ERRORS[kind])),
         str(error).encode()[:_MAX_MESSAGE_BYTES].decode(errors="ignore"),
@@ -203,9 +213,11 @@ def decode_result(
             "this Idempotency-Key belongs to another request, so nothing was changed:"
             " use a new key for a new request, and send a retry exactly as before"
         )
+
     saved = _DECODER.decode(memoryview(encoded)[len(fingerprint) :])
-    while isinstance(saved, bytes):
+    while isinstance(saved, bytes):  # the result is compressed
         saved = _DECODER.decode(zlib.decompress(saved))
+
     if isinstance(saved, _Success):
         return _load_entries(saved, request.operations, read)
     if isinstance(saved, _FailedConditions):
@@ -214,6 +226,7 @@ def decode_result(
             for index, version in saved.versions.items()
         ]
         return conditions_error(failures, is_batch=is_batch)
+
     error_type = _ERRORS[saved.kind]
     if error_type is ValueTooLargeError:
         return ValueTooLargeError(saved.message, limit_bytes=saved.limit_bytes)
@@ -221,21 +234,25 @@ def decode_result(
 
 
 def _load_entries(saved: _Success, operations: Sequence[Operation], read: Callable[[str], Entry]) -> list[Entry | None]:
+    """Return the entries of a saved result. `read` finds the values that were left out, if none has changed."""
     entries: list[Entry | None] = []
-    candidates: dict[int, Entry] = {}
+    candidates: dict[int, Entry] = {}  # the current values in place of the omitted ones, by index
+
     for index, (item, operation) in enumerate(zip(saved.entries, operations, strict=True)):
         if item is None:
             entries.append(None)
             continue
+
         version = Version(item.version.hex())
-        if item.value is None and isinstance(operation, (Get, Patch)):
+        is_value_omitted = item.value is None and isinstance(operation, (Get, Patch))
+        if is_value_omitted:
             current = read(operation.key)
             candidates[index] = Entry(version, current.value, current.media_type, item.expires_at_ms)
             entries.append(Entry(version))
         else:
-            entries.append(
-                Entry(version, item.value, JSON if item.media_type is None else item.media_type, item.expires_at_ms)
-            )
+            media_type = JSON if item.media_type is None else item.media_type
+            entries.append(Entry(version, item.value, media_type, item.expires_at_ms))
+
     found = list(candidates.values())
     # Compare the size first, so that a retry never hashes more bytes than its first attempt did.
     if found and _size_bytes(found) == saved.omitted_bytes and _checksum(found) == saved.omitted_checksum:
