@@ -54,6 +54,7 @@ class BackgroundTasks:
                 (error,) = await asyncio.gather(run(), return_exceptions=True)
             finally:
                 recovery.cancel()
+
             logger.critical("the %s task crashed, restarting it", name, exc_info=error)
             counter.inc()
             self._crashes[name] = self._crashes.get(name, 0) + 1

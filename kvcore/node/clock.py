@@ -16,17 +16,19 @@ import time
 from collections.abc import Callable, Iterable
 
 from kvcore.errors import ClockSkewError
-from kvcore.model import ZERO, Version, version_at, version_base, version_stamp
+from kvcore.model import TIMESTAMP_DIGITS, ZERO, Version, version_at, version_base, version_stamp
 
 __all__ = ("HybridClock", "latest_timestamp")
 
 logger = logging.getLogger(__name__)
 
 _COUNTER_BITS = 16
-_STAMP_LENGTH = len(ZERO)
+# Where a version has the time and the counter, without the tag, of its first and of its last timestamp.
+_BASE_TIME = slice(16)
+_STAMP_TIME = slice(-TIMESTAMP_DIGITS, -8)
 _FORK_TAGS = 16**8
 _SKEW_WINDOW_MS = 60_000
-_get_stamp = operator.itemgetter(slice(-24, None))  # the same as `version_stamp`, but faster
+_get_stamp = operator.itemgetter(slice(-TIMESTAMP_DIGITS, None))  # the same as `version_stamp`, but faster
 
 
 def now_ms() -> int:
@@ -38,7 +40,7 @@ def latest_timestamp(versions: Iterable[Version]) -> Version:
     """Return the highest timestamp in any of the versions. Observing it is faster than observing each version."""
     latest = ZERO
     for version in versions:
-        timestamp = version if len(version) == _STAMP_LENGTH else max(version_base(version), version_stamp(version))
+        timestamp = version if len(version) == TIMESTAMP_DIGITS else max(version_base(version), version_stamp(version))
         if timestamp > latest:  # `max` would take most of the time
             latest = timestamp
     return latest
@@ -56,6 +58,7 @@ class HybridClock:
         self._max_ahead_ms = max_ahead_ms
         self.now_ms = now_ms
         self.tag = secrets.token_hex(4) if tag is None else tag
+
         # The newest timestamp that was stamped or observed, without its tag. The milliseconds and the counter share one
         # integer, so one comparison orders both, and a counter that overflows moves on to the next millisecond.
         self._last = 0
@@ -73,10 +76,12 @@ class HybridClock:
         """
         now = self.now_ms() if now_ms is None else now_ms
         timestamp = self._last + 1
-        if timestamp >> _COUNTER_BITS < now:
+        timestamp_ms = timestamp >> _COUNTER_BITS
+        if timestamp_ms < now:
             timestamp = now << _COUNTER_BITS
-        elif timestamp >> _COUNTER_BITS > now:
-            self._check_skew(timestamp >> _COUNTER_BITS, now)
+        elif timestamp_ms > now:
+            self._check_skew(timestamp_ms, now)
+
         self._last = timestamp
         return Version(timestamp.to_bytes(8).hex() + self.tag)
 
@@ -86,7 +91,11 @@ class HybridClock:
         Raises:
             ClockSkewError: the version is too far ahead of the wall clock, and is ignored.
         """
-        timestamp = int(version[:16] if len(version) == _STAMP_LENGTH else max(version[:16], version[-24:-8]), 16)
+        digits = version[_BASE_TIME]
+        if len(version) != TIMESTAMP_DIGITS:  # the version has two timestamps
+            digits = max(digits, version[_STAMP_TIME])
+
+        timestamp = int(digits, 16)
         if timestamp > self._last:
             self._check_skew(timestamp >> _COUNTER_BITS, self.now_ms())
             self._last = timestamp
@@ -99,14 +108,14 @@ class HybridClock:
             except ClockSkewError as error:
                 logger.debug("read a version from the future: %s", error)
             else:
-                return
+                return  # the remaining versions are older
 
     def fork(self) -> HybridClock:
         """Return a copy of this clock for use in another thread. Pass the copy to `absorb` afterwards.
 
         The copy and the original may stamp the same time and counter, so the copy gets a different tag.
         """
-        self._fork_count = self._fork_count % (_FORK_TAGS - 1) + 1
+        self._fork_count = self._fork_count % (_FORK_TAGS - 1) + 1  # never 0, which would give the original's tag
         tag = f"{(int(self.tag, 16) + self._fork_count) % _FORK_TAGS:08x}"
         fork = HybridClock(max_ahead_ms=self._max_ahead_ms, now_ms=self.now_ms, tag=tag)
         fork._last = self._last
@@ -116,7 +125,8 @@ class HybridClock:
         """Catch up with a copy from `fork`: stamp above its versions from now on, and take over any skew it saw."""
         self._last = max(self._last, fork._last)
         if fork._refused_at_ms:
-            self._refused_ms, self._refused_at_ms = fork._refused_ms, fork._refused_at_ms
+            self._refused_ms = fork._refused_ms
+            self._refused_at_ms = fork._refused_at_ms
 
     def is_own_version(self, version: Version) -> bool:
         """Return True if this clock stamped the base of the version."""
@@ -145,7 +155,8 @@ class HybridClock:
 
     def _check_skew(self, ms: int, now: int) -> None:
         if ms > now + self._max_ahead_ms:
-            self._refused_ms, self._refused_at_ms = ms, now
+            self._refused_ms = ms
+            self._refused_at_ms = now
             raise ClockSkewError(
                 f"the clock of this node is {(ms - now) / 1000:.1f} s behind another node's, and at most"
                 f" {self._max_ahead_ms / 1000:g} s are allowed (clock.max_ahead_s): synchronize the clocks with NTP"

@@ -36,7 +36,9 @@ __all__ = (
 
 _WRITE_TIMEOUT_MS: Final = 100
 _HASH_DIGITS: Final = 16
-_LEVEL_COLORS: Final = {"debug": "\x1b[2m", "warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[1;31m"}
+_DIM: Final = "\x1b[2m"
+_RESET: Final = "\x1b[0m"
+_LEVEL_COLORS: Final = {"debug": _DIM, "warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[1;31m"}
 _UNPRINTABLE: Final = re.compile(r"[^ -~]")
 _PLAIN: Final = re.compile(r"[\w.:/@*+-]+", re.ASCII)
 _announcements = logging.getLogger("kvcore.announcements")
@@ -81,6 +83,7 @@ def line_handler(settings: LogSettings, stream: TextIO, environment: Mapping[str
     is_terminal = stream.isatty()
     is_json = settings.format == "json" or (settings.format == "auto" and not is_terminal)
     use_color = is_terminal and not environment.get("NO_COLOR") and environment.get("TERM") != "dumb"
+
     handler = LineHandler(stream.fileno(), is_json=is_json, use_color=use_color, plain_keys=settings.keys == "plain")
     handler.addFilter(lambda record: record.levelno >= logging.INFO or record.name.startswith("kvcore"))
     return handler
@@ -116,11 +119,13 @@ class LineHandler(logging.Handler):
         self.is_json = is_json
         self._use_color = use_color
         self._plain_keys = plain_keys
+
         self._descriptor = descriptor
         self._writable = select.poll()
         self._writable.register(descriptor, select.POLLOUT)
         self._lost = 0
         self._has_partial_line = False
+
         render: Processor = structlog.processors.JSONRenderer() if is_json else self._render_text
         self.setFormatter(
             structlog.stdlib.ProcessorFormatter(
@@ -142,6 +147,7 @@ class LineHandler(logging.Handler):
         fields |= getattr(event["_record"], "fields", {})
         if "key" in fields and not self._plain_keys:
             fields["key"] = hash_key(fields["key"])
+
         line = {name: event[name] for name in ("time", "level", "logger")} | {"message": event["event"]}
         line |= {name: value for name, value in fields.items() if value != ""}
         return line | ({"exc_info": event["exc_info"]} if "exc_info" in event else {})
@@ -152,10 +158,13 @@ class LineHandler(logging.Handler):
         message = _escape(message)
         if logger == _announcements.name:
             return message
+
         fields = "".join(f" {name}={_quote(str(value))}" for name, value in line.items())
         label = f"{level.upper():7}"
         if self._use_color:
-            label, fields = f"{_LEVEL_COLORS.get(level, '')}{label}\x1b[0m", f"\x1b[2m{fields}\x1b[0m" if fields else ""
+            label = f"{_LEVEL_COLORS.get(level, '')}{label}{_RESET}"
+            fields = f"{_DIM}{fields}{_RESET}" if fields else ""
+
         text = f"{time} {label} {logger}: {message}{fields}"
         return "\n    ".join([text, *map(_escape, trace.splitlines())])
 
@@ -166,9 +175,17 @@ class LineHandler(logging.Handler):
         except Exception as error:  # noqa: BLE001 - a wrong log call must not fail a request
             location = f"{record.pathname}:{record.lineno}"
             line = self.format(_record(f"cannot format a line of {location} ({type(error).__name__}): {record.msg!r}"))
-        if self._lost and self._write(self.format(_record(f"{self._lost} lines were lost: the reader is too slow")), 0):
+
+        if self._lost:
+            notice = self.format(_record(f"{self._lost} lines were lost: the reader is too slow"))
+            has_caught_up = self._write(notice, 0)
+            if not has_caught_up:
+                self._lost += 1
+                return
             self._lost = 0
-        if self._lost or not self._write(line, _WRITE_TIMEOUT_MS):
+
+        is_written = self._write(line, _WRITE_TIMEOUT_MS)
+        if not is_written:
             self._lost += 1
 
     def _write(self, line: str, timeout_ms: int) -> bool:
@@ -181,6 +198,7 @@ class LineHandler(logging.Handler):
                 sent += os.write(self._descriptor, data[sent : sent + select.PIPE_BUF])
         except OSError:
             pass  # the reader is gone
+
         if sent:
             self._has_partial_line = sent < len(data)
         return sent == len(data)

@@ -78,20 +78,23 @@ def response_bytes(value_bytes: int) -> int:
 
 def get_claim() -> MemoryClaim:
     """Return the claim of the current request. Raise LookupError outside of a request."""
-    if (claim := CURRENT_CLAIM.get()) is None:
+    claim = CURRENT_CLAIM.get()
+    if claim is None:
         raise LookupError("this task serves no request")
     return claim
 
 
 def take_memory(size_bytes: int) -> None:
     """Count bytes that have just arrived for the current request, if there is one. May raise `NoMemoryError`."""
-    if (claim := CURRENT_CLAIM.get()) is not None:
+    claim = CURRENT_CLAIM.get()
+    if claim is not None:
         claim.take(size_bytes)
 
 
 async def wait_for_memory(size_bytes: int) -> None:
     """Count bytes that the current request, if there is one, is about to load. See `MemoryClaim.wait_for`."""
-    if (claim := CURRENT_CLAIM.get()) is not None:
+    claim = CURRENT_CLAIM.get()
+    if claim is not None:
         await claim.wait_for(size_bytes)
 
 
@@ -124,14 +127,17 @@ class MemoryBudget:
         self.max_bytes = limits.buffered_bytes
         self.half_bytes = self.max_bytes // 2
         self.full_bytes = self.max_bytes * 3 // 4
+
         self.max_medium_bytes = self.max_bytes // 64
         self._reserve_bytes = self.max_bytes // 8
         self._medium_bytes = {False: 0, True: 0}  # what the medium requests hold, by `MemoryClaim.is_batch`
         self.count_limit_hit = partial(metrics.http.count_limit_hit, "buffered-bytes")
+
         self._queue: deque[_Waiter] = deque()
         # A waiting request may count as in progress, so the queue must leave a part of that limit to small requests.
         self._max_waiters = max(1, min(self.max_bytes // _BUDGET_PER_WAITER, limits.concurrent_requests * 3 // 4))
         self._wait_s = limits.read_deadline_s
+
         self._sharers: Counter[int] = Counter()  # the number of claims that hold a shared object, by the object's id
         metrics.http.buffered.set_function(lambda: self.used_bytes)
 
@@ -175,8 +181,10 @@ class MemoryBudget:
         if fits_reserve or (is_next and self._can_admit(claim)):
             claim.add(size_bytes)
             return
+
         if len(self._queue) >= self._max_waiters and not claim.is_large:
             raise self.refuse()
+
         waiter = _Waiter(claim, size_bytes, asyncio.get_running_loop().create_future())
         self._queue.insert(0 if claim.is_large else len(self._queue), waiter)
         try:
@@ -185,6 +193,7 @@ class MemoryBudget:
             if not waiter.admitted.done():
                 self._queue.remove(waiter)
                 self._admit_waiters()
+
         if not waiter.admitted.done():
             raise self.refuse()
 
@@ -303,7 +312,9 @@ class MemoryClaim:
 
         This is for the changes that many watchers send at the same time. An object counts once for all of them.
         """
-        budget, shared, total_bytes = self.budget, list[bytes](), 0
+        budget = self.budget
+        shared: list[bytes] = []
+        total_bytes = 0
         for data in () if self._is_closed else objects:
             total_bytes += len(data)
             # There can be twice as many watchers as other requests, so half as much always fits.
@@ -311,18 +322,22 @@ class MemoryClaim:
                 needed_bytes = len(data) if shared else 0  # as everywhere, the first object may pass the level
                 if budget.used_bytes + needed_bytes >= budget.full_bytes:
                     break
+
             budget.share(data)
             shared.append(data)
+
         self._shared = shared
         return len(shared)
 
     def release(self) -> None:
         """Free all its memory. The claim can be used again."""
         if self.size_bytes:
-            counted_bytes, self.size_bytes, self._counted_bytes = self._counted_bytes, 0, 0
+            counted_bytes = self._counted_bytes
+            self.size_bytes = self._counted_bytes = 0
             self.budget.add(-counted_bytes)
             if self._medium_bytes:
                 self._count_medium()
+
         if self._shared:
             for data in self._shared:
                 self.budget.unshare(data)

@@ -66,7 +66,9 @@ def poll_requesters(requesters: Sequence[Requester]) -> None:
     for requester in set(requesters):  # the writes of a batch share their client
         if requester.fileno >= 0:
             poller.register(requester.fileno, _HANG_UP)
-    if events := poller.poll(0):
+
+    events = poller.poll(0)
+    if events:
         closed = dict(events)
         for requester in requesters:
             if requester.fileno in closed:

@@ -77,23 +77,33 @@ class _QueueProgress:
         """Sample the queue. `now_ms` must have been read before this call."""
         started_at = self._now_s()
         if self._first is not None and self._first.oldest_ms > now_ms:  # the clock was set back
-            self._first, self.stored_before_ms, self._started_at = None, 0, started_at
+            self._first = None
+            self.stored_before_ms = 0
+            self._started_at = started_at
+
         with suppress(UnavailableError):
             self._add_sample(await self._stats(), started_at, now_ms)
-        self.held_s = (
-            (now_ms - self.stored_before_ms) / 1000 if self.stored_before_ms else started_at - self._started_at
-        )
+
+        if self.stored_before_ms:
+            self.held_s = (now_ms - self.stored_before_ms) / 1000
+        else:
+            self.held_s = started_at - self._started_at
 
     def _add_sample(self, stats: QueueStats, started_at: float, now_ms: int) -> None:
-        is_behind, unacked_ms, first = stats.waiting["writes"] > 0, stats.oldest_unacked_ms, self._first
-        if unacked_ms == 0 or (is_behind and unacked_ms is None):
+        is_behind = stats.waiting["writes"] > 0
+        unacked_ms = stats.oldest_unacked_ms
+        is_oldest_unknown = unacked_ms == 0 or (is_behind and unacked_ms is None)
+        if is_oldest_unknown:
             return
+
         oldest_ms = min(now_ms, unacked_ms or now_ms)
+        first = self._first
         if first is not None:
             is_stuck = is_behind and (oldest_ms <= first.oldest_ms or unacked_ms == first.unacked_ms)
             if is_stuck or started_at - first.at < self._redelivery_s:
                 return
             self.stored_before_ms = min(first.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
+
         self._first = _Sample(self._now_s(), oldest_ms, unacked_ms)
 
 
@@ -113,11 +123,13 @@ class Retention:
         self._tuning = tuning
         self._metrics = metrics
         self._now_ms = now_ms
+
         store: Tier[Store] = tiers["store"].without_breaker()
         backend = store.backend
         self._purge = store.guarded("purge", partial(backend.purge, limit=_MAX_PURGE_ROWS), deadline_s=_PURGE_TIMEOUT_S)
         self._store_now_ms = store.guarded("now_ms", backend.now_ms, deadline_s=DEADLINE_S)
         self._log = ChangeLogReader(store) if Capability.CHANGES in backend.capabilities else None
+
         self._queue = _QueueProgress(tiers["queue"], tuning.redelivery_s) if "queue" in tiers else None
         self._reports = None
         if self._queue is None and Capability.REPORTS in backend.capabilities:
@@ -132,6 +144,7 @@ class Retention:
         held_s = self._queue.held_s if self._queue else 0
         if held_s < self._tuning.min_retention_s:
             return ""
+
         return (
             f"the queue has been down or behind for {held_s / 60:.0f} minutes, so the store keeps tombstones and its"
             f" change log for up to {self._tuning.max_hold_s / 86_400:g} days: check the queue and the workers"
@@ -161,11 +174,16 @@ class Retention:
         # Use the earlier of the two clocks, so that a single clock that is ahead cannot make everything look old.
         store_now_ms = await self._store_now_ms()
         now_ms = min(store_now_ms, self._now_ms())
-        retention_s, tuning = self._settings.retention_s, self._tuning
+
+        # Whatever the size of the log, keep the minimum retention, and the time in which writes may still be queued.
+        retention_s = self._settings.retention_s
+        tuning = self._tuning
         keep_from_ms = now_ms - int(1000 * min(retention_s, tuning.min_retention_s))
         held_from_ms = max(await self._read_stored_before_ms(now_ms), now_ms - int(1000 * tuning.max_hold_s))
         keep_from_ms = min(keep_from_ms, held_from_ms)
-        before_ms, trimmed = now_ms - int(1000 * retention_s), None
+
+        before_ms = now_ms - int(1000 * retention_s)
+        trimmed = None
         try:
             if self._log is not None:
                 ahead_ms = store_now_ms - now_ms  # records have the time of the store
@@ -189,7 +207,9 @@ class Retention:
         if self._queue is not None:
             await self._queue.update(now_ms)
             return self._queue.stored_before_ms
-        for saved in await self._reports() if self._reports else ():
+
+        saved_reports = await self._reports() if self._reports else ()
+        for saved in saved_reports:
             with suppress(msgspec.DecodeError):
                 if json_decoder(Report).decode(saved.data).has_queue:
                     return 0
@@ -200,14 +220,19 @@ async def _repeat(
     step: Callable[[], Awaitable[PurgeResult | TrimResult | None]], interval_s: float, description: str
 ) -> None:
     """Run a step at every interval, and sooner while it has more to do. Log only the first of a series of failures."""
-    loop, is_failing = asyncio.get_running_loop(), False
+    loop = asyncio.get_running_loop()
+    is_failing = False
     while True:
-        started_at, result = loop.time(), None
+        started_at = loop.time()
+        result = None
         try:
-            result, is_failing = await step(), False
+            result = await step()
+            is_failing = False
         except UnavailableError as error:
             if not is_failing:
                 logger.warning("could not %s: %s", description, error)
             is_failing = True
+
         # If there is more to do, pause for as long as the step took. That leaves half of the store's time to requests.
-        await asyncio.sleep(max(0.01, loop.time() - started_at) if result and result.more else interval_s)
+        has_more = result is not None and result.more
+        await asyncio.sleep(max(0.01, loop.time() - started_at) if has_more else interval_s)

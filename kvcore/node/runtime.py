@@ -88,17 +88,25 @@ class Instance:
     role: ClassVar[Literal["node", "worker"]]
 
     def __init__(self, components: Components) -> None:
-        self.resolved, self.settings = components.resolved, components.resolved.settings
-        self.clock, self.tag = components.clock, components.clock.tag
-        self.tiers, self.invalidator = components.tiers, components.cache.invalidator
-        self.metrics, self.authenticator, self.tracer = components.metrics, components.authenticator, components.tracer
-        self.tasks, self._migration = components.tasks, components.migration
+        self.resolved = components.resolved
+        self.settings = components.resolved.settings
+        self.clock = components.clock
+        self.tag = components.clock.tag
+        self.tiers = components.tiers
+        self.invalidator = components.cache.invalidator
+        self.metrics = components.metrics
+        self.authenticator = components.authenticator
+        self.tracer = components.tracer
+        self.tasks = components.tasks
+        self._migration = components.migration
+
         self.memory = MemoryBudget(self.settings.limits, self.metrics)
         self.phase: Phase = "starting"
         self.start_problem = "the store has not replied yet"
         self._identity = components.identity
         self.lifespans: Sequence[Lifespan] = ()
         self.metrics.ready.set_function(lambda: self.phase == "ready")
+
         # Concurrent requests share one ping of each tier.
         self._health = SharedCall(self._check_health)
         self.reporter = Reporter(
@@ -133,6 +141,7 @@ class Instance:
                     logger.warning("not ready: %s", self.start_problem)
                 await asyncio.sleep(_READINESS_INTERVAL_S)  # a store does not say when it is back
                 await self.health()
+
             finish_start()
             await asyncio.Event().wait()  # a background task that ends counts as crashed
 
@@ -171,10 +180,12 @@ class Instance:
         up = {kind for kind, component in zip(self.tiers, pings, strict=True) if component.status == "up"}
         if "cache" in up:
             components["cache"] = msgspec.structs.replace(components["cache"], detail=self.invalidator.limitation)
+
         store_problem = components["store"].detail if "store" in up else self._migration.problem
         if self.start_problem:
             failure = f"cannot use the store: {store_problem or components['store'].detail}"
             self.start_problem = redact(self._identity.objection if "store" in up else failure)
+
         problems = [self.detail, store_problem, self.tasks.problem, self.invalidator.problem]
         detail = "; ".join(filter(None, problems + [lifespan.problem for lifespan in self.lifespans]))
         is_operational = self.is_operational(up) and not self.tasks.is_crash_looping
@@ -182,8 +193,10 @@ class Instance:
             component.status == "up" and component.breaker == BreakerState.CLOSED and not component.warnings
             for component in components.values()
         )
+        status_with_problems = "degraded" if is_operational else "unhealthy"
+
         return Health(
-            status="healthy" if is_healthy else "degraded" if is_operational else "unhealthy",
+            status="healthy" if is_healthy else status_with_problems,
             components=redact_all(components),
             version=__version__,
             node=self.tag,
@@ -270,13 +283,17 @@ async def open_node(
         components = await _open_components(stack, resolved, plugins, clock, tuning)
         service, feed = _open_service(stack, components, checks)
         node = Node(components, service, feed, checks)
-        in_node, statistics = node.settings.worker.in_node, node.administration.cache_statistics
+
+        in_node = node.settings.worker.in_node
         if "queue" in node.tiers and (in_node or "cache" in node.tiers):
             worker = _build_worker(components, feed)
             node.tasks.start("worker", worker.run if in_node else worker.consume_refreshes)
+
+        statistics = node.administration.cache_statistics
         if statistics and components.cache.is_shared:
             stack.push_async_callback(statistics.send)
             node.tasks.start("cache statistics", statistics.run)
+
         node.tasks.start("change log", node.retention.run_trims)
         node.tasks.start("purge", node.retention.run_purges)
         _start_reporting(stack, node)
@@ -297,6 +314,7 @@ async def open_worker(
     """
     if resolved.settings.queue.backend == NO_QUEUE:
         raise SettingsError(f"queue.backend = {NO_QUEUE!r}: a worker needs a queue")
+
     async with AsyncExitStack() as stack:
         components = await _open_components(stack, resolved, plugins, clock, tuning)
         service, feed = _open_service(stack, components, _build_checks(resolved, plugins))
@@ -352,12 +370,17 @@ def _build_worker(components: Components, feed: Feed | None = None) -> Worker:
 def _open_service(
     stack: AsyncExitStack, components: Components, checks: WriteChecks | None
 ) -> tuple[KeyValueService, Feed | None]:
-    settings, clock, metrics = components.resolved.settings, components.clock, components.metrics
-    queue, store = components.tiers.get("queue"), components.tiers["store"]
+    settings = components.resolved.settings
+    clock = components.clock
+    metrics = components.metrics
+    queue = components.tiers.get("queue")
+    store = components.tiers["store"]
+
     feed = None
     if Capability.CHANGES in store.backend.capabilities:
         feed = Feed(settings, store, metrics, clock.now_ms)
         components.tasks.start("change feed", feed.poll)
+
     service = KeyValueService(
         settings,
         clock=clock,
@@ -369,6 +392,7 @@ def _open_service(
         feed=feed,
     )
     stack.push_async_callback(service.aclose)
+
     if Capability.LISTING in store.backend.capabilities:
         components.tasks.start("history", service.history_size.run)
     return service, feed
@@ -386,23 +410,30 @@ async def _open_components(
     clock: HybridClock | None,
     tuning: Tuning,
 ) -> Components:
-    settings, metrics = resolved.settings, Metrics()
+    settings = resolved.settings
+    metrics = Metrics()
     store_factory = plugins.choose("store", settings.store.backend)
     if clock is None:
         is_shared = Capability.SHARED in store_factory.capabilities
         clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
+
     plugins.start_logging()
     authenticator = await stack.enter_async_context(
         open_authenticator(resolved, plugins, on_error=metrics.auth_file_errors.inc)
     )
     tracer = None
-    if (exporter := settings.tracing.exporter) is not None:
+    exporter = settings.tracing.exporter
+    if exporter is not None:
         tracer = await stack.enter_async_context(plugins.choose("tracing", exporter).open(resolved.tracing, clock.tag))
-    tasks, migration = BackgroundTasks(stack, metrics), Migration()
-    if settings.store.auto_migrate and (migrate := store_factory.migrate):
+
+    tasks = BackgroundTasks(stack, metrics)
+    migration = Migration()
+    migrate = store_factory.migrate
+    if settings.store.auto_migrate and migrate:
         tasks.start("migration", partial(migration.run, partial(migrate, resolved.backends["store"])))
         with suppress(TimeoutError):
             await asyncio.wait_for(migration.attempted.wait(), _FIRST_MIGRATION_TIMEOUT_S)
+
     tracker = IdentityTracker()
     tiers = await _open_tiers(stack, resolved, plugins, metrics, tracer, tuning, tracker)
     cache_tier = tiers.get("cache") or Tier[Any]("cache", NoCache(), settings.cache)
@@ -410,9 +441,11 @@ async def _open_components(
     if "cache" in tiers:
         tasks.start("invalidator", cache.invalidator.run)
     stack.push_async_callback(cache.aclose)
+
     with suppress(TimeoutError):
         async with asyncio.timeout(_INVALIDATOR_START_TIMEOUT_S):
             await cache.invalidator.started.wait()  # so that the first requests can use the cache
+
     return Components(resolved, clock, tuning, tiers, metrics, authenticator, tracer, tasks, migration, cache, tracker)
 
 
@@ -431,6 +464,7 @@ async def _open_tiers(
     for kind in ("store", "cache", "queue"):
         if kind not in resolved.backends:
             continue
+
         settings = getattr(resolved.settings, kind)
         factory = plugins.choose(kind, settings.backend)
         arguments = [tracker] if has_identity and Capability.IDENTITY in factory.capabilities else []
@@ -446,8 +480,10 @@ async def _open_tiers(
             tracer=tracer,
         )
         metrics.tiers.register(tiers[kind])
+
         if kind == "store" and has_identity and tracker.newest is None:
             await _try_to_connect(tiers[kind])
+
     return {kind: tiers[kind] for kind in KINDS if kind in tiers}
 
 

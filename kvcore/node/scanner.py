@@ -42,11 +42,13 @@ class Scanner:
         """Yield all keys of a range, page by page. A page can be empty, and is counted until the next one arrives."""
         page = await self.page(key_range, limit)
         yield page
+
         while page.after is not None:
             await asyncio.sleep(0)  # an embedded store never yields to other requests
             previous_bytes = _page_bytes(page)
             page = await self.page(key_range.after(page.after), limit)
-            if (claim := CURRENT_CLAIM.get()) is not None:
+            claim = CURRENT_CLAIM.get()
+            if claim is not None:
                 claim.add(-previous_bytes)
             yield page
 

@@ -111,11 +111,13 @@ class KeyValueService:
             Limits(max_key_bytes=settings.limits.max_key_bytes, max_value_bytes=settings.limits.max_value_bytes),
             lambda: store.backend.limits,
         )
+
         has_durable_queue = queue is not None and Capability.DURABLE in queue.backend.capabilities
         if not has_durable_queue and Capability.DURABLE in store.backend.capabilities:
             queue = None  # in a crash, it would lose writes that the store would have kept
         self.can_queue_writes = queue is not None
         self.default_ack: Ack = settings.queue.default_ack if has_durable_queue else "stored"
+
         observer = WriteObserver(metrics.writes, feed, log_mutations=settings.log.requests)
         self.reads = ReadPath(settings, clock=clock, cache=cache, store=store, validator=validator, metrics=metrics)
         direct_writer = DirectWriter(settings.limits, cache, store, metrics=metrics, observer=observer)
@@ -138,6 +140,7 @@ class KeyValueService:
             store=store.backend,
             has_queue=self.can_queue_writes,
         )
+
         self.history_size = size = HistorySize(settings, store, metrics)
         committer = Committer(
             settings, clock=clock, cache=cache, store=store, size=size, metrics=metrics, observer=observer
@@ -146,9 +149,11 @@ class KeyValueService:
         self._history_prefixes = settings.history.prefixes
         if self._history_prefixes and not history.is_supported:
             raise SettingsError(f"history.prefixes: {store.name} cannot list keys, or takes only short ones")
+
         self.versions = Versions(history, validator, settings.limits)
         self.deletions = Deletions(history, size, clock=clock, metrics=metrics)
         self.eraser = Eraser(history, size, validator)
+
         self._transactions = TransactionPath(
             settings,
             clock=clock,
@@ -250,10 +255,13 @@ class KeyValueService:
             for position, write in enumerate(writes)
             if write.condition is not None or (prefixes and write.key.startswith(prefixes))
         ]
+
         if not transacted:
             return await self._write_path.write(writes, ack=ack, caller=caller, on_early_result=on_early_result)
         if len(transacted) == len(writes):
             return await self._transact_each(writes, caller, _to_write_result, on_early_result)
+
+        # The call has both kinds of writes, so write the two parts at the same time.
         results: dict[int, WriteResult | KvcoreError] = {}
 
         async def write_part(positions: Sequence[int]) -> None:
@@ -345,7 +353,8 @@ class KeyValueService:
         Raises:
             KvcoreError: any other error of `Versions.read`.
         """
-        write, refusal = Write(key), None
+        write = Write(key)
+        refusal = None
         try:
             entry = await self.versions.read(key, version)
         except NotInHistoryError as error:
@@ -355,7 +364,9 @@ class KeyValueService:
         else:
             ttl_s = entry.expires_at_ms and max(1, round((entry.expires_at_ms - version_ms(entry.version)) / 1000))
             write = Write(key, entry.value, entry.media_type, ttl_s, condition)
-        description = "revert", key, version, condition and (condition.exists, condition.version)
+
+        described_condition = (condition.exists, condition.version) if condition else None
+        description = ("revert", key, version, described_condition)
         request = TransactionRequest((write,), idempotency_key, caller, description=description, refusal=refusal)
         (result,) = await self._transactions.run([request], is_batch=False)
         return _to_write_result(result)
@@ -417,8 +428,10 @@ class KeyValueService:
         """
         recorded = {key: entry for key, entry in entries.items() if key.startswith(self._history_prefixes)}
         others = {key: entry for key, entry in entries.items() if key not in recorded}
+
         results = await self._write_path.restore(others, caller)
         results += await self._write_path.restore(recorded, caller, partial(self.versions.restore, author=caller))
+
         by_key = dict(zip([*others, *recorded], results, strict=True))
         return [by_key[key] for key in entries]
 

@@ -67,6 +67,7 @@ class _Backoff:
         if not is_logged:
             self._last_logged_error = str(error)
             logger.warning("%s failed, retrying: %s", self._description, error)
+
         self._counter.inc()
         await asyncio.sleep(next(self._delays))  # a failing server needs time to recover
 
@@ -103,6 +104,7 @@ class Worker:
         self._cache_refresher = cache.refresher
         self._metrics = metrics.worker
         self._observer = WriteObserver(metrics.writes, feed, log_mutations=settings.log.requests)
+
         deadline_s = settings.worker.deadline_s
         self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=_STATS_INTERVAL_S)
         self._publish_refresh = queue.guarded(
@@ -110,6 +112,7 @@ class Worker:
         )
         self._publish_write = queue.guarded("publish", partial(queue.backend.publish, "writes"), deadline_s=deadline_s)
         self._apply = isolated_apply(store, deadline_s=deadline_s, skip_unavailable_keys=True)
+
         self._last_unavailable_key = ""
         self._force_stop = asyncio.Event()
         self._tracer = queue.tracer
@@ -163,6 +166,7 @@ class Worker:
             REQUEST_CONTEXT.set(context)  # this task handles one delivery at a time
             await handle(delivery)
             return
+
         attributes = {"messaging.batch.message_count": len(delivery.messages)}
         with start_span(self._tracer, f"{channel} process", "consumer", context, attributes):
             await handle(delivery)
@@ -181,6 +185,7 @@ class Worker:
         force_stop = asyncio.ensure_future(self._force_stop.wait())
         await asyncio.wait([task, force_stop], timeout=self._settings.shutdown_s, return_when=asyncio.FIRST_COMPLETED)
         force_stop.cancel()
+
         if not task.done():
             logger.warning("stopped before a delivery was finished: the queue will deliver it again")
         task.cancel()
@@ -205,6 +210,7 @@ class Worker:
         mutations = [message.mutation for message in messages]
         versions = [mutation.version for mutation in mutations if not (mutation.restored or mutation.is_probe)]
         self._metrics.set_oldest_unacked(min(versions, default=None))
+
         apply = partial(self._apply_or_requeue, mutations)
         try:
             results = await self._retry_until_available(apply, "writing to the store", "apply")
@@ -212,14 +218,17 @@ class Worker:
         finally:
             self._metrics.set_oldest_unacked(None)
         self._metrics.observe_lag(versions, self._now_ms())
+
         await self._retry_until_available(
             lambda: self._refresh_or_defer(mutations, results), "refreshing the cache", "refresh"
         )
+
         self._metrics.redelivered.inc(sum(message.redelivered for message in messages))
         for mutation, result in zip(mutations, results, strict=True):
             if result.status is ApplyStatus.REJECTED:
                 logger.error("the store refused a write: %s", result.reason, extra=mutation_log_fields(mutation))
         self._observer.add(mutations, results)
+
         await self._settle(delivery, results)
 
     async def _apply_or_requeue(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
@@ -231,11 +240,13 @@ class Worker:
         waiting = [mutation for mutation, result in zip(mutations, results, strict=True) if result is KEY_UNAVAILABLE]
         if not waiting:
             return results
+
         if waiting[0].key != self._last_unavailable_key:
             self._last_unavailable_key = waiting[0].key
             message = "the store is unavailable for this key only, retrying"
             logger.warning(message, extra=mutation_log_fields(waiting[0]))
         self._metrics.retries("apply").inc(len(waiting))
+
         await asyncio.sleep(_FIRST_DELAY_S)  # a queue with no other writes would deliver these again at once
         for mutation in waiting:  # one by one, because together they may exceed the size of a message
             await self._publish_write([mutation])
@@ -247,7 +258,8 @@ class Worker:
         If publishing fails too, the caller repeats both steps. A full queue takes no refreshes, and drains only when
         this delivery ends, so the cache must get another chance each time.
         """
-        if missed := await self._cache_refresher.refresh_queued(mutations, results):
+        missed = await self._cache_refresher.refresh_queued(mutations, results)
+        if missed:
             await self._publish_refresh([Mutation(key, Entry(version)) for key, version in missed.items()])
             self._metrics.deferred_refreshes.inc(len(missed))
             logger.warning("the cache is down and will get %d refreshes later", len(missed))

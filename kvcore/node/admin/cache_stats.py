@@ -22,7 +22,9 @@ _TIMEOUT_S: Final = 2.0
 def get_read_counts(metrics: Metrics) -> tuple[int, int]:
     """Return the hits and misses of this node."""
     results = metrics.reads.results
-    return int(results["hit"].value + results["negative"].value), int(results["miss"].value + results["stale"].value)
+    hits = results["hit"].value + results["negative"].value
+    misses = results["miss"].value + results["stale"].value
+    return int(hits), int(misses)
 
 
 class CacheStatistics:
@@ -33,6 +35,7 @@ class CacheStatistics:
         self._metrics = metrics
         self._sent_counts = (0, 0)
         self._send_lock = asyncio.Lock()
+
         cache = cache.without_breaker()
         self._stats = cache.guarded("stats", cache.backend.stats, deadline_s=_TIMEOUT_S)
         self._send_counts = cache.guarded("stats", cache.backend.count_reads)
@@ -43,6 +46,7 @@ class CacheStatistics:
         stats = await self._stats()
         if Capability.SHARED in self._cache.capabilities:
             return stats
+
         hits, misses = get_read_counts(self._metrics)
         return replace(stats, hits=hits, misses=misses)
 
@@ -55,7 +59,11 @@ class CacheStatistics:
     async def send(self) -> None:
         """Send the new counts. A failed call is not repeated, because the cache might then count them twice."""
         async with self._send_lock:
-            previous, self._sent_counts = self._sent_counts, get_read_counts(self._metrics)
-            if previous != self._sent_counts and Capability.SHARED in self._cache.capabilities:
+            sent_hits, sent_misses = self._sent_counts
+            hits, misses = get_read_counts(self._metrics)
+            self._sent_counts = (hits, misses)
+
+            has_new_counts = hits != sent_hits or misses != sent_misses
+            if has_new_counts and Capability.SHARED in self._cache.capabilities:
                 with suppress(UnavailableError):
-                    await self._send_counts(self._sent_counts[0] - previous[0], self._sent_counts[1] - previous[1])
+                    await self._send_counts(hits - sent_hits, misses - sent_misses)

@@ -41,6 +41,7 @@ async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[T
         TierFindings(tier=kind, backend=name, findings=diagnosis.findings)
         for kind, name, diagnosis in zip(kinds, names, diagnoses, strict=True)
     ]
+
     ahead_ms = {name: ms for diagnosis in diagnoses for name, ms in diagnosis.ahead_ms.items()}
     local_findings = [*clock_findings(ahead_ms, int(settings.clock.max_ahead_s * 1000)), *_plugin_findings(plugins)]
     return [*sections, TierFindings(tier=None, backend="", findings=local_findings)] if local_findings else sections
@@ -50,6 +51,7 @@ async def _examine_tier(resolved: ResolvedSettings, plugins: PluginRegistry, kin
     name = getattr(resolved.settings, kind).backend
     factory = plugins.choose(kind, name)
     backend_settings = resolved.backends[kind]
+
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             if kind == "store":
@@ -65,6 +67,7 @@ async def _examine_tier(resolved: ResolvedSettings, plugins: PluginRegistry, kin
         summary, evidence = "cannot serve", str(error)
     except Exception as error:  # noqa: BLE001 - a bug in the backend is a finding too
         summary, evidence = "failed because of a bug in the backend", f"{type(error).__name__}: {error}"
+
     remedy = f"check the settings in {kind}.{name} (kvctl config show), and that its servers run"
     return Diagnosis(
         findings=[Finding(level="error", subject=f"{kind} {name}", summary=summary, evidence=evidence, remedy=remedy)]
@@ -79,18 +82,20 @@ def clock_findings(ahead_ms: Mapping[str, int], max_ahead_ms: int) -> list[Findi
     skewed = {name: ms for name, ms in ahead_ms.items() if abs(ms) >= _SKEW_WARNING_MS}
     if not ahead_ms:
         return []
+
     if not skewed:
         servers = ", ".join(sorted(ahead_ms))
         summary = f"this machine's clock is within {_SKEW_WARNING_MS} ms of those of {servers}"
         return [Finding(level="ok", subject="clock", summary=summary)]
+
+    # If several servers all differ in the same direction, the clock of this machine is the likely cause.
     is_local_skew = len(ahead_ms) > 1 and len(skewed) == len(ahead_ms) and len({ms > 0 for ms in skewed.values()}) == 1
+    summary = "clock skew: this machine's clock is wrong" if is_local_skew else "clock skew: the clocks do not agree"
     return [
         Finding(
             level="error" if max(map(abs, skewed.values())) >= max_ahead_ms else "warning",
             subject="clock",
-            summary="clock skew: this machine's clock is wrong"
-            if is_local_skew
-            else "clock skew: the clocks do not agree",
+            summary=summary,
             evidence="; ".join(
                 f"{name} is {abs(ms) / 1000:.1f} s {'ahead' if ms > 0 else 'behind'}"
                 for name, ms in sorted(skewed.items())

@@ -46,6 +46,7 @@ class Administration:
         self._queue: Tier[Queue] | None = tiers.get("queue")
         self._cache: Tier[Cache] | None = tiers.get("cache")
         self.cache_statistics = None if self._cache is None else CacheStatistics(self._cache, metrics)
+
         # Concurrent requests share one probe, and one list of dead letters, which may be large.
         self._lag = SharedCall(self._probe)
         self._letters = SharedCall(self._list_dead_letters)
@@ -72,7 +73,8 @@ class Administration:
             UnsupportedError: there is no cache.
             UnavailableError: the cache does not respond, or has not finished: it may be cleared in part.
         """
-        if (cache := self._cache) is None:
+        cache = self._cache
+        if cache is None:
             raise UnsupportedError(_NO_CACHE_MESSAGE)
         await cache.guarded("clear", cache.backend.clear, deadline_s=_SLOW_OPERATION_TIMEOUT_S)()
 
@@ -140,14 +142,18 @@ class Administration:
             UnavailableError: the queue does not respond. Retrying is safe.
         """
         queue, backend = self._require_administration()
+
         if self._checks is not None:  # these writes passed the checks once, but the rules may have changed
-            wanted, now = set(ids), now_ms()
+            wanted = set(ids)
+            now = now_ms()
             found = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
             for letter in found:
                 write = ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now)
-                if refusal := self._checks.find_refusal(write):
+                refusal = self._checks.find_refusal(write)
+                if refusal:
                     raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
             ids = [letter.id for letter in found]
+
         return await queue.guarded("replay", backend.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
 
     async def discard(self, ids: Sequence[str]) -> int:

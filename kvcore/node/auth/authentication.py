@@ -32,6 +32,7 @@ async def open_authenticator(
     if resolved.authentication is None or mode is None:
         yield build_token_authenticator(resolved, on_error=on_error)
         return
+
     async with plugins.choose("auth", mode).open(resolved.authentication, on_error) as authenticator:
         yield authenticator
 
@@ -47,13 +48,15 @@ def build_token_authenticator(
         SettingsError: `auth.file` cannot be read, or there is no token.
     """
     auth = resolved.settings.auth
-    if auth.mode == AUTH_TOKENS or (auth.mode is None and not is_open_by_default(resolved)):
+    uses_tokens = auth.mode == AUTH_TOKENS or (auth.mode is None and not is_open_by_default(resolved))
+    if uses_tokens:
         if auth.file is not None and not Path(auth.file).exists():
             source = resolved.sources["auth.file"]
             raise SettingsError(
                 f"auth.file = {auth.file!r} ({source}): the file does not exist; create it with `kvctl token create`"
             )
         return TokenAuthenticator(auth.tokens, auth.file, on_error=on_error)
+
     restricted = [name for name in auth.__struct_fields__ if name.startswith("open_") and not getattr(auth, name)]
     if auth.mode is None and restricted:
         raise SettingsError(f"auth.{restricted[0]} = false needs a token; create one with kvctl token create")

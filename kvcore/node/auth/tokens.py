@@ -70,7 +70,9 @@ class TokenAuthenticator:
         self._clock = clock
         self._file = None if file is None else ReloadedFile(file, _make_parser(static_tokens, file), on_error=on_error)
         self._table: _Table = _index_by_digest(static_tokens)
-        if not (self._table if self._file is None else self._file.content()):
+
+        table = self._table if self._file is None else self._file.content()
+        if not table:
             raise SettingsError("auth: there are no tokens; create one with kvctl token create")
 
     async def authenticate(self, token: str) -> Grant | None:
@@ -78,6 +80,7 @@ class TokenAuthenticator:
         table = self._table if self._file is None else self._file.content()
         digest = hash_token(token)
         record = table.get(digest, _UNKNOWN)
+
         matches = hmac.compare_digest(digest, record.digest)
         is_unexpired = self._clock() < record.expires_at
         # Unlike `and`, `&` takes the same steps whether or not the token matches.

@@ -87,12 +87,14 @@ class Feed:
 
     def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
+
         store = store.without_breaker()
         self._log = ChangeLogReader(store)
         self._get = store.guarded("get", store.backend.get, results_for="first", deadline_s=DEADLINE_S)
         self._transact = store.guarded("transact", store.backend.transact, deadline_s=DEADLINE_S)
         self.page_bytes = min(settings.limits.page_bytes, _MAX_PAGE_BYTES)
         self._metrics = metrics.changes
+
         self._watchers: dict[_Watcher, None] = {}  # the watcher that was served longest ago is first
         self._wakeup = asyncio.Event()
         self._watermarks = HighWatermarks(epoch=0, numbers=())
@@ -115,10 +117,12 @@ class Feed:
         self._watchers[watcher] = None
         if not wait_s or after is None or after != self._live_position:
             self._wakeup.set()
+
         try:
             result = await future
         finally:
             del self._watchers[watcher]
+
         if isinstance(result, Exception):
             raise result.with_traceback(None)  # many watchers raise the same error
         return result
@@ -146,6 +150,7 @@ class Feed:
         with outcome_not_applied():
             stored = await self._get(keys) if keys else ()
         entries = [entry if entry is None or entry.is_live(now_ms) else Entry(entry.version) for entry in stored]
+
         size_bytes = 0
         for count, (key, entry) in enumerate(zip(keys, entries, strict=False)):
             size_bytes += len(key) + (len(entry.value or b"") if entry else 0)
@@ -157,9 +162,11 @@ class Feed:
         """Serve watchers, until cancelled."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_INTERVAL_S if self._watchers or self._live_position else None):
+                is_watched = self._watchers or self._live_position
+                async with asyncio.timeout(_POLL_INTERVAL_S if is_watched else None):
                     await self._wakeup.wait()
             self._wakeup.clear()
+
             # List the watchers before reading the high watermarks. A watcher that arrives later may come from another
             # node with a position beyond these watermarks, and its cursor would look invalid.
             watchers = list(self._watchers)
@@ -169,6 +176,7 @@ class Feed:
             except Exception as error:  # noqa: BLE001 - each watcher raises it
                 for watcher in watchers:
                     watcher.resolve(error)
+
             # Let the watchers send their pages and ask again, so that they can share the next read.
             await asyncio.sleep(_ROUND_DELAY_S)
 
@@ -176,23 +184,29 @@ class Feed:
         if not watchers:
             self._live_position = None
             return
+
         watermarks = await self._log.watermarks()
         if watermarks != self._watermarks:
-            self._watermarks, self._head = watermarks, await self._log.position(watermarks)
+            self._head = await self._log.position(watermarks)
+            self._watermarks = watermarks
+
         idle: list[_Watcher] = []
-        lagging: dict[tuple[Position, int], list[_Watcher]] = {}
+        lagging: dict[tuple[Position, int], list[_Watcher]] = {}  # by position and limit
         for watcher in watchers:
             if watcher.position is None or watcher.position == self._head:
                 idle.append(watcher)
             else:
                 lagging.setdefault((watcher.position, watcher.limit), []).append(watcher)
+
         self._deliver(idle, [], self._head)
         if (self._live_position, MAX_CHANGES) not in lagging:
             self._live_position = self._head
+
         # Prefer the watchers that are nearest to the end of the log. But use one read for the watcher that has waited
         # longest, so that no watcher starves.
         nearest = sorted(lagging, key=lambda group: (sum(group[0].numbers), group[1]), reverse=True)
-        groups = list(dict.fromkeys([*islice(lagging, 1), *nearest]))
+        longest_waiting = islice(lagging, 1)
+        groups = list(dict.fromkeys([*longest_waiting, *nearest]))
         if len(groups) > _MAX_READS_PER_ROUND:
             self._wakeup.set()
         await asyncio.gather(*(self._serve(lagging[group], *group) for group in groups[:_MAX_READS_PER_ROUND]))
@@ -210,22 +224,28 @@ class Feed:
             for watcher in watchers:
                 watcher.resolve(error)
             return
+
         if len(entries) < len(keys):  # the page is full
             matches = list(takewhile(lambda log_entry: log_entry.key in entries, matches))
             last = matches[-1]
+
         position = self._head if last is None else last.position
         if (after, limit) == (self._live_position, MAX_CHANGES) and last is not None:
             self._live_position = position
-            self._metrics.delay.observe(max(0.0, time.time() - (matches or [last])[0].at_us / 1e6))
+            oldest = matches[0] if matches else last
+            self._metrics.delay.observe(max(0.0, time.time() - oldest.at_us / 1e6))
+
         newest = {log_entry.key: log_entry for log_entry in matches}
         entries |= {key: Entry(max(purge_horizon, newest[key].version)) for key, purge_horizon in purged.items()}
-        changes = [
-            ChangeEvent(log_entry.key, entry, log_entry.position)
-            for log_entry in matches
+        changes = []
+        for log_entry in matches:
             # A purged key that was created again between the two reads has no entry here. A later record reports it.
-            if log_entry is newest[log_entry.key] and (entry := entries[log_entry.key])
-        ]
+            entry = entries[log_entry.key] if log_entry is newest[log_entry.key] else None
+            if entry:
+                changes.append(ChangeEvent(log_entry.key, entry, log_entry.position))
+
         self._deliver(watchers, changes, position)
+
         for watcher in watchers:
             if watcher in self._watchers:
                 self._watchers[watcher] = self._watchers.pop(watcher)  # move it to the end
@@ -240,6 +260,7 @@ class Feed:
         """
         if not keys:
             return {}
+
         with outcome_not_applied():
             snapshot = await read_versions(self._transact, keys)
         return {key: snapshot.purge_horizon for key in keys if key not in snapshot.entries}
@@ -248,6 +269,7 @@ class Feed:
         """Move watchers to a position. Wake the watchers that match a change, or whose time is over."""
         by_prefix = _group_by_prefix(changes, {watcher.prefix for watcher in watchers}) if changes else {}
         now_s = asyncio.get_running_loop().time()
+
         due: dict[str, list[_Watcher]] = {}
         for watcher in watchers:
             watcher.position = position
@@ -274,12 +296,14 @@ def _filter_by_prefix(
     for prefix in sorted(prefixes):
         if not (shortest and prefix.startswith(shortest[-1])):
             shortest.append(prefix)
+
     matches: list[LogEntry] = []
     log_entry = None
     for log_entry in log:
         if log_entry.key >= RESERVED_PREFIX:
             continue
-        if (index := bisect_right(shortest, log_entry.key)) and log_entry.key.startswith(shortest[index - 1]):
+        index = bisect_right(shortest, log_entry.key)
+        if index > 0 and log_entry.key.startswith(shortest[index - 1]):
             matches.append(log_entry)
             if len(matches) == limit:
                 break
@@ -290,10 +314,12 @@ def _group_by_prefix(changes: Sequence[ChangeEvent], prefixes: set[str]) -> dict
     """Return the changes for each prefix that has any, in their order."""
     order = sorted(range(len(changes)), key=lambda index: changes[index].key)
     keys = [changes[index].key for index in order]
+
     groups: dict[str, list[ChangeEvent]] = {}
     for prefix in prefixes:
         start = bisect_left(keys, prefix)
         if start < len(keys) and keys[start].startswith(prefix):
-            stop = bisect_right(keys, prefix, start, key=itemgetter(slice(len(prefix))))
+            cut_to_prefix_length = itemgetter(slice(len(prefix)))
+            stop = bisect_right(keys, prefix, start, key=cut_to_prefix_length)
             groups[prefix] = [changes[index] for index in sorted(order[start:stop])]
     return groups

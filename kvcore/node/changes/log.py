@@ -66,7 +66,11 @@ class Position(NamedTuple):
 
     def __str__(self) -> str:
         text = f"{self.checksum:08x}" + ".%x" * len(self.numbers) % self.numbers
-        return text if self.partial is None else f"{text}-{self.partial[0]:x}-{self.partial[1]:x}"
+        if self.partial is None:
+            return text
+
+        partition, key_count = self.partial
+        return f"{text}-{partition:x}-{key_count:x}"
 
     def covers(self, watermarks: HighWatermarks) -> bool:
         """Return True if no partition is behind the high watermarks."""
@@ -75,10 +79,14 @@ class Position(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Position:
         """Parse a position. Raise RequestError if the text is invalid."""
-        if (match := _POSITION_PATTERN.fullmatch(text)) is None:
+        match = _POSITION_PATTERN.fullmatch(text)
+        if match is None:
             raise RequestError("after must be now, beginning, or a cursor of the change feed")
-        numbers = _strip_zeros([int(number, 16) for number in match[2].split(".")[1:]])
-        return cls(numbers, int(match[1], 16), (int(match[3], 16), int(match[4], 16)) if match[3] else None)
+
+        checksum, dotted_numbers, partition, key_count = match.groups()
+        numbers = _strip_zeros([int(number, 16) for number in dotted_numbers.split(".")[1:]])
+        partial = (int(partition, 16), int(key_count, 16)) if partition else None
+        return cls(numbers, int(checksum, 16), partial)
 
 
 class LogEntry(NamedTuple):
@@ -148,9 +156,15 @@ class ChangeLogReader:
         numbers, times, records = await self._next_records(after, watermarks, _FEED_LIMITS)
 
         def iter_entries(record_id: RecordId, at_us: int, record: ChangeRecord) -> Iterator[LogEntry]:
-            skip_count = after.partial[1] if after.partial and record_id.number == numbers[record_id.partition] else 0
-            numbers[record_id.partition], times[record_id.partition] = record_id.number, at_us
-            new_numbers, checksum = _strip_zeros(numbers), _checksum(watermarks, list(times.values()))
+            skip_count = 0
+            if after.partial and record_id.number == numbers[record_id.partition]:
+                _, skip_count = after.partial  # the watcher has already read the first keys of this record
+
+            numbers[record_id.partition] = record_id.number
+            times[record_id.partition] = at_us
+            new_numbers = _strip_zeros(numbers)
+            checksum = _checksum(watermarks, list(times.values()))
+
             for count, key in enumerate(sorted(record)[skip_count:], start=skip_count + 1):
                 partial = (record_id.partition, count) if count < len(record) else None
                 yield LogEntry(key, record[key], at_us, Position(new_numbers, checksum, partial))
@@ -173,14 +187,17 @@ class ChangeLogReader:
         numbers, times, records = await self._next_records(
             after, HighWatermarks(epoch=watermarks.epoch, numbers=furthest), limits
         )
+
         versions: dict[str, Version] = {}
         for record_id, at_us, record in records:
-            numbers[record_id.partition], times[record_id.partition] = record_id.number, at_us
+            numbers[record_id.partition] = record_id.number
+            times[record_id.partition] = at_us
             versions |= {
                 key: version
                 for key, version in record.items()
                 if version > versions.get(key, "") and key < RESERVED_PREFIX  # the history is never cached
             }
+
         return versions, Position(_strip_zeros(numbers), _checksum(watermarks, list(times.values())))
 
     async def _next_records(
@@ -191,11 +208,14 @@ class ChangeLogReader:
         Return the position's record number in each partition, the times of those records by partition, and the
         following records with their ids and times.
         """
-        numbers = [*after.numbers, *[0] * (len(watermarks.numbers) - len(after.numbers))]
-        if len(numbers) > len(watermarks.numbers) or any(
+        trailing_zeros = [0] * (len(watermarks.numbers) - len(after.numbers))
+        numbers = [*after.numbers, *trailing_zeros]
+        is_beyond_log = len(numbers) > len(watermarks.numbers) or any(
             number > end for number, end in zip(numbers, watermarks.numbers, strict=True)
-        ):
+        )
+        if is_beyond_log:
             raise CursorExpiredError(_EXPIRED_MESSAGE)
+
         unread = _unread_ids(numbers, watermarks, limits)
         header_ids = [*_record_ids(numbers), *(record_id for partition in unread for record_id in partition)]
         headers = {
@@ -205,9 +225,11 @@ class ChangeLogReader:
         }
         if len(headers) < len(header_ids):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
+
         times = {record_id.partition: headers[record_id].at_us for record_id in _record_ids(numbers)}
         if _checksum(watermarks, list(times.values())) != after.checksum:
             raise CursorExpiredError(_EXPIRED_MESSAGE)
+
         partial_ids = [
             record_id for record_id in _record_ids(numbers) if after.partial and after.partial[0] == record_id.partition
         ]
@@ -215,6 +237,7 @@ class ChangeLogReader:
         records = [record for record in await self._records(ids) if record is not None]
         if len(records) < len(ids):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
+
         return (
             numbers,
             times,
@@ -229,14 +252,23 @@ class ChangeLogReader:
         store's clock, and `now_us` is the present time.
         """
         watermarks = await self.watermarks()
-        firsts, last_ids = await self._find_firsts(watermarks), _record_ids(watermarks.numbers)
-        start_us, rounds = 0, 0
-        while last_ids and (rounds := rounds + 1) <= _MAX_TRIM_ROUNDS:
-            first_ids, unread = _record_ids(firsts), _unread_ids(firsts, watermarks, _TRIM_LIMITS)
+        firsts = await self._find_firsts(watermarks)
+        last_ids = _record_ids(watermarks.numbers)
+        start_us = 0
+        rounds = 0
+
+        while last_ids:
+            rounds += 1
+            if rounds > _MAX_TRIM_ROUNDS:
+                break
+
+            first_ids = _record_ids(firsts)
+            unread = _unread_ids(firsts, watermarks, _TRIM_LIMITS)
             ids = list({*first_ids, *last_ids, *chain(*unread)})
             headers = {id_: header for id_, header in zip(ids, await self._headers(ids), strict=True) if header}
             if len(headers) < len(ids):  # another node is trimming
                 break
+
             # Treat records from the future as old. They would otherwise stop the trim until their time has come.
             headers |= {
                 id_: replace(header, at_us=0) for id_, header in headers.items() if header.at_us > now_us + _FUTURE_US
@@ -244,17 +276,22 @@ class ChangeLogReader:
             start_us = max((headers[id_].at_us for id_ in first_ids if id_.number > 1), default=0)
             changes = sum(headers[id_].total_changes for id_ in last_ids)
             changes -= sum(headers[id_].total_changes for id_ in first_ids)
+
             old_ids = []
             for id_ in _merge_by_time(unread, headers, watermarks, _TRIM_LIMITS):
-                if headers[id_].at_us >= (keep_from_us if changes > max_changes else min(before_us, keep_from_us)):
+                cutoff_us = keep_from_us if changes > max_changes else min(before_us, keep_from_us)
+                if headers[id_].at_us >= cutoff_us:
                     break
-                old_ids.append(RecordId(id_.partition, id_.number - 1))
-                changes -= headers[id_].total_changes - headers[old_ids[-1]].total_changes
+                previous_id = RecordId(id_.partition, id_.number - 1)
+                old_ids.append(previous_id)
+                changes -= headers[id_].total_changes - headers[previous_id].total_changes
                 firsts[id_.partition] = id_.number
             if not old_ids:
                 break
+
             await self._trim(old_ids)
             await asyncio.sleep(0.01)  # leave time for requests
+
         records = sum(end - firsts[partition] + 1 for partition, end in last_ids)
         return TrimResult(records, start_us, more=rounds > _MAX_TRIM_ROUNDS)
 
@@ -263,7 +300,9 @@ class ChangeLogReader:
 
         This uses bisection, because a scan would have to pass all deleted rows that the database has not vacuumed yet.
         """
-        lows, highs = [1] * len(watermarks.numbers), list(watermarks.numbers)
+        lows = [1] * len(watermarks.numbers)
+        highs = list(watermarks.numbers)
+
         while middles := [
             RecordId(partition, (low + high) // 2)
             for partition, (low, high) in enumerate(zip(lows, highs, strict=True))

@@ -71,6 +71,7 @@ def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]
             latency.append(buckets)
         if _is_error(operation, status):
             errors.append({status: sum(buckets.values())})
+
     queue = metrics.worker.queue_stats
     return ProcessMetrics(
         duration_s=round(uptime_s, 3),

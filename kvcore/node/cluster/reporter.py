@@ -86,6 +86,7 @@ class Reporter:
         self._tiers = tiers
         self._metrics = metrics
         self._get_phase = get_phase
+
         self._host = self._address = socket.gethostname()
         self._scheme = "http"
         self._now_s = asyncio.get_running_loop().time
@@ -111,7 +112,9 @@ class Reporter:
     async def report(self) -> Report:
         """Return the present state of this process."""
         health = await self.health.latest(_INTERVAL_S / 2 if self._suspects_problem() else _HEALTH_INTERVAL_S)
-        if (phase := self._get_phase()) != "ready":
+
+        phase = self._get_phase()
+        if phase != "ready":
             return self._build_report(phase)
         if isinstance(health, UnavailableError):
             return self._build_report("degraded", f"its health check got {health}")
@@ -140,6 +143,7 @@ class Reporter:
         backend: Reports = require(tier.backend, Capability.REPORTS)
         purge = background_call(tier, "purge_reports", lambda: backend.purge_reports(int(FORGET_AFTER_S * 1000)))
         purged_at = -math.inf
+
         while True:
             try:
                 await self._save(tier, await self.report())
@@ -152,6 +156,7 @@ class Reporter:
                 self._saving_since[tier.kind] = math.inf
             else:
                 self._saving_since[tier.kind] = min(self._saving_since[tier.kind], self._now_s())
+
             await asyncio.sleep(_INTERVAL_S)
 
     async def _save(self, tier: Tier[Any], report: Report) -> None:

@@ -66,9 +66,12 @@ class ClusterView:
             for kind, tier in tiers.items()
             if Capability.STATUS in tier.backend.capabilities
         }
+
         self._queue_stats: SharedCall[QueueStats] | None = None
-        if (queue := tiers.get("queue")) is not None:
+        queue = tiers.get("queue")
+        if queue is not None:
             self._queue_stats = SharedCall(background_call(queue, "stats", queue.backend.stats))
+
         self._versions: dict[tuple[Kind, str], str] = {}  # the last known ones, to show while a server is down
         self._metrics = SharedCall(self._read_metrics)
         self._cluster = SharedCall(self._read_cluster)
@@ -100,16 +103,22 @@ class ClusterView:
         tiers: dict[str, ClusterTier] = {
             kind: self._describe_tier(kind, health, states) for kind, states in zip(self._tiers, servers, strict=True)
         }
+
         problems = list(_find_problems(processes, tiers))
         if gap and self._reports:  # backends that cannot keep reports are not a fault
             problems.append(gap)
         if queue is not None and queue.consumers.get("writes") == 0:
             problems.append("no worker takes the writes from the queue: start one with `kvctl worker`")
+
         can_write = any(
             report.role == "node" and status not in ("unhealthy", *_NOT_RUNNING) for report, _, status in processes
         )
+        cluster_status = "degraded" if problems else "healthy"
+        if not can_write:
+            cluster_status = "unhealthy"
+
         return Cluster(
-            status="unhealthy" if not can_write else "degraded" if problems else "healthy",
+            status=cluster_status,
             problems=problems,
             node=self._reporter.process_id,
             metrics=_add_up(processes, gap),
@@ -128,13 +137,16 @@ class ClusterView:
             for kind, result in zip(self._reports, results, strict=True)
             if not isinstance(result, UnavailableError)
         ]
+
         # A missing report proves that a process is gone only if the tier has been taking reports all along.
         silent_status = "gone" if any(map(self._reporter.is_reliable, readable)) else "unknown"
+        # The last report of each process wins: it has the highest uptime and, among equals, the lowest age.
         newest: dict[str, _Process] = {}
         for report, age_s in sorted(self._decode_reports(), key=lambda pair: (pair[0].uptime_s, -pair[1])):
             is_silent = age_s > GONE_AFTER_S and report.status != "stopped"
             newest[report.id] = _Process(report, age_s, silent_status if is_silent else report.status)
         newest[own_report.id] = _Process(own_report, 0.0, own_report.status)
+
         gap = ""
         if self._reports and not readable:
             gap = "the reports of other nodes and workers cannot be read now, so the figures may lack them"
@@ -147,7 +159,8 @@ class ClusterView:
         now_s = asyncio.get_running_loop().time()
         for call in self._reports.values():
             for saved in call.last or ():
-                if (age_s := max(0, saved.age_ms) / 1000 + now_s - call.last_at) < FORGET_AFTER_S:
+                age_s = max(0, saved.age_ms) / 1000 + now_s - call.last_at
+                if age_s < FORGET_AFTER_S:
                     with suppress(msgspec.DecodeError, UnicodeError, RecursionError):  # damaged, or in another format
                         yield json_decoder(Report).decode(saved.data), age_s
 
@@ -156,8 +169,10 @@ class ClusterView:
         return None if isinstance(stats, UnavailableError) else stats
 
     async def _read_servers(self, kind: Kind) -> Sequence[ServerState]:
-        if (call := self._servers.get(kind)) is None:
+        call = self._servers.get(kind)
+        if call is None:
             return ()
+
         result = await call.latest(_SERVER_INTERVALS_S[kind])
         if isinstance(result, UnavailableError):
             return [msgspec.structs.replace(state, status="down", detail=str(result)) for state in call.last or ()]
@@ -168,11 +183,15 @@ class ClusterView:
     ) -> ClusterTier:
         tier = self._tiers[kind]
         if isinstance(health, UnavailableError):  # one of the tiers hangs
-            status, detail, version = "degraded", f"the health check of this node got {health}", ""
+            status = "degraded"
+            version = ""
+            detail = f"the health check of this node got {health}"
         else:
             component = health.components[kind]
-            status, version = component.status, component.server
+            status = component.status
+            version = component.server
             detail = component.detail if status == "down" else "; ".join(component.warnings)
+
         servers = [
             ClusterServer(
                 address=state.address,
@@ -184,6 +203,7 @@ class ClusterView:
             for state in states
         ]
         self._versions |= {(kind, server.address): server.version for server in servers}
+
         if not servers:
             role = "server" if Capability.SHARED in tier.backend.capabilities else "embedded"
             servers = [ClusterServer(address="", role=role, version=version, status=status, detail="")]
@@ -202,12 +222,14 @@ def _without_replaced(processes: Sequence[_Process]) -> list[_Process]:
         return process.age_s + process.report.uptime_s
 
     latest = {get_place(process): process for process in sorted(processes, key=get_start_age_s, reverse=True)}
-    return [
-        process
-        for process in sorted(processes, key=lambda process: (get_place(process), process.report.id))
-        if (last := latest[get_place(process)]) is process
-        or (process.status != "stopped" and process.age_s < get_start_age_s(last))
-    ]
+
+    shown = []
+    for process in sorted(processes, key=lambda process: (get_place(process), process.report.id)):
+        last = latest[get_place(process)]
+        runs_beside_last = process.status != "stopped" and process.age_s < get_start_age_s(last)
+        if process is last or runs_beside_last:
+            shown.append(process)
+    return shown
 
 
 def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
@@ -219,10 +241,13 @@ def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
             for report in reports
         )
 
-    requests, reads = add_rates(lambda metrics: metrics.requests), add_rates(lambda metrics: metrics.cache_reads)
-    latency, read_count = add_rates(lambda metrics: metrics.latency), sum(reads.values())
+    requests = add_rates(lambda metrics: metrics.requests)
+    reads = add_rates(lambda metrics: metrics.cache_reads)
+    read_count = sum(reads.values())
+    latency = add_rates(lambda metrics: metrics.latency)
     lag_s = quantile(add_rates(lambda metrics: metrics.lag), 0.99)
     lags = [lag_s, *(report.metrics.oldest_write_s for report in reports)]
+
     return ClusterMetrics(
         nodes=sum(report.role == "node" for report in reports),
         workers=sum(report.role == "worker" for report in reports),
@@ -243,8 +268,10 @@ def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
 
 def _describe_process(process: _Process) -> ClusterProcess:
     report, age_s, status = process
-    is_running, metrics = status not in _NOT_RUNNING, report.metrics
+    is_running = status not in _NOT_RUNNING
+    metrics = report.metrics
     silence = "" if status == "stopped" else f"no report for {age_s:.0f} s"
+
     return ClusterProcess(
         id=report.id,
         role=report.role,
@@ -272,6 +299,7 @@ def _find_problems(processes: Sequence[_Process], tiers: Mapping[str, ClusterTie
                 yield f"the {kind}'s {server.role} {server.address} is {server.status}"
         if tier.status == "down" or tier.detail:
             yield f"the {kind} is {tier.status}"
+
     for status in ("unhealthy", "gone", "unknown", "degraded"):
         reports = [process.report for process in processes if process.status == status]
         if len(reports) == 1:

@@ -58,8 +58,12 @@ class Follower:
     def __init__(
         self, service: Service, feed: Feed, handle: ChangeHandler, *, plugin: str, prefix: str, caller: str
     ) -> None:
-        self._service, self._feed, self._handle = service, feed, handle
-        self.prefix, self._caller = prefix, caller
+        self._service = service
+        self._feed = feed
+        self._handle = handle
+        self.prefix = prefix
+        self._caller = caller
+
         self._key = f"{_KEY_PREFIX}{plugin}/{prefix}"
         self._id = secrets.token_hex(8)
         self._cursor = ""
@@ -83,6 +87,7 @@ class Follower:
         """Handle changes whenever this process is the owner, until cancelled or an error is raised."""
         while True:
             await self._become_owner()
+
             ownership = asyncio.timeout(None)  # `_renew` makes it expire, which cancels the handler
             try:
                 async with ownership:
@@ -102,16 +107,22 @@ class Follower:
     async def _become_owner(self) -> None:
         """Wait until the cursor key has no owner or its owner has stopped writing it, and take over."""
         now = asyncio.get_running_loop().time
-        seen, seen_at = None, now()
+        seen_version = None
+        seen_at = now()
+
         while True:
             version, state = await self._read()
             self._cursor = state.cursor
-            if version != seen:
-                seen, seen_at = version, now()
-            if state.owner in ("", self._id) or now() - seen_at >= _TAKEOVER_S:
+            if version != seen_version:
+                seen_version = version
+                seen_at = now()
+
+            has_other_owner = state.owner not in ("", self._id)
+            if not has_other_owner or now() - seen_at >= _TAKEOVER_S:
                 with suppress(ConditionFailedError):
                     await self._write(version, self._id)
                     return
+
             await asyncio.sleep(_STANDBY_INTERVAL_S)  # other processes send no signal
 
     async def _renew(self, ownership: asyncio.Timeout) -> None:
@@ -119,7 +130,8 @@ class Follower:
         with suppress(KvcoreError):  # if the error persists, `_become_owner` raises it
             while True:
                 await asyncio.sleep(_RENEWAL_S)  # well within `_TAKEOVER_S`
-                if not await self._save(self._id):
+                is_still_owner = await self._save(self._id)
+                if not is_still_owner:
                     break
         ownership.reschedule(0)
 
@@ -136,6 +148,7 @@ class Follower:
             raise CursorExpiredError(
                 "the cursor has expired or is that of another store, so changes were missed unless it was imported"
             ) from None
+
         # Saving a cursor is a change too. If handlers got it, followers of all keys would wake each other without end.
         changes = {change.key: change.entry for change in page.changes if not change.key.startswith(_KEY_PREFIX)}
         for key, entry in list(changes.items()):
@@ -146,14 +159,18 @@ class Follower:
                 del changes[key]
             elif error := find_unreadable(key, entry):  # the right settings make it readable, so do not skip it
                 raise error
+
         if changes:
-            if not await self._save(self._id):  # this also saves the cursor of the previous page
+            is_still_owner = await self._save(self._id)  # this also saves the cursor of the previous page
+            if not is_still_owner:
                 return False
+
             self._slow_at = asyncio.get_running_loop().time() + _SLOW_HANDLER_S
             try:
                 await self._handle(changes)
             finally:
                 self._slow_at = math.inf
+
         self._cursor = self._own_cursor = str(page.position)
         return True
 
@@ -163,6 +180,7 @@ class Follower:
             version, state = await self._read()
             if version is not None and state.owner != self._id:
                 return False
+
             try:
                 await self._write(version, owner)
             except ConditionFailedError:
@@ -174,6 +192,7 @@ class Follower:
         (entry,) = await self._service.transact([Get(self._key)])
         if entry is None:
             return None, _State(self._cursor, "")
+
         try:
             return entry.version, json_decoder(_State).decode(entry.value or b"")
         except msgspec.MsgspecError:

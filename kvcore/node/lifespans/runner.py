@@ -96,6 +96,7 @@ class PluginContext:
             raise UnsupportedError("the store has no change feed: choose another backend")
         if any(follower.prefix == prefix for follower in self._lifespan.followers):  # they would share one cursor
             raise RequestError(f"the plugin already follows {prefix!r}: call both handlers from one function")
+
         plugin = self._lifespan.plugin
         follower = Follower(self.service, self._feed, handle, plugin=plugin, prefix=prefix, caller=self.caller)
         for delay_s in exponential_delays(0.1, 2.0):
@@ -104,6 +105,7 @@ class PluginContext:
                 break
             except UnavailableError:
                 await asyncio.sleep(delay_s)  # a process also starts while its store is down
+
         self._lifespan.followers.append(follower)
         self.start_task(follower.run)
 
@@ -141,7 +143,7 @@ class Lifespan(Collector):
         state = "" if self.started.done() else "it has not started yet"
         problems = [state, *self._failures.values(), *(follower.problem for follower in self.followers)]
         text = "; ".join(map(str, filter(None, [*problems, self.context.problem])))
-        return text and f"the plugin {self.plugin!r}: {text}"
+        return f"the plugin {self.plugin!r}: {text}" if text else ""
 
     def collect(self) -> list[Metric]:
         """Return the metrics of the plugin. If one of them crashes, return none, so that `/metrics` still works."""
@@ -151,6 +153,7 @@ class Lifespan(Collector):
             if "metrics" not in self._failures:
                 self._report("metrics", "its metrics", error)
             return []
+
         self._failures.pop("metrics", None)
         return collected
 
@@ -163,6 +166,7 @@ class Lifespan(Collector):
         """See `PluginContext.start_task`."""
         if not callable(job):
             raise TypeError("start_task takes an async function: write start_task(job), not start_task(job())")
+
         task = self._create_task(self._supervise(job))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -178,7 +182,9 @@ class Lifespan(Collector):
         finally:  # also if this call is cancelled
             for task in self._get_running():
                 task.cancel()
-        if not await self._wait(_CANCEL_TIMEOUT_S):
+
+        has_ended = await self._wait(_CANCEL_TIMEOUT_S)
+        if not has_ended:
             logger.error("the plugin %r ignores its cancellation", self.plugin)
 
     def _get_running(self) -> list[asyncio.Task[None]]:
@@ -186,7 +192,8 @@ class Lifespan(Collector):
 
     async def _wait(self, timeout_s: float) -> bool:
         """Wait for all tasks of the plugin. Return False after the timeout."""
-        if running := self._get_running():
+        running = self._get_running()
+        if running:
             await asyncio.wait(running, timeout=timeout_s)
         return not self._get_running()
 
@@ -197,6 +204,7 @@ class Lifespan(Collector):
                 for manager in managers:
                     await stack.enter_async_context(manager)
                 self.started.set_result(None)
+
                 try:
                     await self._stopping.wait()
                 finally:
@@ -217,8 +225,10 @@ class Lifespan(Collector):
 
     async def _supervise(self, job: Callable[[], Awaitable[None]]) -> None:
         """Call a job until it returns. Each failure before a recovery doubles the delay before the next call."""
-        loop, task = asyncio.get_running_loop(), cast("asyncio.Task[None]", asyncio.current_task())
+        loop = asyncio.get_running_loop()
+        task = cast("asyncio.Task[None]", asyncio.current_task())
         delay_s = 0.0
+
         while True:
             recovery = loop.call_later(_RECOVERY_S, self._failures.pop, task, None)
             try:
@@ -233,6 +243,7 @@ class Lifespan(Collector):
                 return
             finally:
                 recovery.cancel()
+
             if task.cancelling():  # the job has failed while it handled its cancellation
                 return
             await asyncio.sleep(delay_s)  # a task that crashes at once must not take all CPU time
@@ -277,14 +288,19 @@ async def run_lifespans(
             lifespan.start([manager for plugin, manager in managers if plugin == lifespan.plugin])
         if lifespans:
             await asyncio.wait([lifespan.started for lifespan in lifespans], timeout=_START_TIMEOUT_S)
+
         for lifespan in lifespans:
             if not lifespan.started.done():
                 logger.error("the plugin %r has not started yet, so kvcore goes on without it", lifespan.plugin)
-            elif isinstance(error := lifespan.started.result(), SettingsError):
+                continue
+
+            error = lifespan.started.result()
+            if isinstance(error, SettingsError):
                 raise SettingsError(f"the plugin {lifespan.plugin!r}: {error}") from error
-            elif error is not None:
+            if error is not None:
                 message = f"the plugin {lifespan.plugin!r} failed in kvcore_lifespan: {type(error).__name__}: {error}"
                 raise PluginError(redact(message)) from error
+
         yield lifespans
     finally:
         await asyncio.gather(*(lifespan.stop() for lifespan in lifespans))

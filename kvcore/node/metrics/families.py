@@ -43,6 +43,7 @@ class Metrics:
         PlatformCollector(registry=self.registry)
         GCCollector(registry=self.registry)
         self._families = families = MetricFamilies(self.registry)
+
         families.gauge(
             "kvcore_build_info",
             "Always 1. The labels show which versions run.",
@@ -73,6 +74,7 @@ class Metrics:
             "Crashes of background tasks. Each is a bug. The task is restarted, and the log has the traceback.",
             task="the name of the task, such as `invalidator` or `plugin audit`",
         )
+
         self.invalidation = InvalidationMetrics(families)
         self.http = HttpMetrics(families)
         self.reads = ReadMetrics(families)
@@ -124,6 +126,7 @@ class HttpMetrics:
             "kvcore_http_requests_in_progress",
             "Requests in progress, including those whose bodies are still arriving, but without watchers.",
         ).labels()
+
         self.connections = families.gauge(
             "kvcore_http_connections", "Open connections. limits.connections is the limit."
         ).labels()
@@ -131,6 +134,7 @@ class HttpMetrics:
             "kvcore_http_buffered_bytes",
             "Memory of requests, of the values that they read, and of unread responses. limits.buffered_bytes is the limit.",
         ).labels()
+
         self._limited = families.counter(
             "kvcore_http_limited_total",
             "Requests that were refused and connections that were closed because of a limit. See docs/understand/limits.md.",
@@ -214,6 +218,7 @@ class WriteMetrics:
             "kvcore_write_retries_total",
             "Writes that were sent again with a higher version, because the store had a newer one.",
         ).labels()
+
         mutations = families.counter(
             "kvcore_mutations_total",
             "Writes that this process applied to the store, by result. superseded: the store had a newer version;"
@@ -221,6 +226,7 @@ class WriteMetrics:
             apply_status=tuple(ApplyStatus),
         )
         self.by_status = {status: mutations.labels(status.value) for status in ApplyStatus}
+
         self._transactions = families.counter(
             "kvcore_transactions_total",
             "Transactions, patches and conditional writes, by result. conflict: a condition failed; refused:"
@@ -285,6 +291,7 @@ class TierMetrics:
     def __init__(self, families: MetricFamilies) -> None:
         kinds = get_args(Kind)
         operation = "the method of [the contract](../extend/backends.md)"
+
         self._batches = families.histogram(
             "kvcore_batch_items",
             "Items in one bulk call to a backend. A busy node has large ones.",
@@ -301,6 +308,7 @@ class TierMetrics:
             operation=operation,
             outcome=get_args(CallOutcome),
         )
+
         self._breakers = families.gauge(
             "kvcore_breaker_open", "1 while a circuit breaker of a tier is open or half-open.", tier=kinds
         )
@@ -313,6 +321,7 @@ class TierMetrics:
         self._refused = families.counter(
             "kvcore_breaker_refused_calls_total", "Calls that an open circuit breaker refused.", tier=kinds
         )
+
         self._connections = families.gauge(
             "kvcore_backend_connections",
             "Connections of the backend to its servers.",
@@ -334,6 +343,7 @@ class TierMetrics:
             "States of the backend's servers that endanger data, such as a second primary. `/health` names them.",
             tier=kinds,
         )
+
         self._pools: dict[Kind, tuple[Status, Counter]] = {}
         families.on_collect(self._update_pools)
 
@@ -378,6 +388,7 @@ class TierMetrics:
     def _update_pools(self) -> None:
         self._connections.clear()
         self._connections_limit.clear()
+
         for tier, (status, retries) in self._pools.items():
             try:
                 self._warnings.labels(tier).set(len(status.warnings()))
@@ -387,6 +398,7 @@ class TierMetrics:
                 continue
             if stats is None:
                 continue
+
             self._connections.labels(tier, "open").set(stats.open)
             self._connections.labels(tier, "in-use").set(stats.in_use)
             if stats.limit is not None:
@@ -414,6 +426,7 @@ class WorkerMetrics:
             "kvcore_lag_oldest_seconds",
             "Age of the oldest write that this worker has received and not applied yet. It grows while the store is down.",
         ).labels().set_function(self.oldest_s)
+
         self.redelivered = families.counter(
             "kvcore_redelivered_mutations_total",
             "Writes that the queue delivered again, after a worker stopped or lost its connection.",
@@ -428,6 +441,7 @@ class WorkerMetrics:
             " update that the cache missed (late-refresh).",
             operation=get_args(RetryOperation),
         ).initialize_labels()
+
         channels = get_args(Channel)
         self._messages = families.gauge(
             "kvcore_queue_messages",
@@ -470,6 +484,7 @@ class WorkerMetrics:
         self._dead_letters.set(math.nan)
         if stats is None:
             return
+
         for state, counts in (("waiting", stats.waiting), ("unacked", stats.unacked or {})):
             for channel, count in counts.items():
                 self._messages.labels(channel, state).set(count)

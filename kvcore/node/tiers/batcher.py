@@ -87,7 +87,8 @@ class _Caller:
     def abort(self, error: KvcoreError) -> None:
         """Give an error to every item that has no result yet, and ignore later results."""
         self.results = [_copy_error(error) if result is _PENDING else result for result in self.results]
-        self.pending_count, self.is_waiting = 0, False
+        self.pending_count = 0
+        self.is_waiting = False
         self.wake()
 
     def pop(self, start: int, on_result: Callable[[Any], None] | None) -> list[Any]:
@@ -97,9 +98,11 @@ class _Caller:
         """
         if self.error is not None:
             raise self.error
+
         stop = self.results.index(_PENDING, start) if self.pending_count else len(self.results)
         results = self.results[start:stop]
         self.results[start:stop] = [None] * len(results)
+
         if on_result is not None:
             for position, result in enumerate(results):
                 try:
@@ -152,6 +155,7 @@ class Batcher(Generic[Item, Result]):
         self._coalesce = coalesce
         self._observe = observe
         self._traced = traced
+
         self._waiting: list[_QueuedItem] = []
         self._waiting_bytes = 0
         self._running: set[asyncio.Task[None]] = set()
@@ -180,12 +184,15 @@ class Batcher(Generic[Item, Result]):
         """
         if not items:
             return
-        caller, start = self._add(items, deadline_at, ()), 0
+
+        caller = self._add(items, deadline_at, ())
+        start = 0
         try:
             if inline and deadline_at is None and not (self._running or self._is_inline_running):
                 await self._run_inline()
             else:
                 self._schedule()
+
             while start < len(items):
                 while caller.results[start] is _PENDING and caller.error is None:
                     await caller.wait()
@@ -209,6 +216,7 @@ class Batcher(Generic[Item, Result]):
                 await caller.wait()
         finally:
             caller.leave()
+
         if caller.error is not None:
             raise caller.error
         return caller.results
@@ -223,6 +231,8 @@ class Batcher(Generic[Item, Result]):
         sizes = list(map(self._item_size, items))
         added = list(map(_QueuedItem, items, sizes, itertools.repeat(caller), itertools.count()))
         self._waiting_bytes += sum(sizes)
+
+        # Reject items from the end, until the others are within the limits.
         rejected: list[_QueuedItem] = []
         while added and (
             len(self._waiting) + len(added) > self._limits.waiting
@@ -232,6 +242,7 @@ class Batcher(Generic[Item, Result]):
             rejected.append(added.pop())
         if rejected:
             _fail(rejected, BatcherFullError(f"too many requests wait for {self._name}: try again"))
+
         self._waiting += added
         return caller
 
@@ -253,10 +264,12 @@ class Batcher(Generic[Item, Result]):
 
     def _pop_batch(self) -> list[_QueuedItem]:
         """Take the items of the next bulk call from the list, and return the items whose callers still wait."""
-        count, size_bytes = len(self._waiting), self._waiting_bytes
+        count = len(self._waiting)
+        size_bytes = self._waiting_bytes
         if count > self._limits.batch or size_bytes > self._limits.batch_bytes:
             count = self._count_fitting()
             size_bytes = sum(queued.size_bytes for queued in self._waiting[:count])
+
         batch = []
         for queued in self._waiting[:count]:
             caller = queued.caller
@@ -264,6 +277,7 @@ class Batcher(Generic[Item, Result]):
                 _fail([queued], abandoned_error())
             elif caller.is_waiting:
                 batch.append(queued)
+
         del self._waiting[:count]
         self._waiting_bytes -= size_bytes
         return batch
@@ -285,9 +299,11 @@ class Batcher(Generic[Item, Result]):
         """Make a bulk call with the items that wait."""
         # Wait for more items only if several callers are arriving. A single item means that the node is idle. If the
         # last caller has brought several items, it has already collected them itself.
-        waiting, limits = self._waiting, self._limits
-        if len(waiting) > 1 and self._waiting_bytes <= limits.batch_bytes and not waiting[-1].position:
+        waiting = self._waiting
+        limits = self._limits
+        if len(waiting) > 1 and self._waiting_bytes <= limits.batch_bytes and waiting[-1].position == 0:
             await linger(waiting, limits.batch)
+
         batch = self._pop_batch()
         self._is_collecting = False
         if self._traced:
@@ -307,11 +323,13 @@ class Batcher(Generic[Item, Result]):
         self._schedule()
         if not batch:
             return
+
         items = [queued.item for queued in batch]
         if self._coalesce:
             items = list(dict.fromkeys(items))
         if self._observe is not None:
             self._observe(len(items))
+
         try:
             results = await self._call(items)
             if not 0 < len(results) <= len(items):
@@ -321,6 +339,7 @@ class Batcher(Generic[Item, Result]):
             if not isinstance(error, Exception):
                 raise
             return
+
         if len(results) < len(batch):
             batch, results = self._requeue_unfinished(batch, items, results)
         for count, caller in enumerate(_set_results(batch, results), 1):
@@ -338,7 +357,9 @@ class Batcher(Generic[Item, Result]):
             batch = [queued for queued in batch if queued.item in by_item]
             results = [by_item[queued.item] for queued in batch]
         else:
-            batch, remaining = batch[: len(results)], batch[len(results) :]
+            remaining = batch[len(results) :]
+            batch = batch[: len(results)]
+
         self._waiting[:0] = remaining
         self._waiting_bytes += sum(queued.size_bytes for queued in remaining)
         return batch, results

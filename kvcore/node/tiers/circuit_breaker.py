@@ -48,6 +48,7 @@ class CircuitBreaker:
         self._max_failures = failures
         self._recovery_s = recovery_s
         self._clock = clock
+
         self._failure_count = self._late_count = 0
         self._retry_at = 0.0
         self.state = BreakerState.CLOSED
@@ -66,6 +67,7 @@ class CircuitBreaker:
         """Raise `CircuitOpenError` if `acquire` would. This is for a call whose end is not reported."""
         if self.state is BreakerState.CLOSED:
             return
+
         wait_s = self._retry_at - self._clock()
         if self.state is BreakerState.HALF_OPEN or wait_s > 0:
             self._on_refused()
@@ -111,5 +113,6 @@ class CircuitBreaker:
             logger.info("%s works again", self._name)
         elif self.state is BreakerState.CLOSED:
             logger.warning("%s failed %d times in a row: its circuit breaker is open", self._name, self._failure_count)
+
         self.state = state
         self._on_state_change(state)

@@ -65,11 +65,17 @@ async def bisect(
     try:
         return await call(items)
     except KvcoreError as error:
-        if (results := await recover(items, error)) is not None:
+        results = await recover(items, error)
+        if results is not None:
             return results
+
     middle = len(items) // 2
     first = await bisect(call, items[:middle], recover)
-    return first if len(first) < middle else [*first, *await bisect(call, items[middle:], recover)]
+    if len(first) < middle:  # the call has stopped early, and the results must have no gap
+        return first
+
+    second = await bisect(call, items[middle:], recover)
+    return [*first, *second]
 
 
 async def split_on_damage(part: Sequence[object], error: KvcoreError) -> Sequence[KvcoreError] | None:
@@ -90,6 +96,7 @@ def isolated(call: BulkCall[Item, Result]) -> BulkCall[Item, Result | KvcoreErro
             failures += 1
             if isinstance(error, BackendError) and len(part) > 1 and failures < _MAX_FAILED_CALLS:
                 return None
+
             if isinstance(error, UnavailableError):
                 error = error.after(may_have_applied=failures > 1)
             return [copy_error(error) for _ in part]
@@ -123,6 +130,7 @@ def isolated_apply(
                 if not skip_unavailable_keys:
                     raise error
                 await _probe(apply, PROBE)
+
             may_have_applied = True
             return None if len(part) > 1 else [await _apply_alone(apply, part[0], skip_unavailable_keys)]
 
@@ -140,6 +148,7 @@ async def _apply_alone(
 ) -> ApplyResult:
     """Apply a mutation that has failed, right after a probe has shown that the store works."""
     await _probe(apply, PROBE)
+
     try:
         (result,) = await apply([mutation])
     except (BackendError, RejectedByStoreError) as error:
@@ -168,6 +177,7 @@ def isolated_refresh(refresh: BulkCall[RefreshRequest, bool]) -> BulkCall[Refres
             raise error
         if len(part) > 1:
             return None
+
         await _probe(refresh, RefreshRequest(PROBE.key, ZERO, None, 1))
         try:
             return await refresh([replace(part[0], entry=None)])

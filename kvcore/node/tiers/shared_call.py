@@ -44,10 +44,12 @@ class SharedCall(Generic[T]):
 
     async def fresh(self) -> T:
         """Return the result of a call that begins after now, or raise its error. The result is not kept."""
-        if (earlier := self._task) is not None and self._has_begun:
+        earlier = self._task
+        if earlier is not None and self._has_begun:
             await asyncio.wait([earlier])
             if self._task is earlier:
                 self._task = None
+
         task = self._task or self._start(keep=False)
         result = await _wait_for_result(task)
         if self._task is task:
@@ -67,7 +69,9 @@ class SharedCall(Generic[T]):
         if not task.done():
             wait_s = _WAIT_S if self._is_recent(interval_s) else _MAX_WAIT_S
             await asyncio.wait([task], timeout=max(0, self._started_at + wait_s - self._now_s()))
-        if self._is_recent(interval_s) and (result := self._error or self.last) is not None:
+
+        result = self._error or self.last
+        if self._is_recent(interval_s) and result is not None:
             return result
         return UnavailableError(f"no response within {_MAX_WAIT_S:g} s")
 
@@ -83,7 +87,8 @@ class SharedCall(Generic[T]):
         return self._task
 
     def _start(self, *, keep: bool) -> asyncio.Task[T | UnavailableError]:
-        self._started_at, self._has_begun = self._now_s(), False
+        self._started_at = self._now_s()
+        self._has_begun = False
         # The call serves many requests, so it must not inherit the trace of the first request.
         self._task = asyncio.create_task(self._run(keep=keep), context=contextvars.Context())
         return self._task
@@ -96,10 +101,13 @@ class SharedCall(Generic[T]):
         try:
             result = await self._call()
         except UnavailableError as error:
-            self._error, self._ended_at = error, self._now_s()
+            self._error = error
+            self._ended_at = self._now_s()
             return error
+
         if keep:
-            self.last, self._error = result, None
+            self.last = result
+            self._error = None
             self.last_at = self._ended_at = self._now_s()
         return result
 
@@ -107,11 +115,9 @@ class SharedCall(Generic[T]):
 async def _wait_for_result(task: asyncio.Task[T | UnavailableError]) -> T | UnavailableError:
     """Wait for a call without cancelling it. If `aclose` cancels the call, its callers get an error."""
     await asyncio.wait([task])
-    return (
-        UnavailableError("the node is stopping: try again", outcome="not-applied")
-        if task.cancelled()
-        else task.result()
-    )
+    if task.cancelled():
+        return UnavailableError("the node is stopping: try again", outcome="not-applied")
+    return task.result()
 
 
 def _unwrap(result: T | UnavailableError) -> T:

@@ -99,6 +99,7 @@ class Tier(Generic[B]):
         self.settings = settings
         self.tuning: TierTuning = getattr(tuning, kind)
         self.name = f"the {kind} ({settings.backend})"
+
         create_breaker = partial(
             CircuitBreaker,
             failures=self.tuning.failures,
@@ -109,6 +110,7 @@ class Tier(Generic[B]):
         )
         self.breaker = create_breaker(self.name)
         self.write_breaker = create_breaker(f"writing to {self.name}")
+
         self.tracer = tracer
         self._call_observer = call_observer
 
@@ -143,10 +145,12 @@ class Tier(Generic[B]):
             self.breaker.acquire()
             outcome: CallOutcome = "cancelled"
             started_at = time.perf_counter()
+
             try:
                 result: Any = await timed_call(*args, **kwargs)
-                if results_for is not None and len(result) != (item_count := len(args[0])):  # type: ignore[arg-type]  # a bulk call
-                    _check_partial_result(len(result), item_count, results_for)
+                # The first argument of a bulk call has its items.
+                if results_for is not None and len(result) != len(args[0]):  # type: ignore[arg-type]
+                    _check_partial_result(len(result), len(args[0]), results_for)  # type: ignore[arg-type]
             except TimeoutError:
                 outcome = "timeout"
                 self._record_timeout(time.perf_counter() - started_at - timeout_s)
@@ -170,6 +174,7 @@ class Tier(Generic[B]):
                 if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
                     self.breaker.record_cancellation()
                     raise
+
                 outcome = "fault"
                 self.breaker.record_cancellation()  # the server may be fine, and other calls may work
                 logger.exception("%s raised an unexpected error", self.name)
@@ -238,7 +243,9 @@ class Tier(Generic[B]):
         """Return a batcher over `call`, with this tier's limits. `in_flight` overrides how many calls run at once."""
         if in_flight is None:
             in_flight = self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight
-        limits, traced = replace(self.tuning, in_flight=in_flight), self.tracer is not None
+
+        limits = replace(self.tuning, in_flight=in_flight)
+        traced = self.tracer is not None
         return Batcher(call, self.name, limits, item_size=item_size, coalesce=coalesce, observe=observe, traced=traced)
 
 
@@ -262,9 +269,11 @@ class _Timeouts:
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
             loop = asyncio.get_running_loop()
             task = cast("asyncio.Task[Any]", asyncio.current_task(loop))
-            deadlines[task], cancellations = loop.time() + self._timeout_s, task.cancelling()
+            deadlines[task] = loop.time() + self._timeout_s
+            cancellations = task.cancelling()
             if not self._has_timer:
                 self._set_timer(deadlines[task])
+
             try:
                 return await call(*args, **kwargs)
             except asyncio.CancelledError as error:
@@ -273,7 +282,8 @@ class _Timeouts:
                     raise
                 raise TimeoutError from error
             finally:
-                if deadlines.pop(task, None) is None:
+                has_timed_out = deadlines.pop(task, None) is None
+                if has_timed_out:
                     task.uncancel()
 
         return wrapper
@@ -310,6 +320,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
     started_at = time.perf_counter()
     server = detail = ""
     is_full = False
+
     try:
         async with asyncio.timeout(tier.settings.deadline_s):
             server = await tier.backend.ping()
@@ -323,6 +334,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
     except Exception as error:  # a bug in the backend
         logger.exception("%s raised an unexpected error", tier.name)
         detail = type(error).__name__
+
     has_status = Capability.STATUS in tier.backend.capabilities
     warnings = require(tier.backend, Capability.STATUS).warnings() if has_status else ()
     return ComponentHealth(
