@@ -27,10 +27,10 @@ from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.commits import Committer
+from kvcore.node.commits.committer import Committer
+from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.history.erasure import Eraser
-from kvcore.node.history.size import HistorySize
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.history.versions import Versions
 from kvcore.node.metrics.families import Metrics

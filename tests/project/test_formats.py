@@ -10,7 +10,7 @@ from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Mutation, Version
 from kvcore.node.changes.log import Position, _checksum
 from kvcore.node.cluster.report import Report
-from kvcore.node.history import rows
+from kvcore.node.commits import history_rows
 from kvcore.node.transactions.operations import Check, Get, Patch, TransactionRequest
 from kvcore.node.transactions.saved_results import decode_result, key_digest, request_fingerprint
 from kvcore.node.writes.requests import Write
@@ -62,12 +62,15 @@ def test_finds_and_reads_saved_results() -> None:
 
 def test_finds_and_reads_rows_of_the_history() -> None:
     """They stay for a month, and a deletion can be undone on another release."""
-    assert rows.value_row_name(rows.list_name("key"), 7) == "\U0010ffff" * 4 + "kkey82af27c64245bfd15a520134b44e6bb1.07"
+    assert (
+        history_rows.value_row_name(history_rows.list_name("key"), 7)
+        == "\U0010ffff" * 4 + "kkey82af27c64245bfd15a520134b44e6bb1.07"
+    )
     version = ENTRY.version
     samples: list[tuple[type[msgspec.Struct], list[object]]] = [
-        (rows.VersionList, ["key", [[version, 1, "ada", 2, JSON, 3, 4, 5]]]),
-        (rows.DeletionRecord, ["shop/", "ada", 1, True, 2, 3, 4, True, 5]),
-        (rows.KeptKey, ["key", version, 1, JSON, 2, True, 3]),
+        (history_rows.VersionList, ["key", [[version, 1, "ada", 2, JSON, 3, 4, 5]]]),
+        (history_rows.DeletionRecord, ["shop/", "ada", 1, True, 2, 3, 4, True, 5]),
+        (history_rows.KeptKey, ["key", version, 1, JSON, 2, True, 3]),
     ]
     for type_, fields in samples:
         row = msgpack_decoder(type_).decode(msgspec.msgpack.encode([*fields, "a later field"]))

@@ -21,7 +21,7 @@ from kvcore.http.routes.kv import build_read_response
 from kvcore.http.turns import Turns
 from kvcore.http.writes import build_write_response
 from kvcore.model import Version, to_datetime, version_ms
-from kvcore.node.history.rows import DeletionRecord, VersionRecord
+from kvcore.node.commits.history_rows import DeletionRecord, VersionRecord
 from kvcore.node.service import KeyValueService, ReadResult, Write
 from kvcore.wire import history as wire
 from kvcore.wire.kv import Data, WriteConditions, WriteResponse

@@ -3,8 +3,6 @@
 Both are kept in *rows*, which are ordinary entries of the store under keys that no client can name. So a write and its
 history are one transaction, and a store needs no support for the history.
 
-* `rows` has the names and formats of the rows.
-* `commits` commits every transaction of the node, together with the versions of the keys that it writes.
-* `size` keeps the history within `history.max_bytes`.
-* `store` is how `versions`, `deletions` and `erasure`, which serve requests, read and write rows.
+`versions`, `deletions` and `erasure` serve requests, and read and write rows through `store`. Any commit may have to
+record versions, so the formats of the rows and the limit on their size are in `kvcore.node.commits`.
 """

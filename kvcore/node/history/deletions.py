@@ -46,7 +46,7 @@ from kvcore.errors import (
 )
 from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock, latest_timestamp
-from kvcore.node.history.rows import (
+from kvcore.node.commits.history_rows import (
     DELETIONS,
     PAGES,
     CommitBuilder,
@@ -62,7 +62,7 @@ from kvcore.node.history.rows import (
     read_keys,
     read_page,
 )
-from kvcore.node.history.size import HistorySize
+from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.metrics.families import Metrics

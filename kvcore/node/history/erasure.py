@@ -19,7 +19,7 @@ from typing import Final
 from kvcore.backends import Capability, KeyRange, require
 from kvcore.errors import UnreadableValueError, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
-from kvcore.node.history.rows import (
+from kvcore.node.commits.history_rows import (
     DELETIONS,
     PAGES,
     VERSIONS,
@@ -38,7 +38,7 @@ from kvcore.node.history.rows import (
     read_keys,
     read_page,
 )
-from kvcore.node.history.size import HistorySize
+from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.history.store import HistoryStore
 from kvcore.wire.validation.entries import EntryValidator
 

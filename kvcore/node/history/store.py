@@ -7,8 +7,8 @@ from typing import Final, TypeVar
 
 from kvcore.backends import Capability, Store, Transaction
 from kvcore.config.settings import Settings
-from kvcore.node.history.commits import Committer
-from kvcore.node.history.rows import MAX_NAME_BYTES, CommitBuilder, SnapshotReader
+from kvcore.node.commits.committer import Committer
+from kvcore.node.commits.history_rows import MAX_NAME_BYTES, CommitBuilder, SnapshotReader
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier

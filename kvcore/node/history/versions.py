@@ -10,7 +10,7 @@ from kvcore.backends.wrapper import is_damaged
 from kvcore.config.settings import MAX_VERSIONS, LimitSettings
 from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
-from kvcore.node.history.rows import (
+from kvcore.node.commits.history_rows import (
     CommitBuilder,
     SnapshotReader,
     VersionRecord,

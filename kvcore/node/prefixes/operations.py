@@ -30,7 +30,7 @@ from kvcore.errors import KvcoreError, RequestError, UnavailableError, outcome_n
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.commits import Committer
+from kvcore.node.commits.committer import Committer
 from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.prefixes.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.requester import check_requester, get_requester

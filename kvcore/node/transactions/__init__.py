@@ -2,7 +2,7 @@
 
 A patch or a conditional write is a transaction of one operation. Concurrent requests form a *group*, which shares one
 commit of the store. These groups are independent of the fast path's groups of HTTP requests. `groups` forms them, and
-`evaluation` decides what a group writes, so no store knows conditions. `kvcore.node.history.commits` calls the store.
+`evaluation` decides what a group writes, so no store knows conditions. `kvcore.node.commits` calls the store.
 
 For example, `PUT /kv/a` with `If-Match: "4"` takes these steps:
 

@@ -24,7 +24,7 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
-from kvcore.node.history.rows import CommitBuilder, list_name
+from kvcore.node.commits.history_rows import CommitBuilder, list_name
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes

@@ -31,8 +31,8 @@ from kvcore.model import ZERO, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.commits import Committer
-from kvcore.node.history.rows import CommitBuilder
+from kvcore.node.commits.committer import Committer
+from kvcore.node.commits.history_rows import CommitBuilder
 from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher

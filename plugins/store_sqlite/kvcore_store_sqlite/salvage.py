@@ -32,7 +32,7 @@ __all__ = ("Salvage",)
 
 _TIMESTAMP: Final = re.compile(rb"[0-9a-f]{24}")
 _UNDO_VALUES: Final = re.compile(re.escape(RESERVED_PREFIX.encode()) + rb"p[0-9a-f]{48}v")
-"""The name of a row with up to 1,000 deleted values: see `kvcore.node.history.rows`."""
+"""The name of a row with up to 1,000 deleted values: see `kvcore.node.commits.history_rows`."""
 
 
 class Salvage:

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import Commit, Snapshot, Transaction
-from kvcore.node.history.commits import Committer
+from kvcore.node.commits.committer import Committer
 from kvcore.node.transactions import evaluation, groups
 from kvcore.node.transactions.evaluation import Evaluation
 from kvcore_store_memory.store import MemoryStore

@@ -15,7 +15,7 @@ from deploy.servers.process import wait_until
 from kvcore.backends import KeyRange
 from kvcore.errors import DamagedStoreError
 from kvcore.model import Entry, Mutation
-from kvcore.node.history.rows import VERSIONS
+from kvcore.node.commits.history_rows import VERSIONS
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.store import open_sqlite
 from tests.api.calls import parse_problem

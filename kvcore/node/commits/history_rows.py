@@ -12,7 +12,7 @@ The history must hold the largest key and the largest value that the store takes
 a name has only the first bytes of a key, its *head*, and a digest of the whole key.
 
 A key reuses the rows of its values, so overwriting the key leaves no tombstones. Every row expires, so the history
-empties itself even after its settings were removed. `erasure` relies on the order of the names: d < k < p.
+empties itself even after its settings were removed. An erasure relies on the order of the names: d < k < p.
 `kvctl sqlite repair` recognises the values of a page by their name, and keeps them even if some are damaged.
 """
 

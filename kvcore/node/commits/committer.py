@@ -29,8 +29,8 @@ from kvcore.model import ApplyResult, ApplyStatus
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.rows import CommitBuilder, list_name, record_versions, version_rows
-from kvcore.node.history.size import HistorySize
+from kvcore.node.commits.history_rows import CommitBuilder, list_name, record_versions, version_rows
+from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import WriteObserver
