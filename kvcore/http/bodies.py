@@ -20,13 +20,13 @@ from kvcore.wire.problems import ProblemName
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import parse_json
 
-__all__ = ("LARGE_BODY_BYTES", "Body", "BodyParser")
+__all__ = ("INLINE_PARSE_BYTES", "Body", "BodyParser")
 
 T = TypeVar("T")
 Result = TypeVar("Result")
 Args = TypeVarTuple("Args")
 
-LARGE_BODY_BYTES: Final = 32 * 1024
+INLINE_PARSE_BYTES: Final = 32 * 1024
 """Parsing a longer body may take several milliseconds."""
 _MAX_DATA_BYTES: Final = 512 << 10
 """The limit for a body without values. Such a body is parsed in the event loop, and then needs 15 times its size."""
@@ -45,7 +45,7 @@ class BodyParser:
 
     async def __call__(self, parse: Callable[[bytes, *Args], Result], body: bytes, *args: *Args) -> Result:
         """Return `parse(body, *args)`."""
-        if len(body) < LARGE_BODY_BYTES:
+        if len(body) < INLINE_PARSE_BYTES:
             return parse(body, *args)
 
         lock = self._large_value_lock if len(body) > LARGE_VALUE_BYTES else self._lock
@@ -98,7 +98,7 @@ class Body(Generic[T]):
 
         # A batch with a small body needs memory only during its turn. It takes that memory from the other reserve, or
         # it would wait for the batches that wait for its turn.
-        claim.is_batch = claim.is_large
+        claim.is_batch = claim.is_rationed
 
         async with self._turns.batch(body):
             await claim.wait_for(estimate_parsed_bytes(body, self._limits))

@@ -13,7 +13,7 @@ from kvcore.http.headers import http_date
 
 __all__ = (
     "CLOSE",
-    "LARGE_RESPONSE_BYTES",
+    "MAX_COPIED_BYTES",
     "NO_CACHE",
     "NO_STORE",
     "Response",
@@ -23,7 +23,7 @@ __all__ = (
     "make_response",
 )
 
-LARGE_RESPONSE_BYTES: Final = 64 * 1024
+MAX_COPIED_BYTES: Final = 64 * 1024
 """Copying a larger value into a response takes about as long as serving another request."""
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
 CLOSE: Final = b"connection: close\r\n"
@@ -51,7 +51,7 @@ class Response(msgspec.Struct, frozen=True, gc=False):
         """Return the response in HTTP/1.1: as one part, or as several if joining them would copy a large body."""
         end = b"\r\n" if keep_alive else CLOSE + b"\r\n"
         parts = (_STATUS_LINES[self.status], self.headers, extra_headers, end, self.before, self.body, self.after)
-        return parts if len(self.body) > LARGE_RESPONSE_BYTES else (b"".join(parts),)
+        return parts if len(self.body) > MAX_COPIED_BYTES else (b"".join(parts),)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response."""

@@ -4,7 +4,7 @@ Each request has a `MemoryClaim`, which counts its body, the values that it read
 counts the requests that it has received, and the responses that its client has not read yet.
 
 A request is *small* while it holds at most `SMALL_BYTES`. A small request always fits, because other limits bound the
-number of requests. Whether a large request may take memory depends on how much all the *others* hold:
+number of requests. Any other request is *rationed*: whether it may take memory depends on what the *others* hold:
 
     the others hold less than   then
     1/2 of the budget           a request that knows its size in advance may start. Otherwise it waits in the queue.
@@ -63,7 +63,7 @@ CURRENT_CLAIM: Final[ContextVar[MemoryClaim | None]] = ContextVar("memory_claim"
 
 
 class NoMemoryError(OverloadedError):
-    """A large request does not fit into the memory budget now."""
+    """A rationed request does not fit into the memory budget now."""
 
     def __init__(
         self, message: str = "other requests use all the memory for large values (limits.buffered_bytes): try again"
@@ -173,20 +173,20 @@ class MemoryBudget:
 
     async def wait(self, claim: MemoryClaim, size_bytes: int) -> None:
         """Wait in the queue until a claim may grow, and add the bytes to it. See `MemoryClaim.wait_for`."""
-        # A request that is large already goes first, and may use the second level. Suppose that six batches hold half
+        # An already rationed request goes first, and may use the second level. Suppose that six batches hold half
         # of the budget with their bodies, and now need memory to parse them. At the end of the queue, they would wait
         # for memory that only they can free.
-        is_next = claim.is_large or not self._queue
+        is_next = claim.is_rationed or not self._queue
         fits_reserve = self.fits_reserve(claim.size_bytes + size_bytes, is_batch=claim.is_batch)
         if fits_reserve or (is_next and self._can_admit(claim)):
             claim.add(size_bytes)
             return
 
-        if len(self._queue) >= self._max_waiters and not claim.is_large:
+        if len(self._queue) >= self._max_waiters and not claim.is_rationed:
             raise self.refuse()
 
         waiter = _Waiter(claim, size_bytes, asyncio.get_running_loop().create_future())
-        self._queue.insert(0 if claim.is_large else len(self._queue), waiter)
+        self._queue.insert(0 if claim.is_rationed else len(self._queue), waiter)
         try:
             await asyncio.wait([waiter.admitted], timeout=self._wait_s)
         finally:
@@ -198,7 +198,7 @@ class MemoryBudget:
             raise self.refuse()
 
     def _can_admit(self, claim: MemoryClaim) -> bool:
-        return claim.others_bytes < (self.full_bytes if claim.is_large else self.half_bytes)
+        return claim.others_bytes < (self.full_bytes if claim.is_rationed else self.half_bytes)
 
     def _admit_waiters(self) -> None:
         while self._queue and self._can_admit(self._queue[0].claim):
@@ -253,8 +253,8 @@ class MemoryClaim:
         self.close()
 
     @property
-    def is_large(self) -> bool:
-        """True if it holds more than `SMALL_BYTES`."""
+    def is_rationed(self) -> bool:
+        """True if the claim holds more than `SMALL_BYTES`, so that the budget may delay or refuse its growth."""
         return self.size_bytes > SMALL_BYTES
 
     @property
@@ -297,7 +297,7 @@ class MemoryClaim:
         self.add(size_bytes)
 
     async def wait_for(self, size_bytes: int) -> None:
-        """Count bytes that the request is about to load. A large request may first have to wait in the queue.
+        """Count bytes that the request is about to load. A rationed request may first have to wait in the queue.
 
         Raises:
             NoMemoryError: the queue is full, or `limits.read_deadline_s` has passed.

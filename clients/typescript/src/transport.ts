@@ -30,7 +30,7 @@ interface Slots {
 const MAX_REQUESTS = 64;
 const MAX_LOCK_WATCHES = 50;
 // A busy node needs this long to check and store a large body. Sending it again too early would only add to its work.
-const LARGE_BODY_BYTES = 4 * 2 ** 20;
+const LARGE_VALUE_BYTES = 4 * 2 ** 20;
 const NODE_BYTES_PER_MS = (2 * 2 ** 20) / 1000;
 // Node.js gives these before it has sent anything. Browsers do not say why a request failed.
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
@@ -110,7 +110,7 @@ export class Transport {
   /** Send a call once. A watch uses this directly, so that it does not occupy a slot. */
   async send<T>(call: Call<T>, signal: AbortSignal | undefined, remainingMs = Infinity): Promise<T> {
     const size = call.body?.length ?? 0;
-    const bodyMs = size > LARGE_BODY_BYTES ? size / NODE_BYTES_PER_MS : 0;
+    const bodyMs = size > LARGE_VALUE_BYTES ? size / NODE_BYTES_PER_MS : 0;
     const timeoutMs = Math.min(remainingMs, this.retries.tryTimeoutMs + (call.waitMs ?? 0) + bodyMs);
     const reply = await this.#exchange(call, signal, timeoutMs);
     try {

@@ -74,7 +74,7 @@ class Committer:
         refusals = (ResponseTooLargeError, RejectedByStoreError)
         self._transact = store.for_writes().guarded("transact", store.backend.transact, refusals=refusals)
         self._transact_read_only = store.guarded("transact", store.backend.transact, refusals=refusals)
-        self._transact_large = store.without_breaker().guarded(
+        self._transact_long_running = store.without_breaker().guarded(
             "transact", store.backend.transact, deadline_s=settings.limits.write_deadline_s, refusals=refusals
         )
 
@@ -90,7 +90,7 @@ class Committer:
         *,
         history_keys: Collection[str] = (),
         leases: Leases | None = None,
-        is_large: bool = False,
+        is_long_running: bool = False,
     ) -> T:
         """Run a transaction, and return the result of `decide`.
 
@@ -101,7 +101,7 @@ class Committer:
             history_keys: The keys whose writes `decide` may add to `CommitBuilder.versions`.
             leases: The caller's leases in the cache. Without a lease, a write only updates a key that is cached
                 already. So a large deletion or undo does not push other keys out of the cache.
-            is_large: The commit may take `limits.write_deadline_s`, and its failure does not open the circuit breaker.
+            is_long_running: The commit may take `limits.write_deadline_s`, and its failure opens no circuit breaker.
 
         Raises:
             ResponseTooLargeError: the values exceed `transaction.max_bytes`.
@@ -129,8 +129,8 @@ class Committer:
             return Commit([*builder.writes, *builder.rows.values()], builder.results)
 
         transact = self._transact_read_only if transaction.read_only else self._transact
-        if is_large:
-            transact = self._transact_large
+        if is_long_running:
+            transact = self._transact_long_running
 
         try:
             await transact(transaction, run)

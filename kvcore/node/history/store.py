@@ -83,4 +83,6 @@ class HistoryStore:
             builder.versions = [(write, author) for write in builder.writes if write.key in history_keys]
             return result
 
-        return await self.committer.commit(transaction, decide_with_versions, history_keys=history_keys, is_large=True)
+        return await self.committer.commit(
+            transaction, decide_with_versions, history_keys=history_keys, is_long_running=True
+        )

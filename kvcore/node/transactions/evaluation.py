@@ -108,7 +108,7 @@ class PendingTransaction:
         is_batch: The client has sent a list of operations, so error messages name the index of the operation.
         may_defer: The request has not been deferred yet. One deferral is enough, because the store then has the
             accepted writes that the cache had when the request began.
-        is_large: The request has so much data that it is committed apart from small requests.
+        is_long_running: The request has so much data or history that it is committed apart from other requests.
         in_doubt: An earlier attempt of this node may have been committed.
         is_read_only: The request commits nothing, not even its result.
         write_keys: The keys that the request may write.
@@ -171,7 +171,7 @@ class PendingTransaction:
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
 
-        self.is_large = self.size_bytes > LARGE_VALUE_BYTES
+        self.is_long_running = self.size_bytes > LARGE_VALUE_BYTES
         self.is_read_only = not (self.write_keys or self.digest)
 
 

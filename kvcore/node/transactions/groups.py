@@ -142,14 +142,14 @@ class TransactionPath:
         # Requests that only read have their own groups, so that they never wait for a lock.
         self._readers = build_batcher()
         self._writers = build_batcher()
-        # Large requests wait apart and are committed one group at a time, so that other writes do not wait behind them.
-        self._large_writers = build_batcher(in_flight=1)
+        # Long-running requests are committed apart, one group at a time, so that other writes do not wait behind them.
+        self._long_running_writers = build_batcher(in_flight=1)
 
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._readers.aclose()
         await self._writers.aclose()
-        await self._large_writers.aclose()
+        await self._long_running_writers.aclose()
 
     async def run(
         self,
@@ -186,7 +186,7 @@ class TransactionPath:
                 waiting[position] = pending
                 if self._has_history:
                     pending.history_keys = self._committer.filter_history_keys(sorted(pending.write_keys))
-                    pending.is_large |= len(pending.history_keys) > self._committer.max_history_keys
+                    pending.is_long_running |= len(pending.history_keys) > self._committer.max_history_keys
             else:
                 call.results[position] = []
 
@@ -201,8 +201,8 @@ class TransactionPath:
         for position, pending in waiting.items():
             if pending.is_read_only:
                 parts[self._readers][position] = pending
-            elif pending.is_large:
-                parts[self._large_writers][position] = pending
+            elif pending.is_long_running:
+                parts[self._long_running_writers][position] = pending
             else:
                 parts[self._writers][position] = pending
 
@@ -409,7 +409,7 @@ class TransactionPath:
             return results
 
         return await self._committer.commit(
-            transaction, decide, history_keys=history_keys, leases=leases, is_large=group[0].is_large
+            transaction, decide, history_keys=history_keys, leases=leases, is_long_running=group[0].is_long_running
         )
 
 

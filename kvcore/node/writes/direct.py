@@ -44,7 +44,7 @@ class DirectWriter:
 
         # A large value can take seconds. So large values have their own batcher, which sends them one by one, and other
         # writes do not wait behind them. Each counts as one full batch, or two of them would exceed the waiting limit.
-        self._large_batcher: Batcher[Mutation, ApplyResult] = store.batcher(
+        self._large_value_batcher: Batcher[Mutation, ApplyResult] = store.batcher(
             partial(self._apply_batch, isolated_apply(store.without_breaker(), deadline_s=limits.write_deadline_s)),
             item_size=lambda write: min(write.size_bytes, store.tuning.batch_bytes),
             observe=observe,
@@ -54,7 +54,7 @@ class DirectWriter:
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._batcher.aclose()
-        await self._large_batcher.aclose()
+        await self._large_value_batcher.aclose()
 
     def store(
         self, writes: Sequence[Mutation], deadline_at: float, requesters: Sequence[Requester] = ()
@@ -63,7 +63,7 @@ class DirectWriter:
         batcher = self._batcher
         for write in writes:
             if len(write.entry.value or b"") > LARGE_VALUE_BYTES:
-                batcher = self._large_batcher
+                batcher = self._large_value_batcher
         return batcher.many(writes, deadline_at, requesters)
 
     def _apply_batch(

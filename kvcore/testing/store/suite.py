@@ -44,7 +44,7 @@ from kvcore.testing.waiting import cancel_midway, for_all, now_ms, read_all
 
 __all__ = ("StoreConformance",)
 
-LARGE_BYTES: Final = 16 << 20
+MAX_TESTED_VALUE_BYTES: Final = 16 << 20
 
 WRITES: Final[dict[str, Entry]] = {
     "newer-value": Entry(version(6), b"six"),
@@ -217,7 +217,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
 
     async def test_takes_a_value_of_the_limit(self, store: Store, prefix: str, write: Write) -> None:
         """A value of the maximum size, capped at 16 MiB here, is returned intact."""
-        size_bytes = min(store.limits.max_value_bytes, LARGE_BYTES)
+        size_bytes = min(store.limits.max_value_bytes, MAX_TESTED_VALUE_BYTES)
         entry = Entry(version(1), (bytes(range(256)) * (size_bytes // 256 + 1))[:size_bytes])
         await write(store, {prefix: entry})
         (actual,) = await store.get([prefix])

@@ -110,11 +110,11 @@ def parse_json(body: bytes, decoder: JsonDecoder[T], max_depth: int = MAX_DEPTH)
 
 def decode_body(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
     """Decode a body, without the checks of `check_content`."""
-    is_large = len(body) > _MAX_WHOLE_BYTES
-    if not is_large:
+    is_checked_in_pieces = len(body) > _MAX_WHOLE_BYTES
+    if not is_checked_in_pieces:
         check_depth(body, max_depth)
     decoded = decode_unchecked(body, decoder, max_depth)
-    if is_large:  # only a valid document can be split
+    if is_checked_in_pieces:  # only a valid document can be split
         check_depth(body, max_depth)
     return decoded
 

@@ -15,7 +15,7 @@ import msgspec
 
 from kvcore.backends.tracer import new_traceparent, parse_traceparent, should_sample
 from kvcore.errors import KvcoreError
-from kvcore.http.bodies import LARGE_BODY_BYTES
+from kvcore.http.bodies import INLINE_PARSE_BYTES
 from kvcore.http.browsers import get_page_headers, is_from_browser
 from kvcore.http.headers import (
     READ_OPTION_HEADERS,
@@ -254,7 +254,7 @@ class RequestMatcher:
         if len(length) > _MAX_LENGTH_DIGITS:
             return False
         size_bytes = int(length)
-        if size_bytes > LARGE_BODY_BYTES:
+        if size_bytes > INLINE_PARSE_BYTES:
             return False
 
         if method in (b"GET", b"DELETE"):  # their handlers respond without waiting for a body

@@ -91,8 +91,8 @@ def _send_ready(
             not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
 
             size_bytes = 0 if entry is None or not_modified else len(entry.value or b"")
-            is_large = size_bytes > SMALL_BYTES
-            if is_large and not group.claim_for([request]).fits(size_bytes):
+            is_rationed = size_bytes > SMALL_BYTES
+            if is_rationed and not group.claim_for([request]).fits(size_bytes):
                 group.fail(request, group.node.memory.refuse())
                 continue
 
@@ -101,8 +101,8 @@ def _send_ready(
             except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the other requests
                 group.fail(request, error)
 
-            # A large response is sent at once, so that its connection has counted it before the next is built.
-            if is_large or len(responses) == RESPONSE_CHUNK_SIZE:
+            # A rationed response is sent at once, so that its connection has counted it before the next is built.
+            if is_rationed or len(responses) == RESPONSE_CHUNK_SIZE:
                 group.send(responses)
                 responses = []
 

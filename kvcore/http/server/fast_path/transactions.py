@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from kvcore.backends.authenticator import Grant
 from kvcore.http.requests import estimate_parsed_bytes, parse_patch
-from kvcore.http.responses import LARGE_RESPONSE_BYTES, Response
+from kvcore.http.responses import MAX_COPIED_BYTES, Response
 from kvcore.http.routes.batch import BatchRunner, parse_batch
 from kvcore.http.server.fast_path.group import RESPONSE_CHUNK_SIZE, RequestGroup, request_context
 from kvcore.http.server.fast_path.matching import FastRequest
@@ -56,7 +56,7 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
 
                 may_wait = size_bytes > SMALL_BYTES or estimate_keys(request.body) > FEW_KEYS
                 if may_wait:  # for memory or for its turn, which must not delay the group
-                    run = partial(_run_large_batch, runner, group.turns, request, idempotency_key, size_bytes)
+                    run = partial(_wait_and_run_batch, runner, group.turns, request, idempotency_key, size_bytes)
                     group.serve_alone(request, run)
                     continue
 
@@ -86,7 +86,7 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
             )
 
 
-async def _run_large_batch(
+async def _wait_and_run_batch(
     runner: BatchRunner, turns: Turns, request: FastRequest, idempotency_key: bytes, size_bytes: int
 ) -> Response:
     async with turns.batch(request.body):
@@ -123,7 +123,7 @@ async def _transact(
 
             responses.append((request, response))
             # A large response is sent at once, so that its connection has counted it before the next is built.
-            if len(response.body) > LARGE_RESPONSE_BYTES or len(responses) == RESPONSE_CHUNK_SIZE:
+            if len(response.body) > MAX_COPIED_BYTES or len(responses) == RESPONSE_CHUNK_SIZE:
                 group.send(responses)
                 responses = []
 
