@@ -28,6 +28,7 @@ from kvcore.registry import load_plugins
 from kvcore.system.secret import Secret
 from kvcore.wire.problems import PROBLEMS
 from scripts.docs.python_reference import client_page, errors_page, frameworks_page, plugins_page
+from scripts.docs.unwrap import unwrap
 
 FOLDER: Final = Path(__file__).parents[2] / "docs/reference"
 
@@ -213,7 +214,7 @@ def cli_page() -> str:
             text = text.replace(match[0], "  [connection options]\n")
         title = " ".join(("kvctl", *path))
         sections.append(f"## {title}\n\n```text\n{text}\n```\n")
-    return CLI_INTRO.replace("CONNECTION_OPTIONS", shared) + "\n".join(sections)
+    return unwrap(CLI_INTRO).replace("CONNECTION_OPTIONS", shared) + "\n".join(sections)
 
 
 def settings_page() -> str:
@@ -234,13 +235,13 @@ def settings_page() -> str:
             ]
         rows = "\n".join(_format_setting(setting) for setting in settings)
         sections.append(f"{title}\n\n| setting | type | default | meaning |\n| --- | --- | --- | --- |\n{rows}\n")
-    return SETTINGS_INTRO + "\n".join(sections)
+    return unwrap(SETTINGS_INTRO) + "\n".join(sections)
 
 
 def problems_page() -> str:
     """Return the page about the problems: what each means, by status."""
     rows = "\n".join(f"| {type_.status} | `{type_.uri}` | {type_.meaning} |" for type_ in PROBLEMS.values())
-    return f"{PROBLEMS_INTRO}| status | type | meaning |\n| --- | --- | --- |\n{rows}\n"
+    return f"{unwrap(PROBLEMS_INTRO)}| status | type | meaning |\n| --- | --- | --- |\n{rows}\n"
 
 
 def metrics_page() -> str:
@@ -251,7 +252,8 @@ def metrics_page() -> str:
         )
         for metric in Metrics().list_metrics()
     )
-    return f"{METRICS_INTRO}| metric | kind | unit | labels | meaning |\n| --- | --- | --- | --- | --- |\n{rows}\n"
+    header = "| metric | kind | unit | labels | meaning |\n| --- | --- | --- | --- | --- |"
+    return f"{unwrap(METRICS_INTRO)}{header}\n{rows}\n"
 
 
 def _format_row(*cells: str) -> str:

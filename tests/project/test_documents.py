@@ -26,6 +26,7 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.registry import load_plugins
 from kvcore_store_sqlite.backups import AGE_METRIC
 from scripts.docs.generate import PAGES
+from scripts.docs.unwrap import unwrap
 from tests.deploy.monitoring.monitoring import alerts
 from tests.support.fixtures import require_tool
 
@@ -95,6 +96,23 @@ def test_each_plugin_is_listed() -> None:
     page = (ROOT / "plugins/README.md").read_text(encoding="utf-8")
     names = {package.parents[1].name.replace("_", "-") for package in ROOT.glob("plugins/*/*/__init__.py")}
     assert set(re.findall(r"^\| \[([\w-]+)\]", page, flags=re.MULTILINE)) == names
+
+
+def test_each_paragraph_is_on_one_line() -> None:
+    """Prose is wrapped in one way, also in the READMEs of clients, examples and scripts."""
+    patterns = (*PATTERNS, "clients/*/README", "examples/*/README", "plugins/README", "scripts/*/README")
+    texts = {path: path.read_text(encoding="utf-8") for pattern in patterns for path in ROOT.glob(f"{pattern}.md")}
+
+    wrapped = [path for path, text in texts.items() if unwrap(text) != text]
+    assert wrapped == [], "run python scripts/docs/unwrap.py with these files"
+
+
+def test_only_prose_is_unwrapped() -> None:
+    """Code, tables and explicit line breaks keep their lines."""
+    assert unwrap("a\nb\nc\n\n* d\n  e\n* f\n\n> g\n> h\n") == "a b c\n\n* d e\n* f\n\n> g h\n"
+
+    other_blocks = "```\na\nb\n```\n\n| c |\n| --- |\n| d |\n\ne  \nf\n"
+    assert unwrap(other_blocks) == other_blocks
 
 
 def test_links_lead_somewhere() -> None:
