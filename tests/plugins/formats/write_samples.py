@@ -173,7 +173,7 @@ def _write_values(client: Client, prefix: str) -> None:
 
 def _write_past(client: Client, prefix: str) -> dict[str, Any]:
     """Leave a tombstone, the versions of a key, and a deletion by prefix with its fence. Return their description."""
-    deleted = client.put(f"{prefix}deleted", 1)
+    client.put(f"{prefix}deleted", 1)
     tombstone = client.delete(f"{prefix}deleted")
 
     client.put(f"{prefix}config", {"step": 1})
@@ -187,7 +187,6 @@ def _write_past(client: Client, prefix: str) -> dict[str, Any]:
     deletion = client.delete_prefix(f"{prefix}cart/")
 
     return {
-        "deleted_version": deleted.version,
         "tombstone_version": tombstone.version,
         "history": describe_history(client, f"{prefix}config"),
         "deletion_id": deletion.deletion_id,
