@@ -10,11 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import QueueStats, Snapshot
-from kvcore.model import ZERO, ApplyStatus, Mutation, evaluate_mutation
+from kvcore.model import ZERO, Mutation, evaluate_mutation
 from kvcore.node import retention, worker
 from kvcore.node.cache import invalidator, refresher
 from kvcore.node.history.deletions import Deletions
 from kvcore.node.prefixes.operations import PrefixOperations
+from kvcore.node.writes.requests import WriteResult
 from kvcore.node.writes.unconditional import WritePath
 from kvcore_store_memory import store
 from kvcore_store_memory.store import MemoryStore
@@ -99,15 +100,15 @@ class TestWithoutARule:
 
     def test_a_direct_write_keeps_its_version(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """It counts as overwritten, and vanishes."""
-        handle = WritePath._record_store_result
+        handle = WritePath._record_unapplied
 
-        def take_as_applied(self: WritePath, pending: Any, mutation: Mutation, result: Any) -> Any:
-            is_refused = result.stopped_by == "purge_horizon"
-            return handle(
-                self, pending, mutation, replace(result, status=ApplyStatus.APPLIED) if is_refused else result
-            )
+        def take_as_applied(self: WritePath, pending: Any, mutation: Mutation, result: Any) -> None:
+            if result.stopped_by == "purge_horizon":
+                pending.result = WriteResult(mutation.entry.version, stored=True)
+            else:
+                handle(self, pending, mutation, result)
 
-        monkeypatch.setattr(WritePath, "_record_store_result", take_as_applied)
+        monkeypatch.setattr(WritePath, "_record_unapplied", take_as_applied)
         assert_run_fails(monkeypatch, ["slow node"], ["new key"], "has vanished")
 
     def test_a_transaction_ignores_the_horizon(self, monkeypatch: pytest.MonkeyPatch) -> None:
