@@ -5,6 +5,7 @@ from typing import Final, cast
 
 from litestar import post
 from litestar.di import NamedDependency
+from litestar.params import JSONBody
 
 from kvcore.plugin import StoreWrapper, UnavailableError
 from kvcore_store_encryption.rewrite import RewritePage, RewriteRequest, rewrite_page
@@ -17,7 +18,9 @@ _TIMEOUT_S: Final = 20.0
 
 
 @post("/admin/encryption/rewrite", status_code=200, include_in_schema=False, request_max_body_size=1 << 20)
-async def rewrite(data: RewriteRequest, store_wrappers: NamedDependency[dict[str, StoreWrapper]]) -> RewritePage:
+async def rewrite(
+    data: JSONBody[RewriteRequest], store_wrappers: NamedDependency[dict[str, StoreWrapper]]
+) -> RewritePage:
     """Rewrite the next page of old values."""
     store = cast("EncryptedStore", store_wrappers[EncryptedStore.name])
     try:
