@@ -46,6 +46,18 @@ def test_a_refused_edit_can_be_forced(conflict: Console, client: Client, key: st
     assert get_text(client, key) == '"mine"'
 
 
+def test_a_forced_edit_is_validated(conflict: Console, client: Client, key: str) -> None:
+    """The unknown unit in `2w` must not be read as seconds."""
+    conflict.ttl.fill("2w")
+    conflict.press("Save anyway")
+    expect(conflict.ttl).to_be_focused()
+    assert get_text(client, key) == '"theirs"'
+
+    conflict.ttl.fill("14d")
+    conflict.press("Save anyway")
+    expect(conflict.result).to_contain_text("Saved")
+
+
 def test_a_new_key_does_not_replace_an_existing_one(console: Console, client: Client, key: str) -> None:
     """The console says that the key exists, and shows its value."""
     client.put(key, "theirs")

@@ -79,3 +79,13 @@ def test_a_search_pauses_after_many_matches(console: Console, client: Client, ke
     expect(console.search_status).to_have_text("100 keys found, 100 searched so far")
     console.press("Continue")
     expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/{name}" for name in names])
+
+
+@pytest.mark.slow
+def test_a_search_after_starts_with_covers_the_folder(console: Console, client: Client, key: str) -> None:
+    """The beginning of a name does not limit the next search."""
+    fill(console, client, key, ["checkout", "new-checkout"])
+    console.find(f"{key}/checkout")
+    expect(console.tree.get_by_role("treeitem")).to_have_text(["checkout"])
+    console.search("checkout")
+    expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/checkout", f"{key}/new-checkout"])

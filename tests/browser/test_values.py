@@ -29,6 +29,7 @@ PNG = base64.b64decode(
 UNTOUCHED = {
     "JSON": (PRECISE.encode(), "application/json"),
     "oddly spaced JSON": (b" [1 ,2,  3.0]", "application/json"),
+    "invalid JSON that the node accepts": (b"{oops", "application/ld+json"),
     "not UTF-8": (b"\xff\xfe\x00\x01", "image/png"),
     "another charset": (b"abc", "text/plain; charset=utf-16"),
     "mixed line breaks": (b"a\r\nb\rc\n", "text/plain"),
@@ -161,6 +162,63 @@ def test_an_edit_of_a_key_that_has_expired_can_be_saved(console: Console, client
     console.press("Save anyway")
     expect(console.result).to_contain_text("Saved")
     assert read(client, key).expires_at is None
+
+
+def test_a_forced_save_does_not_send_an_expiry_that_has_passed(console: Console, client: Client, key: str) -> None:
+    """The expiry can pass while "Save anyway" is on the screen."""
+    client.put(key, 1, ttl_s=3600)
+    console.read(key, "1")
+    console.enter_value("2")
+    client.delete(key)
+    console.press("Save")
+    expect(console.alert).to_contain_text("Somebody else deleted")
+
+    console.page.clock.set_fixed_time(datetime.now(UTC) + timedelta(days=1))
+    console.press("Save anyway")
+    expect(console.alert).to_contain_text("has expired")
+    assert client.get(key) is None
+
+    console.press("Save anyway")
+    expect(console.result).to_contain_text("Saved")
+    assert (read(client, key).data, read(client, key).expires_at) == (b"2", None)
+
+
+def test_a_switch_to_text_is_announced_and_keeps_line_breaks(console: Console, client: Client, key: str) -> None:
+    """Only JSON goes back to one line."""
+    client.put(key, b'{"a":1,"b":2}', media_type="application/json")
+    console.open_key(key)
+    expect(console.editor).to_contain_text("stored on one line")
+    console.editor.get_by_role("radio", name="Text").check()
+    expect(console.editor).to_contain_text("Saving sets the media type to text/plain")
+
+    console.enter_value("[1,\n2]")
+    console.save()
+    assert read(client, key).data == b"[1,\n2]"
+    expect(console.page.locator("#value-note")).to_be_empty()
+
+
+@pytest.mark.parametrize(
+    ("text", "media_type"),
+    [('{"a": oops}', "application/ld+json"), ("False", "application/json"), ("None\n", "application/json")],
+    ids=["suffix", "False", "None"],
+)
+def test_a_mistyped_new_value_is_refused(
+    console: Console, client: Client, key: str, text: str, media_type: str
+) -> None:
+    """The node would accept the object as it is, and the words as strings."""
+    console.create(key, text)
+    console.media_type.fill(media_type)
+    console.press("Save")
+    expect(console.alert).to_contain_text("not valid JSON")
+    assert client.get(key) is None
+
+
+def test_enter_after_a_word_is_not_saved(console: Console, client: Client, key: str) -> None:
+    """The word becomes a JSON string without the line break."""
+    console.create(key, "hello")
+    console.value.press("Enter")
+    console.save()
+    assert read(client, key).data == b'"hello"'
 
 
 @pytest.mark.parametrize("media_type", ["image/png", "application/octet-stream"])

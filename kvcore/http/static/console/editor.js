@@ -39,6 +39,7 @@ import {
 
 const PREVIEW_CHARACTERS = 400;
 const BUSY_POLL_MS = 50;
+const EXPIRED_MESSAGE = "This key has expired. If you save it again without a time to live, it never expires.";
 /** @type {Record<string, number>} */
 const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400 };
 
@@ -294,7 +295,7 @@ async function save(
   condition = current === "new" ? { isNew: true } : { version: /** @type {KeyMetadata} */ (current).version },
   keptExpiry = current === "new" ? null : /** @type {KeyMetadata} */ (current).expires_at,
 ) {
-  if (isBusy) return;
+  if (isBusy || !form.reportValidity()) return; // "Save anyway" does not submit the form
   clearNotices();
   const syntaxError = quotePlainWords();
   if (syntaxError !== null) return warnOfInvalidJson(syntaxError);
@@ -308,6 +309,11 @@ async function save(
     media_type: mediaTypeField.value.trim() || "application/octet-stream",
     expires_at: ttlField.value === "" ? keptExpiry : null,
   };
+
+  // The node accepts an expiry that has passed, and drops the value. Only a condition on the version prevents that.
+  const mayHaveExpired = entry.expires_at !== null && condition.version === undefined;
+  if (mayHaveExpired && Date.parse(entry.expires_at) <= Date.now()) return warnOfExpiry(condition);
+
   isBusy = true;
   try {
     const { value, ...rest } = entry;
@@ -338,6 +344,12 @@ async function readExpiry({ key, version }, ttl) {
   const entry = await readEntry(key, { isBackground: true, minVersion: version }).catch(() => null);
   if (entry?.version === version) return entry.expires_at;
   return new Date(parseVersionTime(version).getTime() + 1000 * ttl).toISOString();
+}
+
+/** @param {Condition} condition */
+function warnOfExpiry(condition) {
+  const saveWithoutExpiry = () => void save(condition, null);
+  showError("key-alert", `${EXPIRED_MESSAGE} Your change was not made.`, button("Save anyway", saveWithoutExpiry));
 }
 
 /** @param {string} syntaxError */
@@ -427,9 +439,7 @@ async function showFailure(error, previous, key, label, retry) {
   // Somebody may have renewed the key, so its newest expiry counts. An expiry that has passed would drop the value.
   const expiry = previous === "new" ? null : (remote ?? previous).expires_at;
   const hasExpired = remote === null && expiry !== null && Date.parse(expiry) <= Date.now();
-  const message = hasExpired
-    ? "This key has expired. If you save it again without a time to live, it never expires."
-    : `Somebody else ${remote ? "changed" : "deleted"} this key.`;
+  const message = hasExpired ? EXPIRED_MESSAGE : `Somebody else ${remote ? "changed" : "deleted"} this key.`;
   const discard = () => {
     clearNotices();
     show(remote);

@@ -8,10 +8,10 @@ import { Problem } from "./api.js";
 import { download } from "./copy.js";
 import { byId, element, setText } from "./elements.js";
 import { FROM_STORE, VALUES_TIMEOUT_MS, readEntry } from "./entries.js";
-import { MAX_PAGE_KEYS, readKeyPage } from "./folders.js";
+import { MAX_PAGE_KEYS, readKeyPage, withRetries } from "./folders.js";
 import { formatBytes, formatCount, formatKey } from "./format.js";
 import { findRawMembers } from "./json.js";
-import { clearNotices, showError, showResult } from "./notices.js";
+import { clearNotices, showBackgroundResult, showError } from "./notices.js";
 import { encodeBase64 } from "./value.js";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
@@ -42,7 +42,7 @@ export async function exportFolder(prefix) {
   try {
     await saveFile(prefix, controller.signal);
   } catch (error) {
-    showResult("The export has stopped. No file was saved.");
+    showBackgroundResult("The export has stopped. No file was saved.");
     if (!controller.signal.aborted) showError("list-alert", error);
   }
   byId("export-bar").hidden = true;
@@ -68,7 +68,7 @@ async function saveFile(prefix, signal) {
 
   const isComplete = unreadableKeys.length === 0;
   const name = download(file, `${prefix.replace(/[/:]+$/, "") || "kvcore"}${isComplete ? "" : ".incomplete"}.jsonl`);
-  showResult(`Exported ${formatCount(count, "key")} to ${name}.`);
+  showBackgroundResult(`Exported ${formatCount(count, "key")} to ${name}.`);
   if (isComplete) return;
 
   const items = unreadableKeys.slice(0, MAX_LISTED_KEYS).map((key) => element("li", {}, formatKey(key)));
@@ -145,7 +145,8 @@ function encodeListedKey(item, json) {
  * @param {AbortSignal} signal
  */
 async function readLine(key, signal) {
-  const entry = await readEntry(key, { headers: FROM_STORE, signal, timeoutMs: VALUES_TIMEOUT_MS });
+  const read = () => readEntry(key, { headers: FROM_STORE, signal, timeoutMs: VALUES_TIMEOUT_MS });
+  const entry = await withRetries(read, { signal });
   return entry && encodeLine(entry, `"value_base64":"${encodeBase64(entry.value)}"`);
 }
 

@@ -10,7 +10,8 @@ const DELIMITERS = { delimiter: "/", other_delimiter: ":" };
 const PAGE_SIZE = 100;
 const MAX_REQUESTS = 20;
 const FIRST_KEYS = 3;
-const RATE_LIMIT_PAUSE_MS = 500;
+const RETRY_PAUSE_MS = 500;
+const MAX_RETRIES = 10;
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
 
@@ -42,27 +43,49 @@ export async function listFolder(prefix, cursor, isBackground = false) {
 /** @typedef {{data: KeyMetadata[], cursor: string | null, text: string}} KeyPage `text`: the whole response */
 
 /**
- * Read one page of a flat listing. A long listing can reach the rate limit of a token, so a request that the user can
- * stop with a signal waits and tries again.
+ * Read one page of a flat listing, with retries.
  *
  * @param {{prefix: string, start?: string, cursor?: string, limit?: number, values?: boolean}} parameters
- * @param {import("./api.js").Options} options
+ * @param {import("./api.js").Options & {maxRetries?: number}} options
  * @returns {Promise<KeyPage>}
  * @throws {Problem}
  */
-export async function readKeyPage({ cursor, limit = MAX_PAGE_KEYS, ...parameters }, options = {}) {
+export function readKeyPage({ cursor, limit = MAX_PAGE_KEYS, ...parameters }, options = {}) {
   const query = new URLSearchParams({ ...parameters, limit, ...(cursor ? { cursor } : {}) });
-  for (;;) {
+  const read = async () => {
     try {
       const response = await request(`/keys?${query}`, { scope: "read", ...options });
       const text = await response.text();
       options.signal?.throwIfAborted();
       return { ...JSON.parse(text), text };
     } catch (error) {
-      if (!(error instanceof Problem))
-        throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
-      if (error.status !== 429 || !options.signal) throw error;
-      await sleep(RATE_LIMIT_PAUSE_MS);
+      if (error instanceof Problem) throw error;
+      throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
+    }
+  };
+  return withRetries(read, options);
+}
+
+/**
+ * Repeat a read after a 429 or 503, so that one such response does not end a long task. A task that the user can stop
+ * with a signal waits for the rate limit as long as necessary.
+ *
+ * @template T
+ * @param {() => Promise<T>} read
+ * @param {{signal?: AbortSignal, maxRetries?: number}} options
+ * @returns {Promise<T>}
+ * @throws {Problem}
+ */
+export async function withRetries(read, { signal, maxRetries = MAX_RETRIES }) {
+  let failures = 0;
+  for (;;) {
+    try {
+      return await read();
+    } catch (error) {
+      if (!(error instanceof Problem) || ![429, 503].includes(error.status)) throw error;
+      if (error.status === 503 || !signal) failures += 1;
+      if (failures > maxRetries) throw error;
+      await sleep(RETRY_PAUSE_MS);
     }
   }
 }
@@ -73,15 +96,16 @@ export async function readKeyPage({ cursor, limit = MAX_PAGE_KEYS, ...parameters
  * List all keys with a prefix, and yield the total so far after each request.
  *
  * @param {string} prefix
+ * @param {{maxRetries?: number}} options
  * @returns {AsyncGenerator<Total>}
  * @throws {import("./api.js").Problem}
  */
-export async function* measureKeys(prefix) {
+export async function* measureKeys(prefix, options = {}) {
   /** @type {Total} */
   const total = { count: 0, bytes: 0, isComplete: false, firstKeys: [] };
   let cursor;
   while (!total.isComplete) {
-    const page = await readKeyPage({ prefix, cursor });
+    const page = await readKeyPage({ prefix, cursor }, options);
     for (const { key, size } of page.data) {
       if (total.count < FIRST_KEYS) total.firstKeys.push(key);
       total.count += 1;
@@ -104,7 +128,7 @@ export async function countKeys(prefix, deadline) {
   let total = { count: 0, bytes: 0, isComplete: false, firstKeys: [] };
   if (performance.now() >= deadline) return total;
   try {
-    for await (total of measureKeys(prefix)) if (performance.now() >= deadline) break;
+    for await (total of measureKeys(prefix, { maxRetries: 0 })) if (performance.now() >= deadline) break;
   } catch {
     // The count stays incomplete. If the node is down, the deletion that follows reports that.
   }

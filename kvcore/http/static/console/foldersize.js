@@ -12,8 +12,8 @@ import { sleep } from "./polling.js";
 const MIN_PAUSE_MS = 50;
 const IDLE_PAUSE_MS = 250;
 const FAILURE_PAUSE_MS = 10_000;
-/** A folder that keeps changing is counted again after 1 s if it is small, and after 31 s if it has 1,000 keys. */
-const RECOUNT_MS = 1000;
+/** A folder that others keep changing is counted again after 10 s if it is small, and after 40 s with 1,000 keys. */
+const RECOUNT_MS = 10_000;
 const RECOUNT_MS_PER_KEY = 30;
 /** A count that the user has asked for stays at least this long. */
 const EXACT_COUNT_MS = 60_000;
@@ -50,13 +50,13 @@ export class FolderCount {
   /** Count again without the usual delay, because users expect to see their own changes at once. */
   recount() {
     this.isStale = true;
-    if (!running.has(this.output)) this.dueAt = 0;
+    if (!running.has(this.output)) this.dueAt = performance.now();
   }
 
   async countFirstPage() {
     const { dueAt } = this;
     this.isStale = false;
-    const { data, cursor } = await readKeyPage({ prefix: this.prefix }, { isBackground: true });
+    const { data, cursor } = await readKeyPage({ prefix: this.prefix }, { isBackground: true, maxRetries: 0 });
     if (this.dueAt !== dueAt) return; // the user has started a full count, or changed the folder
 
     const text = cursor === null ? formatCount(data.length, "key") : `${data.length.toLocaleString("en")}+ keys`;

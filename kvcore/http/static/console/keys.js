@@ -42,7 +42,7 @@ export function startKeys() {
     event.preventDefault();
     clearNotices();
     const text = searchField.value;
-    const [nextPrefix, nextSearch] = searchMode.value === "prefix" ? [text, ""] : [prefix, text];
+    const [nextPrefix, nextSearch] = searchMode.value === "prefix" ? [text, ""] : [getAllowedFolder(prefix), text];
     if (nextPrefix === prefix && nextSearch === search) void reloadTree();
     else location.hash = buildKeysUrl(nextPrefix, selection, nextSearch);
   });
@@ -74,7 +74,9 @@ export async function showKeys(parameters) {
   setSelection(key !== null ? { key } : newKey !== null ? { new: newKey } : {});
   void keyWatcher.watch(null);
   // Get a cursor of the change feed first, and list afterwards. Otherwise a change between the two would be missed.
-  void treeWatcher.watch(prefix).then(() => showTree(prefix, selection.key ?? null, search));
+  void treeWatcher.watch(prefix).then(() => {
+    if (!byId("view-keys").hidden) void showTree(prefix, selection.key ?? null, search);
+  });
   const isReplaced = await (key !== null ? openKey(key) : newKey !== null ? startNewKey(newKey) : closeEditor());
   if (!isReplaced && location.hash === requestedHash) location.replace(buildKeysUrl(prefix, previous, search));
   else if (location.hash === requestedHash) void keyWatcher.watch(key);
@@ -91,6 +93,16 @@ function choosePrefix(requested, key) {
   if (allowed.some((each) => requested.startsWith(each))) return requested;
   const longer = allowed.filter((each) => each.startsWith(requested));
   return longer.find((each) => key.startsWith(each)) ?? longer[0] ?? requested;
+}
+
+/**
+ * Return the folder of a name, or the token's prefix if that is longer. Such a prefix need not end with a delimiter.
+ *
+ * @param {string} name
+ */
+function getAllowedFolder(name) {
+  const folder = getFolder(name);
+  return getLimitingPrefixes().find((each) => name.startsWith(each) && each.length > folder.length) ?? folder;
 }
 
 /** If the token is limited to some prefixes, show a link for each. */
@@ -168,9 +180,7 @@ function setSelection(next) {
   selection = next;
   const name = next.key ?? next.new ?? prefix;
   byId("keys-link").href = buildKeysUrl(prefix, selection, search); // the way back from the other views
-  // A token's prefix need not end with a delimiter, and a new key must still begin with it.
-  const start = getLimitingPrefixes().find((each) => name.startsWith(each) && each.length > getFolder(name).length);
-  byId("new").href = byId("create").href = buildKeysUrl(prefix, { new: start ?? getFolder(name) }, search);
+  byId("new").href = byId("create").href = buildKeysUrl(prefix, { new: getAllowedFolder(name) }, search);
   byId("back").href = buildKeysUrl(prefix, {}, search);
   setText(byId("back"), search === "" ? "← All keys" : "← Search results");
   byId("search-clear").href = buildKeysUrl(prefix, selection);

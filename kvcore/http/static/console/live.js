@@ -30,6 +30,7 @@ const charts = {
 /** @typedef {import("./cluster.js").Metrics} Metrics */
 
 let pollNow = () => {};
+let hasProbeFailed = false;
 
 /** Poll the metrics and the queue, whichever view is shown, so that the charts have a history. */
 export function startLive() {
@@ -106,7 +107,12 @@ async function pollQueue() {
   // While the store is down, the probes of every open console would pile up in the queue.
   const isStoreDown = currentHealth()?.components.store?.status === "down";
   if (isStoreDown) charts.lag.showMessage("The store is down, so writes stay in the queue.");
-  const lag = isStoreDown ? null : await fetchAdminData("/admin/queue/lag", charts.lag);
+
+  // Probes would also pile up behind a backlog. So after a failure, probe only while somebody looks at the chart.
+  const isShown = !byId("view-live").hidden && !document.hidden;
+  const shouldProbe = !isStoreDown && (isShown || !hasProbeFailed);
+  const lag = shouldProbe ? await fetchAdminData("/admin/queue/lag", charts.lag) : null;
+  if (shouldProbe) hasProbeFailed = lag === null;
   charts.lag.add(new Map([["Lag", lag && lag.lag_s]]));
   return true;
 }

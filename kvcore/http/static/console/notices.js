@@ -31,6 +31,16 @@ export function showResult(text, onUndo = null) {
 }
 
 /**
+ * Show the result of a task that ran while the user did other things. A result with "Undo" stays beside it.
+ *
+ * @param {string} text
+ */
+export function showBackgroundResult(text) {
+  if (byId("undo-buttons").hidden) showResult(text);
+  else byId("result").prepend(`${text} `);
+}
+
+/**
  * Show an error.
  *
  * @param {string} alertId id of an element with the role alert

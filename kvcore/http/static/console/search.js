@@ -17,6 +17,8 @@ const MATCHES_PER_RUN = 100;
 export class Search {
   isRunning = false;
   isComplete = false;
+  /** The page may have missed changes since the search began. */
+  isStale = false;
   #searchedCount = 0;
   #maxMatches = 0;
   /** Where the search continues. @type {{start?: string, cursor?: string}} */

@@ -334,7 +334,8 @@ async function listMore(folder) {
  */
 export async function refreshTree(prefix, changes) {
   if (prefix !== root.prefix || changes?.length === 0) return;
-  if (changes === null) markStale(root);
+  if (changes === null && search !== null) search.isStale = true;
+  else if (changes === null) markStale(root);
   else changes.forEach((change) => (search ? applyChangeToMatches(change) : applyChange(root, change)));
   await refreshFolder(root).finally(render);
 }
@@ -539,6 +540,7 @@ function render() {
   // A listing that began before a deletion can bring a row back for a moment, and the focus must not vanish with it.
   if (hadFocus) (root.isEmpty ? byId("search-text") : current)?.focus({ preventScroll: true });
   renderNote();
+  byId("search-stale").hidden = !search?.isStale;
   byId("view-keys").classList.toggle("no-keys", root.isEmpty && search === null);
 }
 

@@ -14,6 +14,8 @@ import { decode, hexDump, isJsonType } from "./value.js";
 export const TEXT_TYPE = "text/plain; charset=utf-8";
 /** The media types for which the node refuses invalid JSON. */
 const STRICT_JSON_TYPE = /^\s*(application|text)\/json\s*(;|$)/i;
+/** How other languages spell `true`, `false` and `null`. */
+const MISTYPED_LITERAL = /^\s*(true|false|null|none|nil)\s*$/i;
 
 /** @type {HTMLInputElement} */
 const mediaTypeField = byId("media-type");
@@ -24,6 +26,8 @@ let original = new Uint8Array();
 /** The editor's text for `original`, or null if the value is not text. @type {string | null} */
 let originalText = editor.text;
 let originalType = "";
+/** The media type of `original`. Unlike `originalType`, a save changes it. */
+let savedType = "";
 let isReplaced = false;
 let lineBreak = "\n";
 /** The spacing of JSON that is stored on one line; undefined: save the text as it is shown. @type {import("./json.js").Style | undefined} */
@@ -33,7 +37,7 @@ let image = null;
 /** Numbers the images, so that a slow one does not replace a newer one. */
 let imageSequence = 0;
 
-/** @typedef {{value: Uint8Array, text: string | null}} EditedValue a value to save, and the text that it comes from */
+/** @typedef {{value: Uint8Array, text: string | null, mediaType: string}} EditedValue `value` comes from `text` */
 
 /** Connect the buttons. */
 export function startValueField() {
@@ -81,7 +85,7 @@ export function showValue(value, mediaType, isUpdate = false) {
   original = value;
   isReplaced = false;
   style = undefined;
-  mediaTypeField.value = originalType = mediaType;
+  mediaTypeField.value = originalType = savedType = mediaType;
   if (decoded === null) {
     originalText = null;
     byId("hex").textContent = hexDump(value);
@@ -115,29 +119,37 @@ export function replaceValue(value, mediaType) {
  */
 export function getEditedValue() {
   const text = originalText === null ? null : editor.text;
-  if (text === null || text === originalText) return { value: original, text };
-  const stored = style && isJson(text) ? collapseJson(text, style) : text;
-  return { value: new TextEncoder().encode(stored.replaceAll("\n", lineBreak)), text };
+  const mediaType = mediaTypeField.value;
+  if (text === null || text === originalText) return { value: original, text, mediaType };
+  const stored = style && isJsonType(mediaType) && isJson(text) ? collapseJson(text, style) : text;
+  return { value: new TextEncoder().encode(stored.replaceAll("\n", lineBreak)), text, mediaType };
 }
 
 /**
  * If the value must be JSON but is plain words, make it a JSON string, as `kvctl put` does.
  *
- * A text that is probably a mistake stays as it is. That includes words that replace another kind of JSON value: if
- * `False` silently became a string, a program would take that flag for true.
+ * A text that is probably a mistake stays as it is. That includes words that replace another kind of JSON value, and
+ * words such as `False`: if that silently became a string, a program would take the flag for true.
  *
  * @returns {string | null} the syntax error of such a text
  */
 export function quotePlainWords() {
-  if (originalText === null || !STRICT_JSON_TYPE.test(mediaTypeField.value)) return null;
+  const mediaType = mediaTypeField.value;
+  // The node stores invalid JSON under a type such as application/ld+json. Such a value can still get a new expiry.
+  const isEdited = isValueChanged() || mediaType !== savedType;
+  const mustBeJson = STRICT_JSON_TYPE.test(mediaType) || (isJsonType(mediaType) && isEdited);
+  if (originalText === null || !mustBeJson) return null;
 
   const { text } = editor;
   try {
     JSON.parse(text);
   } catch (error) {
     const changesKind = isJson(originalText) && typeof JSON.parse(originalText) !== "string";
-    if (looksLikeJson(text) || changesKind || isReplaced) return /** @type {Error} */ (error).message;
-    editor.replace(JSON.stringify(text));
+    const isMistyped = looksLikeJson(text) || MISTYPED_LITERAL.test(text);
+    if (isMistyped || changesKind || isReplaced) return /** @type {Error} */ (error).message;
+
+    const words = text.replace(/^(.+)\n+$/, "$1"); // people press Enter after a single line out of habit
+    editor.replace(JSON.stringify(words));
   }
   return null;
 }
@@ -147,7 +159,9 @@ export function quotePlainWords() {
  *
  * @param {EditedValue} saved
  */
-export function markValueSaved({ value, text }) {
+export function markValueSaved({ value, text, mediaType }) {
+  if (!isJsonType(mediaType)) style = undefined;
+  savedType = mediaType;
   original = value;
   originalText = text;
   isReplaced = false;
@@ -177,9 +191,18 @@ function showTools() {
   byId("replace").hidden = isText;
   byId("hex").hidden = isText || image !== null;
   byId("format").hidden = !isText || !isJsonType(mediaTypeField.value);
-  const note = style ? "The line breaks are for reading only. The value is stored on one line." : "";
   const bytesNote = image
     ? `${image.naturalWidth} × ${image.naturalHeight} pixels`
     : "This value is not text. These are its first bytes.";
-  byId("value-note").textContent = isText ? note : bytesNote;
+  byId("value-note").textContent = isText ? getTextNote() : bytesNote;
+}
+
+function getTextNote() {
+  const mediaType = mediaTypeField.value;
+  const isJsonNow = isJsonType(mediaType);
+  if (isJsonNow !== isJsonType(savedType)) {
+    const change = `Saving sets the media type to ${mediaType.trim() || "application/octet-stream"}.`;
+    return isJsonNow ? change : `${change} Any quotes become part of the text.`;
+  }
+  return style ? "The line breaks are for reading only. The value is stored on one line." : "";
 }
