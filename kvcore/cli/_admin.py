@@ -275,6 +275,7 @@ def _settle(
                 count += action(chunk)
                 update_progress(count)
         except UnavailableError as error:
+            # If earlier chunks have succeeded, the error must not claim that nothing was applied.
             raise error.after(may_have_applied=count > 0) from None
 
     show({label: count}, f"{label} {count}", as_json=as_json)

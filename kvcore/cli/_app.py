@@ -119,6 +119,7 @@ class RootGroup(TyperGroup):
         for index, (option, name) in enumerate(pairwise(args[:-1])):
             # In `--set store.postgres.password secret`, the "=" is missing, and the usage error would quote the secret.
             if option == "--set" and "password" in name and "=" not in name:
+                # Replace the argument after the setting's name. `args[:-1]` above ensures that there is one.
                 args[index + 2] = HIDDEN
 
         for text in args:

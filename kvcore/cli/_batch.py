@@ -86,6 +86,7 @@ def batch(
 
                 for operation, result in zip(operations, results, strict=True):
                     show(_result_to_dict(operation, result), "", as_json=True)
+                    # ValueGoneError is no failure: the operation was applied, and only its result is no longer kept.
                     if isinstance(result, KvcoreError) and not isinstance(result, ValueGoneError):
                         failures += 1
                 update_progress(total)
@@ -99,6 +100,7 @@ def batch(
 
 
 def _run_transaction(records: list[Record], idempotency_key: str | None, connection: Connection) -> None:
+    """Run all lines as one transaction. Print the results, or the lines whose conditions have failed."""
     from kvcore.client import Check, Get
 
     operations = [_parse_operation(record) for record in records]
@@ -109,6 +111,7 @@ def _run_transaction(records: list[Record], idempotency_key: str | None, connect
         try:
             results: Sequence[Any] = client.transaction(operations, idempotency_key=effective_key)
         except ValueGoneError as error:
+            # This was a retry of a transaction that has succeeded. Only some values of its results are gone.
             results = error.results
         except ConditionFailedError as error:
             for failure in error.operations:
@@ -140,6 +143,7 @@ def _parse_operation(record: Record) -> Operation:
         if isinstance(operation, wire.PatchOperation):
             return _parse_patch(operation)
 
+        # A check or a put remains. Its value is either JSON ("value") or binary ("value_base64").
         has_json = operation.json_value is not UNSET
         value = operation.json_value if has_json else operation.binary_value
         if isinstance(operation, wire.CheckOperation):
@@ -147,6 +151,7 @@ def _parse_operation(record: Record) -> Operation:
                 raise RequestError("a check cannot have both value and value_base64")
             return client.Check(operation.key, operation.if_match, operation.if_none_match is not None, value)
 
+        # Refuse a put that has both kinds of value, or neither.
         if has_json == (operation.binary_value is not UNSET):
             raise RequestError("a put needs either value or value_base64")
         return client.Put(
@@ -165,6 +170,7 @@ def _parse_operation(record: Record) -> Operation:
 
 
 def _parse_patch(patch: PatchOperation) -> Operation:
+    """Return the client's operation for a patch: an increment, a merge, or only a change of the expiry."""
     from kvcore.client import Expire, Increment, Merge
 
     if_absent = patch.if_none_match is not None
@@ -199,6 +205,8 @@ def _result_to_dict(operation: Operation, result: Result) -> dict[str, Any]:
     if result is None:
         return members | {"detail": "passed" if isinstance(operation, Check) else "the key does not exist"}
 
+    # The operation has failed. The advice depends on whether repeating it is safe, which a patch or a conditional write
+    # is only with an idempotency key.
     is_conditional = getattr(operation, "if_match", None) is not None or getattr(operation, "if_absent", False)
     is_idempotent = not (is_conditional or is_patch) or getattr(operation, "idempotency_key", None)
     members["error"] = format_error(result, unknown_outcome_hint=RETRY_HINT if is_idempotent else READ_FIRST_HINT)

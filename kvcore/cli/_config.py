@@ -144,6 +144,7 @@ def _build_template(profile: str) -> str:
     from kvcore.registry import load_plugins
 
     plugins = load_plugins()
+    # With an empty file and environment, only the profile and the defaults decide the values.
     values = resolve(plugins, file=Path(os.devnull), environment={}, flags={"profile": profile}).flatten()
 
     lines = [_HEADER, f"profile = {format_toml(profile)}"]
@@ -213,6 +214,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
     from kvcore.registry import PluginRegistry
 
     registry = PluginRegistry()
+    # Call the hooks only to find the plugins that fail. The registry records those in `broken`.
     build_plugin_commands(registry, cast("TyperGroup", ctx.find_root().command).commands)
 
     try:
@@ -231,6 +233,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
     installed = registry.listing()
     rows = [("PLUGIN", "DISTRIBUTION", "PROVIDES", "CAPABILITIES")]
     for plugin in installed:
+        # A plugin gets a row for each of its backends, and for each hook that does not provide backends.
         features = [(f"{item.kind} {item.name}", ", ".join(item.capabilities) or "-") for item in plugin.backends]
         features += [
             (hook.removeprefix("kvcore_"), "-")

@@ -100,6 +100,7 @@ def _copy_key(
 def _copy_prefix(
     connection: Connection, source: str, target: str, *, is_move: bool, overwrite: bool, as_json: bool
 ) -> None:
+    """Copy or move all keys with a prefix, and print the counts. Exit with an error if any key is left out."""
     from kvcore.cli.transfer.copier import Copier
 
     with connection.open() as client:
@@ -139,6 +140,7 @@ def _check_prefixes(client: Client, source: str, target: str, *, is_move: bool) 
     if target.startswith(source) or (moves_up and _has_keys(client, source + source.removeprefix(target))):
         message = f"the prefixes overlap: new names would begin with {source!r} too. Go through a third prefix"
         raise typer.BadParameter(message, param_hint="TARGET")
+    # The source ends with a separator, but the target does not, as in `user/` to `customer`.
     if source.endswith(("/", ":")) and target[-1:].isalnum():
         message = f"{source + 'name'!r} would become {target + 'name'!r}. Did you mean {target + source[-1]!r}?"
         raise typer.BadParameter(message, param_hint="TARGET")

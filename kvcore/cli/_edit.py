@@ -59,6 +59,7 @@ def edit(connection: Connection, key: Key, as_json: AsJson = False) -> None:
         print_message(f"the key {key!r} does not exist yet")
     original = _to_text(key, value)
 
+    # Name the draft after the key. The extension lets the editor choose its syntax highlighting.
     stem = re.sub(r"[^A-Za-z0-9_.]+", "-", key)[-_MAX_FILE_STEM_CHARS:]
     name = stem + (".json" if _is_edited_as_json(value) else ".txt")
 
@@ -146,6 +147,7 @@ def _read_draft(path: Path, original: bytes) -> bytes:
 
 
 def _save(connection: Connection, key: str, text: bytes, old: Value | None) -> Written:
+    """Store the edited text, unless the key has changed since `old` was read. None means that the key was missing."""
     data = _from_text(text, old)
     try:
         with connection.open(unknown_outcome_hint=READ_FIRST_HINT) as client:
@@ -169,8 +171,10 @@ def _to_text(key: str, value: Value | None) -> bytes:
     """Return what the editor shows. Raise RequestError for a binary value, which an editor could damage."""
     if value is None:
         return b""
+    # JSON other than a string is indented, unless it already has several lines.
     if _is_edited_as_json(value):
         return value.data if b"\n" in value.data.rstrip() else msgspec.json.format(value.data, indent=2)
+    # A JSON string is shown without its quotes and escapes.
     if value.is_json:
         return value.json(str).encode()
 
@@ -186,6 +190,7 @@ def _from_text(text: bytes, old: Value | None) -> bytes:
     """Return the value to store, in the form of the old value. Raise RequestError if the text is not valid."""
     from kvcore.wire.validation.strict_json import check_json
 
+    # A new key becomes JSON if the text is JSON, and otherwise a JSON string.
     if old is None:
         try:
             check_json(text)
@@ -199,11 +204,13 @@ def _from_text(text: bytes, old: Value | None) -> bytes:
         return text
     elif _is_edited_as_json(old):
         check_json(text)
+        # If the JSON was on one line, it was indented only for the editor. `indent=-1` makes it compact again.
         old_json = old.data.rstrip()
         line_end = old.data.removeprefix(old_json)
         return text if b"\n" in old_json else msgspec.json.format(text, indent=-1) + line_end
 
     try:
+        # The old value was a JSON string, or a new key gets plain text.
         return msgspec.json.encode(text.decode())
     except UnicodeDecodeError:
         raise RequestError("the text is not valid UTF-8: choose that encoding in your editor") from None

@@ -34,17 +34,19 @@ class NodeFindings(msgspec.Struct, frozen=True):
 
 def diagnose(snapshots: Sequence[NodeSnapshot]) -> list[NodeFindings]:
     """Return the findings about each named process, each other process of the cluster view, and the whole cluster."""
-    asked = {snapshot.health.node for snapshot in snapshots if isinstance(snapshot.health, Health)}
-    urls = {snapshot.url for snapshot in snapshots}
+    asked_ids = {snapshot.health.node for snapshot in snapshots if isinstance(snapshot.health, Health)}
+    asked_urls = {snapshot.url for snapshot in snapshots}
     processes = find_processes(snapshot.cluster for snapshot in snapshots)
 
+    # The processes that no --url names, by URL. They are known only from their reports in the cluster view.
     others: dict[str, ClusterProcess] = {}
     for process in processes.values():
         url = f"{process.scheme}://{process.address}"
-        if process.id not in asked and url not in urls:
+        if process.id not in asked_ids and url not in asked_urls:
             others[url] = process
 
     sections = [NodeFindings(snapshot.url, list(_check_node(snapshot, processes))) for snapshot in snapshots]
+    # The settings of the other processes were not read, so judge their clocks by the strictest known limit.
     max_ahead_s = min(snapshot.max_ahead_s for snapshot in snapshots)
     sections += [NodeFindings(url, list(_check_report(process, max_ahead_s))) for url, process in others.items()]
 
@@ -57,6 +59,7 @@ def diagnose(snapshots: Sequence[NodeSnapshot]) -> list[NodeFindings]:
 
 
 def _check_node(snapshot: NodeSnapshot, processes: Mapping[str, ClusterProcess]) -> Iterator[Finding]:
+    """Check a process that --url names. `processes` has the reports of the cluster view, by process id."""
     if isinstance(snapshot.health, RequestError | UnavailableError):
         is_down = isinstance(snapshot.health, UnavailableError)
         yield Finding(
@@ -70,9 +73,11 @@ def _check_node(snapshot: NodeSnapshot, processes: Mapping[str, ClusterProcess])
 
     yield from _check_health(snapshot)
 
+    # The metrics come from the process's report. Without a report, empty metrics give no findings.
     process = processes.get(snapshot.health.node) if isinstance(snapshot.health, Health) else None
     metrics = process.metrics if process and process.metrics else ProcessMetrics(duration_s=0.0)
     tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
+    # A circuit breaker counts as open if either /health or the report says so.
     open_tiers = {tier for tier, component in tiers.items() if component.breaker not in ("", "closed")}
     yield from _check_breakers({*open_tiers, *metrics.open_breakers})
     yield from _check_metrics(metrics, snapshot.max_ahead_s)
@@ -214,37 +219,46 @@ def _check_cluster(snapshots: Sequence[NodeSnapshot], others: Mapping[str, Clust
 
 
 def _check_versions(snapshots: Sequence[NodeSnapshot], others: Mapping[str, ClusterProcess]) -> Iterator[Finding]:
-    urls = _group_by_value(
+    urls_by_version = _group_by_value(
         {snapshot.url: snapshot.health.version for snapshot in snapshots if isinstance(snapshot.health, Health)}
         | {url: process.version for url, process in others.items()}
     )
-    if len(urls) > 1:
+    if len(urls_by_version) > 1:
         yield Finding(
             level="warning",
             subject="versions",
             summary="not all run the same version of kvcore",
-            evidence=_format_groups(urls),
+            evidence=_format_groups(urls_by_version),
             remedy="finish the update: restart those with the older version",
         )
 
 
 def _check_settings(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
-    nodes = {snapshot.url: snapshot.settings for snapshot in snapshots if isinstance(snapshot.settings, list)}
-    levels = {entry.setting: _LEVELS[entry.agreement] for entry in chain(*nodes.values()) if entry.agreement in _LEVELS}
-    values = {url: {entry.setting: json.dumps(entry.value) for entry in settings} for url, settings in nodes.items()}
+    """Find the settings that should be the same on all nodes, but differ."""
+    settings_by_url = {snapshot.url: snapshot.settings for snapshot in snapshots if isinstance(snapshot.settings, list)}
+    # A difference is an error if agreement is "required", and a warning if it is "recommended".
+    levels = {
+        entry.setting: _LEVELS[entry.agreement]
+        for entry in chain(*settings_by_url.values())
+        if entry.agreement in _LEVELS
+    }
+    # Compare the values as JSON text, because lists and tables cannot be keys of a dict.
+    values = {
+        url: {entry.setting: json.dumps(entry.value) for entry in settings} for url, settings in settings_by_url.items()
+    }
 
     for setting, level in levels.items():
-        urls = _group_by_value({url: by_setting.get(setting, "not set") for url, by_setting in values.items()})
+        urls_by_value = _group_by_value({url: by_setting.get(setting, "not set") for url, by_setting in values.items()})
         # A node lacks the settings of the backends that it does not use. A different backend is a finding of its own.
         if not setting.startswith("plugins."):
-            urls.pop("not set", None)
+            urls_by_value.pop("not set", None)
 
-        if len(urls) > 1:
+        if len(urls_by_value) > 1:
             yield Finding(
                 level=level,
                 subject=f"setting {setting}",
                 summary="the nodes have different values",
-                evidence=_format_groups(urls),
+                evidence=_format_groups(urls_by_value),
                 remedy="set the same value on all nodes and restart them; `kvctl config show` says where it was set",
             )
 
@@ -279,25 +293,27 @@ def _check_caches(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
         if cache and cache.status == "up":
             servers[snapshot.url] = cache.server
 
-    urls = _group_by_value(servers)
+    urls_by_server = _group_by_value(servers)
 
-    if len(urls) > 1:
+    if len(urls_by_server) > 1:
         yield Finding(
             level="error",
             subject="cache",
             summary="the nodes use different cache servers, so they may return old values",
-            evidence=_format_groups(urls),
+            evidence=_format_groups(urls_by_server),
             remedy="set the same cache on all nodes; after a failover, check again in a moment",
         )
 
 
 def _check_workers(snapshots: Sequence[NodeSnapshot], others: Mapping[str, ClusterProcess]) -> Iterator[Finding]:
+    """Compare the consumers of the queue of writes with the known workers. `others` are not named by --url."""
     channels = {url: queue.channels.get("writes", Channel()) for url, queue in _get_queue_stats(snapshots).items()}
-    consumers = [channel.consumers for channel in channels.values() if channel.consumers is not None]
+    # Each node reports the number of all consumers, or None if its queue cannot tell.
+    consumer_counts = [channel.consumers for channel in channels.values() if channel.consumers is not None]
     workers = [snapshot.url for snapshot in snapshots if _has_worker(snapshot)]
     sees_worker = bool(workers) or any(process.role == "worker" for process in others.values())
 
-    if consumers and min(consumers) == 0:
+    if consumer_counts and min(consumer_counts) == 0:
         waiting = _format_groups(
             _group_by_value({url: f"{channel.waiting} messages waiting" for url, channel in channels.items()})
         )
@@ -308,15 +324,15 @@ def _check_workers(snapshots: Sequence[NodeSnapshot], others: Mapping[str, Clust
             evidence=waiting,
             remedy="run `kvctl worker` with the settings of the nodes; until then, writes wait in the queue and are not lost",
         )
-    elif consumers and max(consumers) < len(workers):
+    elif consumer_counts and max(consumer_counts) < len(workers):
         yield Finding(
             level="warning",
             subject="workers",
             summary="not all workers read this queue",
-            evidence=f"the queue has {max(consumers)} consumers, but there are {len(workers)} workers: {', '.join(workers)}",
+            evidence=f"the queue has {max(consumer_counts)} consumers, but there are {len(workers)} workers: {', '.join(workers)}",
             remedy="check the health of the workers, and that they have the same queue settings as the nodes",
         )
-    elif not consumers and not sees_worker and _have_queue(snapshots):
+    elif not consumer_counts and not sees_worker and _have_queue(snapshots):
         yield Finding(
             level="warning",
             subject="workers",

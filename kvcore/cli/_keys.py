@@ -145,6 +145,7 @@ def get(
             if result is None:
                 raise KeyNotFoundError(f"version {version} of the key {key!r} is a delete")
 
+    # If the key still has the version of --if-none-match, the client returns that version instead of a value.
     if isinstance(result, str):
         print_message(f"the key {key!r} still has version {result}")
         raise typer.Exit(ExitCode.CONDITION_FAILED)
@@ -266,6 +267,7 @@ def delete(
     if keys:
         refuse_options("it needs --prefix", no_undo=no_undo)
 
+    # The response to a delete does not say whether the key existed, so find that out first.
     absent = _find_absent_keys(connection, keys) if keys and if_match is None else set()
     if len(keys) > 1:
         with connection.open() as client:
@@ -370,10 +372,12 @@ def _print_absent(keys: Iterable[str]) -> None:
 
 
 def _delete_several(client: Client, keys: list[str], absent: set[str], ack: Ack, *, as_json: bool) -> None:
+    """Delete keys in a batch, and print the results. `absent` has the keys that did not exist before."""
     from kvcore.client import Delete, Written
 
     keys = list(dict.fromkeys(keys))
     results = dict(zip(keys, client.batch(map(Delete, keys), ack=ack), strict=True))
+    # Each description is a pair: the members for --json, and the line of text.
     deleted = {key: _describe_delete(result, absent) for key, result in results.items() if isinstance(result, Written)}
     failed = _list_failures(results)
 

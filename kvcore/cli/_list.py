@@ -99,6 +99,7 @@ def list_keys(
 
             total += len(lines)
             if not count:
+                # Pass the cursor only with the page on which --limit ends the listing.
                 _show_lines(lines, cursor if total == limit else None, long=long, as_json=as_json)
 
     _show_end(total, prefix, cursor, count=count, as_json=as_json)
@@ -126,24 +127,25 @@ def _read_pages(
     matches = compile_glob("*" if pattern is None else pattern).fullmatch
     page_size = _PAGE_SIZE
     while limit > 0:
+        # The pattern is applied here and not by the node, so `limit` matches may need more than `limit` keys.
         page = read_page(cursor=cursor, limit=min(limit, page_size) if pattern is None else page_size)
         keys: list[_Line] = [(item.key, item) for item in page.items]
         folders: list[_Line] = [(folder, None) for folder in page.prefixes]
         lines = list(heapq.merge(keys, folders, key=itemgetter(0), reverse=reverse))
-        positions = [index for index, (name, _) in enumerate(lines) if matches(name)]
+        match_positions = [index for index, (name, _) in enumerate(lines) if matches(name)]
 
-        if pattern is not None and len(positions) > limit:
+        if pattern is not None and len(match_positions) > limit:
             # The cursor of this page would skip the matches beyond the limit. So read a page that ends before them.
-            page_size = positions[limit]
+            page_size = match_positions[limit]
             continue
 
-        yield [lines[index] for index in positions[:limit]], page.cursor
+        yield [lines[index] for index in match_positions[:limit]], page.cursor
         if page.cursor is None:
             return
 
         cursor = page.cursor
         page_size = _PAGE_SIZE
-        limit -= len(positions)
+        limit -= len(match_positions)
 
 
 def _show_lines(lines: list[_Line], final_cursor: str | None, *, long: bool, as_json: bool) -> None:

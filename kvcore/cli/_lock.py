@@ -94,11 +94,11 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
     """Run a command until it ends or the lock is lost. Return its exit code as a shell does."""
     # Not KVCORE_…, because a kvctl in the command would read these as settings.
     variables = {"KV_LOCK_FENCING_TOKEN": acquired_lock.fencing_token, "KV_LOCK_HOLDER": acquired_lock.holder}
-    signals: list[int] = []
+    pending_signals: list[int] = []
 
     # Ignore Ctrl-Z, because it would suspend the renewals of the lock while the command keeps running.
     with (
-        _handle_signals(_FORWARDED_SIGNALS, signals.append),
+        _handle_signals(_FORWARDED_SIGNALS, pending_signals.append),
         _handle_signals(("SIGTSTP",), lambda _: None),
         _start_guard() as set_deadline,
     ):
@@ -112,13 +112,14 @@ def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
         sent_kill_at = 0.0
         is_interrupted = False
         while process.poll() is None and not acquired_lock.lost.is_set():
+            # A guard process kills the command at this time, even if kvctl itself is paused.
             kill_at = time.monotonic() + acquired_lock.remaining_s() + kill_after_s
             if kill_at > sent_kill_at + _POLL_S:  # the lock was renewed
                 set_deadline(process.pid, kill_at)
                 sent_kill_at = kill_at
 
-            while signals:
-                signum = signals.pop(0)
+            while pending_signals:
+                signum = pending_signals.pop(0)
                 is_interrupted |= signum in (signal.SIGINT, signal.SIGTERM)
                 _signal_group(process, signum)
             acquired_lock.lost.wait(_POLL_S)
@@ -158,6 +159,7 @@ def _start_guard() -> Iterator[Callable[[int, float], object]]:
                 guard.stdin.write(b"%d %f\n" % (group, kill_at))
 
         yield set_deadline
+        # The guard kills the process group when its stdin closes. After a normal end, that must not happen.
         guard.kill()
 
 
@@ -171,6 +173,7 @@ def _signal_group(process: subprocess.Popen[bytes], signum: int) -> bool:
 
 
 def _stop(process: subprocess.Popen[bytes], kill_after_s: float) -> None:
+    """End a command and its process group: with SIGTERM, and with SIGKILL after `kill_after_s`."""
     if sys.platform == "win32":
         subprocess.run(["taskkill", "/T", "/F", "/PID", str(process.pid)], capture_output=True, check=False)  # noqa: S603, S607 - part of Windows
         return

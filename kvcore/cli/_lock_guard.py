@@ -23,6 +23,7 @@ def main() -> None:
 
     with os.fdopen(stdin, "rb", buffering=0) as lines:  # select would not see what a buffer holds
         while True:
+            # kvctl sends a line "GROUP DEADLINE" when the command starts, and after each renewal of the lock.
             readable, _, _ = select.select([stdin], [], [], timeout_s)
             fields = lines.readline().split() if readable else []
             if not fields:  # the deadline has passed, or kvctl has died

@@ -87,6 +87,7 @@ def worker(
     with _handle_early_signals():
         resolved, plugins = load_settings(profile, config, overrides, options)
         _check_queue(resolved, plugins)
+        # This source means that no cache was named, and that the shared store has turned the default cache off.
         if resolved.sources.get("cache.backend", "").startswith("default with"):
             raise SettingsError(
                 "a worker removes rejected writes from the cache of the nodes. Name it with --cache URL or cache.backend,"

@@ -196,6 +196,7 @@ def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> 
     if not generated:
         return idempotency_key, hint
 
+    # A generated key ends with "@" and the Unix time of its creation.
     age_s = time.time() - int(generated[1])
     if abs(age_s) >= RETRY_WINDOW_S:
         message = "it is too old, so the command could be applied twice. Read the key to see whether it was"

@@ -109,15 +109,18 @@ def merge(
         _succeed_without_value(key, as_json),
     ):
         for attempt in range(_MERGE_TRIES):
+            # After a conflict, bypass the cache, which may have returned an old version.
             current = _read_for_merge(client, key, from_store=attempt > 0)
             version = if_match
             if_absent = if_none_match
             if pins_version:
+                # `if_match` can only be "*" here, which requires that the key exists.
                 if current is None and if_match:
                     raise ConditionFailedError(f"the key {key!r} does not exist")
                 version = current.version if current else None
                 if_absent = current is None
 
+                # Each attempt has another condition, so it is a new request and gets a new idempotency key.
                 effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
                 if effective_key:
                     condition = f"--if-match {version}" if version else "--if-none-match"

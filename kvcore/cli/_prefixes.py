@@ -68,16 +68,17 @@ def du(
             if number % 1000 == 0:
                 update_progress(number)
 
+    # Keys that are in no folder were counted under "". They get their own line, after the folders.
     folders = [(folder, size) for folder, size in sizes.most_common() if folder]
-    lines = [(size, counts[folder], format_key(folder)) for folder, size in folders]
+    usages = [(size, counts[folder], format_key(folder)) for folder, size in folders]
     if counts[""]:
-        lines.append((sizes[""], counts[""], "(in no folder)"))
-    lines.append((sizes.total(), counts.total(), "(total)"))
+        usages.append((sizes[""], counts[""], "(in no folder)"))
+    usages.append((sizes.total(), counts.total(), "(total)"))
 
     size_width = max(len(f"{sizes.total():,}"), len("BYTES"))
     count_width = max(len(f"{counts.total():,}"), len("KEYS"))
     header = ("BYTES".rjust(size_width), "KEYS".rjust(count_width), "FOLDER")
-    rows = [(f"{size:>{size_width},}", f"{count:>{count_width},}", name) for size, count, name in lines]
+    rows = [(f"{size:>{size_width},}", f"{count:>{count_width},}", name) for size, count, name in usages]
 
     result = {
         "keys": counts.total(),
@@ -122,6 +123,7 @@ def delete_prefix(
         with progress_bar("keys deleted") as update_progress:
             result = client.delete_prefix(prefix, undo=undo, ack=ack, progress=report)
     except (KeyboardInterrupt, KvcoreError) as error:
+        # Ctrl-C has no outcome, so it counts as "unknown".
         may_have_deleted = getattr(error, "outcome", "unknown") == "unknown"
         if undo and may_have_deleted and not is_announced:
             print_message(f"if keys were deleted, `kvctl undo{url_option}` lists the deletion")
@@ -213,6 +215,7 @@ def build_prefix_warning(client: Client, prefix: str) -> str | None:
 
     names: list[str] = []
     with suppress(ForbiddenError, RequestError):  # the deletion reports its own errors
+        # List the keys in which neither / nor : follows the prefix. They lie in three ranges around these two.
         for start, end in _NO_DELIMITER:
             end_key = None if end is None else prefix + end
             page = client.page(prefix, start=prefix + start, end=end_key, delimiter="/", limit=_EXAMPLES)

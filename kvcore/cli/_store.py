@@ -109,6 +109,7 @@ def accept(
         consequence += " All queued writes will go to this database, even if another service has queued them."
     confirm(f"{consequence} Use this database from now on?", yes=yes)
 
+    # The store's step puts its identity into the tracker. The queue's step then binds the queue to that identity.
     tracker = IdentityTracker()
     results = {}
     for kind, step in steps.items():

@@ -68,8 +68,8 @@ def create(
 
     from kvcore.node.auth.tokens import check_unique, hash_token, new_token
 
-    text = new_token()
-    entry: dict[str, Any] = {"name": name, "sha256": hash_token(text).hex(), "scopes": scopes}
+    secret = new_token()
+    entry: dict[str, Any] = {"name": name, "sha256": hash_token(secret).hex(), "scopes": scopes}
     entry["prefixes"] = prefixes or [""]
     if expires is not None:
         entry["expires"] = _parse_expiry(expires)
@@ -84,12 +84,12 @@ def create(
             toml_entry.trivia.indent = "\n"
             document.setdefault("tokens", tomlkit.aot()).append(toml_entry)
 
-    lines = tomlkit.dumps({"auth": {"tokens": [entry]}} if path is None else {"tokens": [entry]})
-    result = {"name": name, "token": text, "file": None if path is None else str(path), "entry": lines}
-    show(result, text, as_json=as_json)
+    entry_toml = tomlkit.dumps({"auth": {"tokens": [entry]}} if path is None else {"tokens": [entry]})
+    result = {"name": name, "token": secret, "file": None if path is None else str(path), "entry": entry_toml}
+    show(result, secret, as_json=as_json)
 
     if path is None:
-        print_message(f"add this to the configuration file, and restart the nodes:\n\n{lines}")
+        print_message(f"add this to the configuration file, and restart the nodes:\n\n{entry_toml}")
     else:
         print_message(f"added {name} to {path}. The token cannot be shown again")
 
@@ -234,6 +234,7 @@ def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
         folder = os.open(path.parent, os.O_RDONLY)
 
     try:
+        # Lock the folder, because the file may not exist yet, and saving replaces it with a new file.
         fcntl.flock(folder, fcntl.LOCK_EX)
         tokens = _read_tokens(path) if path.exists() else ()
         document = tomlkit.parse(decode_text(path.read_bytes()) if path.exists() else "")
@@ -253,6 +254,7 @@ def _remove_token(document: Any, index: int) -> None:
     trailing_comments.reverse()
 
     del tokens[index]
+    # tomlkit has removed the comments with the token. Put them before the next token, or at the end of the file.
     if index < len(tokens):
         next_token = tokens[index]
         next_token.trivia.indent = "".join(item.as_string() for item in trailing_comments) + next_token.trivia.indent

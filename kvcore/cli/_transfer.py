@@ -67,6 +67,7 @@ def export(
     from kvcore.cli.transfer.exporter import export_file
 
     uses_stdout = output is None or is_stdout(output)  # then the summary must not go there too
+    # Treat a name for stdout like no --output, unless the name asks for compression.
     if uses_stdout and output is not None and output.suffix not in (".gz", ".zst"):
         output = None
     if uses_stdout and (as_json or resume):
@@ -213,6 +214,7 @@ def import_keys(
 
 
 def _import_redis(connection: Connection, url: str, pattern: str, prefix: str, *, dry_run: bool, as_json: bool) -> None:
+    """Import the keys of a Redis that match `pattern`, with `prefix` before their names, and print a summary."""
     if not find_spec("redis"):
         raise SettingsError(f"an import from Redis needs redis-py: {install_hint('redis')}")
 
@@ -226,6 +228,7 @@ def _import_redis(connection: Connection, url: str, pattern: str, prefix: str, *
         for name, error in failures:
             print_message(f"cannot import {_format_redis_name(name)}: {error}")
         done = summary.read + reader.skipped_types.total()
+        # The number of keys is both the count that is shown and the position of the bar.
         update_progress(done, done)
 
     with closing(RedisConnection(url)) as redis:
@@ -305,6 +308,7 @@ def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
         KvcoreError: there is no node at this URL. The import itself would retry for minutes.
     """
     with connection.open() as client:
+        # The answer does not matter: this call raises if no node responds.
         client.is_ready()
         try:
             limits = client.health().limits

@@ -151,18 +151,18 @@ def _run(command: str, change: Change, position: _Position) -> None:
     }
 
     with _defer_signals():
-        code = subprocess.run(  # noqa: S602 - the user's own command; keys and values are never part of it
+        exit_code = subprocess.run(  # noqa: S602 - the user's own command; keys and values are never part of it
             command,
             shell=True,
             input=f"{format_json_line(change)}\n".encode(),
             env=os.environ | variables,
             check=False,
         ).returncode
-        position.save(position.cursor if code else change.cursor)
+        position.save(position.cursor if exit_code else change.cursor)
 
-    if code:
+    if exit_code:
         raise KvcoreError(
-            f"the command failed with exit code {code} for the key {change.key!r}."
+            f"the command failed with exit code {exit_code} for the key {change.key!r}."
             f" To try again, use the same --cursor-file, or --after {shlex.quote(position.cursor)}"
         )
 

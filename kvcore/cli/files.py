@@ -99,8 +99,10 @@ def _rename(source: Path, target: Path) -> bool:
             old = target.stat()
             if old.st_nlink > 1:
                 return False
+            # The new file takes over the owner and the permissions of the file that it replaces.
             os.chown(source, old.st_uid, old.st_gid)
             shutil.copystat(target, source)  # the mode, and on Linux the access control list
+            # `copystat` has also copied the old modification time, so set it to now.
             os.utime(source)
 
         source.replace(target)

@@ -79,10 +79,12 @@ def load_settings(
     from kvcore.system.extras import require_server
 
     flags = dict(map(_parse_override, overrides or ()))
+    # Options such as --port take precedence over --set.
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
 
     plugins = load_plugins()
     resolved = resolve(plugins, file=config, flags=flags)  # first, because its error names the driver's extra
+    # The argument is the extra to recommend. Each profile has an extra of its name, except memory.
     require_server("server" if resolved.settings.profile == "memory" else resolved.settings.profile)
     return resolved, plugins
 

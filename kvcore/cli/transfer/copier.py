@@ -61,6 +61,7 @@ class Copier:
         yield from self._copy(group)
 
     def _copy(self, keys: list[str], reads: int = 0) -> Iterator[tuple[str, Outcome]]:
+        """Read and copy the keys, and yield each with its outcome. `reads` is how often they were read before."""
         # Only the cache has writes that are still queued. But after a conflict, the cache may be the stale one.
         results = self.client.batch(map(Get, keys), from_store=reads > 0)
 
@@ -89,6 +90,7 @@ class Copier:
                 yield keys[0], error.with_message(str(error).removeprefix("operation 0: "))
                 return
 
+            # Halve the group until it fits the limits, or until the refused key is alone.
             middle = len(keys) // 2
             for half in (keys[:middle], keys[middle:]):
                 yield from self._commit({key: values[key] for key in half}, reads)
@@ -99,6 +101,11 @@ class Copier:
     def _resolve_conflicts(
         self, values: dict[str, Value], conflicts: set[str], reads: int
     ) -> Iterator[tuple[str, Outcome]]:
+        """Finish the keys of a transaction whose conditions have failed, and yield each key with its outcome.
+
+        `conflicts` has the targets that exist already, and the sources that have changed since they were read. A
+        changed source is read again, until it has been read `_MAX_READS` times.
+        """
         unaffected: dict[str, Value] = {}
         changed: list[str] = []
         for key, value in values.items():

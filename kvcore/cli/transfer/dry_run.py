@@ -31,6 +31,7 @@ class DryRunWriter:
         return [self._check_item(item) for item in items]
 
     def _check_item(self, item: Item) -> Result:
+        """Return the error with which the node would refuse an item, or else "written". Nothing is written."""
         now_ms = int(self._now_s() * 1000)
         expires_at_ms = to_unix_ms(item.expires_at)
 

@@ -97,6 +97,7 @@ def parse_item(entry: str, media_type: str = OCTET_STREAM) -> Item:
         try:
             return _line_to_item(_decode(data))
         except msgspec.ValidationError:
+            # The entry is not a line of `kvctl export`, so try the other formats.
             return _parse_etcd_or_consul(json.loads(data), media_type) or _parse_other_object(data)
     except UnicodeError:
         raise RequestError("this is not valid UTF-8") from None

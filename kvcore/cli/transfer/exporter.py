@@ -95,6 +95,7 @@ def export_file(
             part_path.unlink(missing_ok=True)
         part_path.touch(mode=0o600)
         progress = _load_progress(progress_path, part_path, prefix) if progress_path.exists() else _Progress(prefix)
+        # Drop what was written after the last saved progress, because that page is exported again.
         os.truncate(part_path, progress.file_bytes)
 
         summary = _export(client, progress, write, on_progress)
@@ -110,6 +111,7 @@ def export_file(
 def _export(
     client: Client, progress: _Progress, write: Callable[[bytes], object], on_progress: ProgressCallback
 ) -> ExportSummary:
+    """Pass each page after `progress.cursor` to `write`, which may save `progress`: it already includes that page."""
     started_at = time.monotonic()
     summary = progress.summary
     limit = _PAGE_KEYS
@@ -124,6 +126,7 @@ def _export(
                 raise
             limit //= 2
             continue
+        # After an unreadable value, let the pages grow back to their full size.
         limit = min(2 * limit, _PAGE_KEYS)
 
         lines = []

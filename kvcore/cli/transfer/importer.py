@@ -180,6 +180,7 @@ def write_batches(
         KvcoreError: the node is unavailable, or refuses every request.
     """
     started_at = time.monotonic()
+    # The batches that are being written, oldest first, each with its keys and its future results.
     in_flight: deque[tuple[Batch[Origin], set[str], Future[list[Result]]]] = deque()
 
     def finish_oldest() -> None:
@@ -188,6 +189,7 @@ def write_batches(
 
         failures = []
         for origin, item in batch:
+            # Only items were sent. Other entries, such as invalid or expired ones, are already their own result.
             result = next(results) if isinstance(item, Item) else item
             summary.count_entry(item, result)
             if isinstance(result, KvcoreError):
@@ -276,9 +278,14 @@ class Importer:
 
     def _run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
         batches = self._batches()
-        first = next(batches, [])
-        if first and not self._resume_offset and all(isinstance(result, RequestError) for _, result in first):
-            _, first_error = first[0]
+        first_batch = next(batches, [])
+        # If a file begins with a whole batch of invalid entries, it probably has the wrong format.
+        if (
+            first_batch
+            and not self._resume_offset
+            and all(isinstance(result, RequestError) for _, result in first_batch)
+        ):
+            _, first_error = first_batch[0]
             raise SettingsError(f"no entry of the file can be imported; the first one: {first_error}")
         self._save_progress()
 
@@ -288,7 +295,7 @@ class Importer:
             self._save_progress()
             on_progress(self.summary)
 
-        write_batches(chain([first], batches), write, self.summary, finish_batch)
+        write_batches(chain([first_batch], batches), write, self.summary, finish_batch)
         if self._progress_path:
             self._progress_path.unlink()
         return self.summary
@@ -310,6 +317,8 @@ class Importer:
             yield batch
 
     def _prepare(self, record: Record) -> tuple[Record, Item | Result]:
+        """Return a record with the item to write, or with its final result if it is invalid or has expired."""
+        # The file of failed entries from an earlier import wraps each entry together with its reason.
         if record.text.startswith('{"failed_line"'):
             record = _unwrap_failed_entry(record)
         if record.problem:

@@ -195,7 +195,10 @@ def _check_end(rest: str) -> str:
 
 
 def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator[Record]:
-    """Yield the JSON values of a text stream that begins with `buffer`: up to the end of the array, or of the text."""
+    """Yield a record for each JSON value in `buffer` and then `text`, up to the end of the array or of the text.
+
+    If the input is cut off, invalid or incomplete, the last record has no text and names that problem.
+    """
     position = 0
     number = 1
     while True:
@@ -208,6 +211,7 @@ def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator
             return
 
         end = _end_of_element(buffer, position)
+        # `end` is None for an incomplete value. A value at the very end may be cut too: "12" could be "123".
         if end and end < len(buffer):
             yield Record(number, buffer[position:end])
             position = end
@@ -224,9 +228,11 @@ def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator
         buffer = buffer[position:] + chunk
         position = 0
 
+    # Nothing more is read, so a value that ends with the buffer counts as complete.
     if end:
         yield Record(number, buffer[position:])
         number += 1
+    # Either the array lacks its "]", or text remains that is not a complete value.
     if in_array or (position < len(buffer) and not end):
         yield Record(number, "", _TRUNCATED)
 

@@ -107,8 +107,9 @@ def _parse_url(url: str) -> tuple[str, Any, dict[str, Any]]:
     parts = urlsplit(url)
     options: dict[str, Any] = dict(parse_qsl(parts.query, strict_parsing=True))
     uses_tls = parts.scheme in ("rediss", "valkeys")
-    parameters = {"db", "username", "password", *(_TLS_PARAMETERS if uses_tls else ())}
-    if parts.fragment or "@" in parts.query + parts.path or options.keys() - parameters:
+    allowed_parameters = {"db", "username", "password", *(_TLS_PARAMETERS if uses_tls else ())}
+    # A fragment, or an "@" after the host, suggests a password with an unescaped #, ? or /.
+    if parts.fragment or "@" in parts.query + parts.path or options.keys() - allowed_parameters:
         raise ValueError
 
     username = options.get("username") or unquote(parts.username or "")
@@ -131,5 +132,5 @@ def _parse_url(url: str) -> tuple[str, Any, dict[str, Any]]:
         options["ssl_cert_reqs"] = options.get("ssl_cert_reqs", "required").lower().removeprefix("cert_")
         options["ssl_check_hostname"] = options.get("ssl_check_hostname", "").lower() not in ("false", "no", "0")
 
-    name = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}/{database}"
-    return name, redis.SSLConnection if uses_tls else redis.Connection, options
+    url_without_credentials = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}/{database}"
+    return url_without_credentials, redis.SSLConnection if uses_tls else redis.Connection, options

@@ -62,10 +62,10 @@ class RedisReader:
         # A read-only user may not call INFO, and servers before Redis 6 have neither users nor HELLO.
         info, hello = self._redis.run([("INFO",), ("HELLO", 2)])
         text = "" if isinstance(info, ReplyError) else info.decode(errors="replace")
-        facts = dict(re.findall(r"^(\w+):(\S*)", text, re.MULTILINE))
-        greeting = _pair_up(hello) if isinstance(hello, list) else {}
+        info_fields = dict(re.findall(r"^(\w+):(\S*)", text, re.MULTILINE))
+        hello_fields = _pair_up(hello) if isinstance(hello, list) else {}
 
-        mode = greeting.get(b"mode", b"").decode() or facts.get("redis_mode")
+        mode = hello_fields.get(b"mode", b"").decode() or info_fields.get("redis_mode")
         if mode == "sentinel":
             raise SettingsError(f"{self._redis.name} is a Sentinel. Use the URL of the master or of a replica")
         if mode == "cluster":
@@ -76,13 +76,18 @@ class RedisReader:
 
         warnings = []
         database = f"db{self._redis.database}"
-        databases = [name for name in facts if re.fullmatch(r"db\d+", name)]
-        others = [f"database {name.removeprefix('db')}" for name in databases if name != database]
-        if others:
-            warnings.append(f"this reads database {self._redis.database}, but not the keys in {', '.join(others)}")
-        if facts.get("master_link_status") == "down":
+        # INFO has a line such as "db0:keys=5,..." for each database that has keys.
+        databases = [name for name in info_fields if re.fullmatch(r"db\d+", name)]
+        other_databases = [f"database {name.removeprefix('db')}" for name in databases if name != database]
+        if other_databases:
+            warnings.append(
+                f"this reads database {self._redis.database}, but not the keys in {', '.join(other_databases)}"
+            )
+        if info_fields.get("master_link_status") == "down":
             warnings.append("this replica has no link to its master, so keys may be old or missing")
-        if re.search(r"(subexpiry|keys_with_volatile_items)=[1-9]", facts.get(database, "")):  # Redis 7.4, Valkey 9
+        if re.search(
+            r"(subexpiry|keys_with_volatile_items)=[1-9]", info_fields.get(database, "")
+        ):  # Redis 7.4, Valkey 9
             warnings.append("some fields of hashes have their own TTL. In kvcore, they last as long as their key")
         return warnings
 
@@ -105,14 +110,18 @@ class RedisReader:
                 return
 
     def _read_keys(self, names: list[bytes], reads: int) -> Iterator[Batch[bytes]]:
-        types, batch = self._read_types(names)
+        """Yield these keys in batches of limited size, and last a batch of those that are gone, forbidden or too large.
+
+        `reads` is the number of this attempt. A key is read again if its type changes between two commands.
+        """
+        types, unread = self._read_types(names)
 
         group: dict[bytes, bytes] = {}
         group_bytes = 0
         for name, size in self._read_sizes(types).items():
             if size > self._max_value_bytes:
                 message = f"the value has more than {self._max_value_bytes} bytes (limits.max_value_bytes)"
-                batch.append((name, RequestError(message)))
+                unread.append((name, RequestError(message)))
                 continue
 
             if group and group_bytes + size > _MAX_GROUP_BYTES:
@@ -124,8 +133,8 @@ class RedisReader:
 
         if group:
             yield from self._read_values(group, reads)
-        if batch or not group:  # even an empty batch lets the caller show its progress
-            yield batch
+        if unread or not group:  # even an empty batch lets the caller show its progress
+            yield unread
 
     def _read_types(self, names: list[bytes]) -> tuple[dict[bytes, bytes], Batch[bytes]]:
         """Return the types of the keys to import, and the results of the keys that are gone or forbidden."""
@@ -156,6 +165,7 @@ class RedisReader:
         sizes = {}
         for (name, kind), reply in zip(types.items(), replies, strict=True):
             if kind == b"string":
+                # If the type has changed meanwhile, `_read_values` notices that too, and reads the key again.
                 sizes[name] = 0 if _has_other_type(reply) else unwrap(reply)
             elif isinstance(reply, int) and reply <= self._max_value_bytes:
                 sizes[name] = reply
@@ -179,6 +189,7 @@ class RedisReader:
         return size
 
     def _read_values(self, types: dict[bytes, bytes], reads: int) -> Iterator[Batch[bytes]]:
+        """Yield a batch with the keys in `types`. Keys whose type has changed are read again, in later batches."""
         if not self._expiry_command:  # only Redis 7 and later tell the exact time
             is_old = isinstance(self._redis.call("PEXPIRETIME", next(iter(types))), ReplyError)
             self._expiry_command = "PTTL" if is_old else "PEXPIRETIME"
@@ -190,6 +201,7 @@ class RedisReader:
 
         batch: Batch[bytes] = []
         changed = []
+        # The replies alternate between the value of a key and its expiry.
         for name, value, expiry in zip(types, replies[::2], replies[1::2], strict=True):
             if not _has_other_type(value):
                 batch.append((name, self._build_item(name, unwrap(value), unwrap(expiry), now_ms)))
@@ -203,11 +215,14 @@ class RedisReader:
             yield from self._read_keys(changed, reads + 1)
 
     def _build_item(self, name: bytes, value: bytes | list[bytes] | None, expiry: int, now_ms: int) -> Item | Result:
+        """Return the item for a key of Redis, or "expired", or the error that prevents its import."""
+        # If the key is gone, the reply for a string is None, and the reply for a hash is an empty list.
         if value is None or value == [] or expiry == _NO_KEY:
             return "expired"
 
         expires_at_ms = None
         if expiry != _NO_EXPIRY:
+            # PTTL returns the remaining milliseconds, and PEXPIRETIME a Unix time in milliseconds.
             expires_at_ms = now_ms + expiry if self._expiry_command == "PTTL" else expiry
             if expires_at_ms <= now_ms:
                 return "expired"
