@@ -23,19 +23,20 @@ the timeout of the database.
 
 def add_large_value_defaults(tree: dict[str, Any], sources: dict[str, str]) -> None:
     """Add the settings that large values need, unless they are set. `tree` has checked values, in tables."""
-    limits = LimitSettings()
-    value_bytes = tree.get("limits", {}).get("max_value_bytes", limits.max_value_bytes)
+    default_limits = LimitSettings()
+    value_bytes = tree.get("limits", {}).get("max_value_bytes", default_limits.max_value_bytes)
     if value_bytes <= LARGE_VALUE_BYTES:
         return
 
     # All deadlines grow, because a read does not know its size in advance, and small calls wait behind large calls.
     factor = min(value_bytes / LARGE_VALUE_BYTES, _MAX_FACTOR)
+    # A batch must have room for the largest value in base64, which takes 4 bytes for every 3.
     base64_bytes = (value_bytes + 2) // 3 * 4
     defaults = {
-        ("limits", "batch_bytes"): max(limits.batch_bytes, base64_bytes + _OPERATION_BYTES),
-        ("limits", "buffered_bytes"): max(limits.buffered_bytes, _BUFFERED_VALUES * value_bytes),
-        ("limits", "read_deadline_s"): round(factor * limits.read_deadline_s, 2),
-        ("limits", "write_deadline_s"): round(factor * limits.write_deadline_s, 2),
+        ("limits", "batch_bytes"): max(default_limits.batch_bytes, base64_bytes + _OPERATION_BYTES),
+        ("limits", "buffered_bytes"): max(default_limits.buffered_bytes, _BUFFERED_VALUES * value_bytes),
+        ("limits", "read_deadline_s"): round(factor * default_limits.read_deadline_s, 2),
+        ("limits", "write_deadline_s"): round(factor * default_limits.write_deadline_s, 2),
         ("store", "deadline_s"): round(factor * StoreSettings(backend="").deadline_s, 2),
         # The cache holds no large values, but its replies are read late while the event loop copies a large value.
         ("cache", "deadline_s"): round(factor * CacheSettings(backend="").deadline_s, 2),

@@ -77,6 +77,7 @@ def _profile_values(profile: SourcedValue | None) -> dict[SettingPath, SourcedVa
 
 
 def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[SettingPath, SourcedValue]:
+    """Return the settings in the configuration file. Only the default file may be missing."""
     if file is None and CONFIG_VARIABLE in variables:
         file = Path(variables[CONFIG_VARIABLE].strip())
     is_named = file is not None

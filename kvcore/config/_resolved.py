@@ -41,6 +41,7 @@ class ResolvedSettings(msgspec.Struct, frozen=True):
 
     def flatten(self) -> dict[str, Any]:
         """Return all settings by path, including those of the chosen plugins. Secrets are hidden."""
+        # Collect each table under its path, such as ("store", "sqlite"). The core's settings have the empty path.
         tables: dict[SettingPath, msgspec.Struct] = {(): self.settings}
         if self.authentication is not None:
             tables["auth", str(self.settings.auth.mode)] = self.authentication

@@ -80,7 +80,10 @@ def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
 
 
 def get_member(node: Any, name: str) -> Any:
-    """Return a table or a field in a part of the tree, or None. A field has members if it is a dict or a Struct."""
+    """Return the table or field called `name` in a node of the schema, or None.
+
+    A node is either a table, which is a dict, or a field. A field has members if its type is a Struct or a mapping.
+    """
     if isinstance(node, dict):
         return node.get(name)
 
@@ -90,8 +93,10 @@ def get_member(node: Any, name: str) -> Any:
 
         is_mapping = option is Any or option is dict or get_origin(option) in (dict, Mapping)
         if is_mapping:
+            # A mapping accepts any name, so make up a field with the type of its values: int for dict[str, int].
             type_arguments = get_args(option)
             item_type = type_arguments[-1] if type_arguments else Any
+            # In a mapping of secrets, a name such as `token_file` holds the path of a file, which is no secret.
             if name.endswith(_FILE_SUFFIX) and allows_type(Secret, item_type):
                 item_type = str
             return msgspec.structs.FieldInfo(name, name, item_type)

@@ -29,6 +29,7 @@ class FileSecret(Secret):
     __slots__ = ("_files",)
 
     def __init__(self, setting: str, file: str, source: str) -> None:
+        # The secret at the start, which later contents are checked against. It is None during the first `load`.
         first: str | None = None
 
         def load() -> str:

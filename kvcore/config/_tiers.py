@@ -29,6 +29,8 @@ def merge_layers(
     for layer in layers:
         values |= layer
         for kind in KINDS:
+            # Paths are tuples. So ("store",) is the shorthand `store = "URL"`, which stands for ("store", "backend")
+            # and the URL of that backend.
             if (kind,) in values and isinstance(values[kind,].raw, str):
                 values |= _expand_shorthand(plugins, kind, values.pop((kind,)))
 
@@ -39,6 +41,7 @@ def merge_layers(
         values.setdefault(("worker", "in_node"), SourcedValue(raw=True, source=f"default with {queue.source}"))
 
     profile = layers[0]
+    # Compare with `is`: if a later layer has set the cache, even to the same name, the value is another object.
     has_default_cache = values["cache", "backend"] is profile["cache", "backend"]
     if has_default_cache and values["cache", "backend"].raw == "memory":
         store = plugins.factories["store"].get(str(values["store", "backend"].raw).strip())
@@ -75,12 +78,14 @@ def _check_ignored_settings(
     plugins: PluginRegistry, kind: Kind, name: str, values: Mapping[SettingPath, SourcedValue]
 ) -> None:
     """Refuse a setting that is set only for another backend of the same plugin, such as cockroach for postgres."""
+    # `name` is the chosen backend. Its siblings are the backends with URLs whose settings are in the same module.
     modules = {
         other: factory.settings.__module__ for other, factory in plugins.factories[kind].items() if factory.schemes
     }
     siblings = {(kind, other) for other, module in modules.items() if module == modules.get(name)}
 
     for path, value in values.items():
+        # Only the settings of a backend matter, such as ("store", "cockroach", "schema").
         if len(path) != 3:
             continue
         section, backend, setting = path
@@ -99,6 +104,7 @@ def _check_ignored_settings(
 def _expand_shorthand(plugins: PluginRegistry, kind: Kind, value: SourcedValue) -> dict[SettingPath, SourcedValue]:
     """Return the settings that a URL or the name of a backend stands for, as in `--store memory`."""
     text = value.raw.strip()
+    # The cache and the queue can also be turned off, but the store cannot.
     names = sorted(plugins.factories[kind]) + {"cache": [NO_CACHE], "queue": [NO_QUEUE], "store": []}[kind]
     if text in names:
         return {(kind, "backend"): SourcedValue(text, value.source)}

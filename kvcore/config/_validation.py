@@ -64,18 +64,19 @@ def _format_settings(resolved: ResolvedSettings, paths: Iterable[str]) -> str:
 
 
 def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iterator[Conflict]:
+    """Yield a message, and the settings involved, for each way in which the chosen backends do not fit together."""
     has_cache = settings.cache.backend != NO_CACHE
-    cache = frozenset({Capability.SHARED})  # without a cache, all nodes see the same data too
+    cache_capabilities = frozenset({Capability.SHARED})  # without a cache, all nodes see the same data too
     if has_cache:
-        cache = plugins.choose("cache", settings.cache.backend).capabilities
-    store = plugins.choose("store", settings.store.backend).capabilities
+        cache_capabilities = plugins.choose("cache", settings.cache.backend).capabilities
+    store_capabilities = plugins.choose("store", settings.store.backend).capabilities
 
-    if Capability.SHARED in store and Capability.SHARED not in cache:
+    if Capability.SHARED in store_capabilities and Capability.SHARED not in cache_capabilities:
         yield (
             "several nodes can use this store, so they need a cache that they share, or none",
             ("cache.backend", "store.backend"),
         )
-    if has_cache and Capability.SHARED in cache and Capability.CHANGES not in store:
+    if has_cache and Capability.SHARED in cache_capabilities and Capability.CHANGES not in store_capabilities:
         yield (
             (
                 f"a shared cache needs a store with a change log (the capability '{Capability.CHANGES}'), or stale "
@@ -84,17 +85,17 @@ def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iter
             ("cache.backend", "store.backend"),
         )
 
-    common_capabilities = cache & store
+    common_capabilities = cache_capabilities & store_capabilities
     if settings.queue.backend != NO_QUEUE:
-        queue = plugins.choose("queue", settings.queue.backend).capabilities
-        common_capabilities &= queue
+        queue_capabilities = plugins.choose("queue", settings.queue.backend).capabilities
+        common_capabilities &= queue_capabilities
 
-        if Capability.DURABLE in queue and Capability.DURABLE not in store:
+        if Capability.DURABLE in queue_capabilities and Capability.DURABLE not in store_capabilities:
             yield (
                 "the queue is durable, but this store loses its data at a restart",
                 ("queue.backend", "store.backend"),
             )
-        if Capability.FENCES not in store:
+        if Capability.FENCES not in store_capabilities:
             yield (
                 (
                     f"a queue needs a store with the capability '{Capability.FENCES}', or queued writes would outlive "

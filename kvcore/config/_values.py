@@ -26,11 +26,13 @@ logger = logging.getLogger(__name__)
 def drop_unknown_plugin_tables(
     schema: dict[str, Any], values: Mapping[SettingPath, SourcedValue], sections: Container[str]
 ) -> dict[SettingPath, SourcedValue]:
-    """Return the values without the tables that may belong to a broken plugin, which cannot tell its names."""
+    """Return the values without unknown tables such as `[store.foo]`, which may belong to a plugin that is broken."""
+    # Find the nested tables: each has a setting, as in ("store", "foo", "url"), or is empty.
     tables = {path[:2] for path, value in values.items() if len(path) > 2 or (len(path) == 2 and value.raw == {})}
     ignored = set()
     for section, name in sorted(tables):
         # A misspelled name stays an error: ignoring it could open the wrong database.
+        # A known name matches itself, so its table is kept too.
         if section in sections and not difflib.get_close_matches(name, schema[section], cutoff=0.8):
             logger.warning(
                 "ignoring the unknown table [%s.%s]: it may belong to a broken plugin", section, redact(name)
@@ -77,16 +79,17 @@ def convert_values(
         content = _convert(schema, input_path, value)
         source = value.source
 
-        secret = get_secret_path(schema, input_path)
-        if secret is not None:
-            if secret in values:
+        # A setting such as `password_file` becomes the setting `password`, with a secret that reads that file.
+        secret_path = get_secret_path(schema, input_path)
+        if secret_path is not None:
+            if secret_path in values:
                 raise SettingsError(
-                    f"{'.'.join(secret)}: this and {input_path[-1]} are both set; set one of them"
-                    f" (from {values[secret].source} and {source})"
+                    f"{'.'.join(secret_path)}: this and {input_path[-1]} are both set; set one of them"
+                    f" (from {values[secret_path].source} and {source})"
                 )
 
             file = content
-            path = secret
+            path = secret_path
             content = FileSecret(".".join(input_path), file, source)
             source = f"{file}, by {source}"
 
@@ -134,6 +137,8 @@ def _convert(schema: dict[str, Any], path: SettingPath, value: SourcedValue) -> 
             f" or in the setting `url` of its backend (from {value.source})"
         )
 
+    # `value.text` is True for a string from the environment or a flag, which must be parsed: "80" may become 80. A
+    # value from TOML must already have the right type.
     raw = value.raw.strip() if value.text and not is_secret else value.raw
     try:
         # A string setting is never read as JSON, because it may begin with a bracket, as an IPv6 address does.
