@@ -85,6 +85,7 @@ def get_kvcore_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """
     variables: dict[str, str] = {}
     for name in sorted(environment):  # upper case comes first
+        # Also skip the variables that Kubernetes sets for a service named kvcore, such as KVCORE_SERVICE_HOST.
         if not name.upper().startswith(SETTING_PREFIX) or _SERVICE_LINK.fullmatch(f"{name}={environment[name]}"):
             continue
 

@@ -43,6 +43,7 @@ class ReloadedFiles(Generic[T]):
             SettingsError: `load` refuses them. Its message must not repeat their content.
         """
         paths = tuple(paths)
+        # A pipe can be read only once. Without paths to watch, `content` never sees a change.
         has_pipe = any(map(_is_pipe, paths))
         self.paths = () if has_pipe else paths
         self._load = load

@@ -107,18 +107,21 @@ def register_secrets(value: object) -> None:
         if "://" not in text:
             _register_password(text)
         else:
+            # Of a secret URL, hide the password. For HTTP, also hide the path, where a webhook has its token.
             register_secrets(text)
-            path = _WEB_PATH.search(text)
-            if path:
-                _register_password(path[1])
+            web_path = _WEB_PATH.search(text)
+            if web_path:
+                _register_password(web_path[1])
 
+    # Plain text can have a password in a parameter (password=...) or in a URL (user:...@host).
     for text in _iter_leaves(value, str):
         for parameter in _PARAMETER.finditer(text):
             _register_password(parameter[2].strip("\"'"))
 
-        url = _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text)
-        if url:
-            password = _QUERY.sub("", url[1])
+        url_password = _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text)
+        if url_password:
+            # The match extends to the last "@". If that "@" is in the query, cut off the host and the query.
+            password = _QUERY.sub("", url_password[1])
             _register_password(password)
             # A driver may split the password at a delimiter, and quote a part as the host, the port or the database.
             if re.search(r"[@/?#\[\]\s]", password):
