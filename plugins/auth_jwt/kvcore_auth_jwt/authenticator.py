@@ -118,6 +118,7 @@ class JwtAuthenticator:
         logger.log(level, "refused a token: %s", refusal.reason % refusal.details)
 
     def _find_grant(self, token: str) -> Grant:
+        """Return what a token allows, or raise `_RefusalError`. A cached token is checked only for its expiry."""
         if len(token) > _MAX_CHARS:
             raise _RefusalError("it has more than %d characters", _MAX_CHARS)
         if not _TOKEN_PATTERN.fullmatch(token):
@@ -140,6 +141,7 @@ class JwtAuthenticator:
 
         overdue_s = self._clock() - verified.expires_at
         if overdue_s >= 0:
+            # `expires_at` includes the leeway. Add it back to report the time since the claim exp.
             age_s = overdue_s + self._settings.leeway_s
             raise _RefusalError("it expired %.0f s ago by the clock of this node (claim exp)", age_s)
         return verified.grant
@@ -201,6 +203,7 @@ class JwtAuthenticator:
             if not _is_time(value):
                 raise _RefusalError("its claim %s is not a Unix time in seconds", claim)
             ahead_s = value - self._clock()
+            # nbf ("not before") and iat ("issued at") must not be in the future. The caller checks exp at each use.
             if claim != "exp" and ahead_s > self._settings.leeway_s:
                 reason = "it is not valid yet: its claim %s is %.0f s ahead of the clock of this node"
                 raise _RefusalError(reason, claim, ahead_s)

@@ -83,6 +83,7 @@ def _keys_by_algorithm(jwk: dict[str, Any], algorithms: Collection[str]) -> dict
     supported = (
         _RSA_ALGORITHMS if jwk["kty"] == "RSA" else _ALGORITHMS_BY_CURVE.get((jwk["kty"], jwk.get("crv", "")), ())
     )
+    # An algorithm must suit the type of the key, be configured, and equal the key's own "alg" if it has one.
     allowed = [
         algorithm for algorithm in supported if algorithm in algorithms and jwk.get("alg", algorithm) == algorithm
     ]

@@ -107,10 +107,12 @@ class MemoryCache(Cache, AcceptedWrites):
         return reservations
 
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        """Fill slots. Return for each request whether its slot now has this version or a newer one."""
         now_s = self._clock_s()
         visible = []
         for request in installs:
             before = self._slot(request.key, now_s)
+            # `accepted` marks a write that is still queued. Only such writes are refused below the cache floor.
             is_below_floor = request.accepted and request.entry.version < self._cache_floor
             after = before if is_below_floor else slots.install(before, request.entry, request.lease_id)
             if after is not before:
@@ -125,6 +127,7 @@ class MemoryCache(Cache, AcceptedWrites):
         ]
 
     async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        """Update slots. Return for each request whether its slot had an older entry than the store."""
         now_s = self._clock_s()
         stale = []
         for request in refreshes:
@@ -190,16 +193,17 @@ class MemoryCache(Cache, AcceptedWrites):
         return None
 
     def _put(self, key: str, slot: Slot, now_s: float, ttl_ms: int) -> None:
-        item = self._items.get(key)
+        """Replace the slot of a key. If the new slot is None or larger than the cache, only remove the old slot."""
+        old_item = self._items.get(key)
         if slot is None or (size_bytes := _size_bytes(key, slot)) > self._max_bytes:
-            if item is not None:
+            if old_item is not None:
                 self._remove(key)
             return
 
         self._items[key] = _Item(slot, now_s + ttl_ms / 1000, size_bytes)
         self._bytes += size_bytes
-        if item is not None:
-            self._bytes -= item.size_bytes
+        if old_item is not None:
+            self._bytes -= old_item.size_bytes
             self._items.move_to_end(key)
 
     def _remove(self, key: str) -> None:

@@ -96,6 +96,7 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
         return [_decode_entry(slot) for slot in slots]
 
     async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
+        # In cluster mode nothing is ever cached, so there is nothing for a lease to protect.
         if self._monitor.is_cluster:
             return [Reservation(granted=True)] * len(requests)
 
@@ -110,6 +111,7 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
         return reservations
 
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        """Fill slots. Return for each request whether its slot now has this version or a newer one."""
         if self._monitor.is_cluster:
             return [False] * len(installs)
 
@@ -118,22 +120,27 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
             arguments: list[Argument] = []
             for request in chunk:
                 arguments += (_encode(request.entry), request.lease_id, request.ttl_ms)
+            # The last argument has a byte for each request: 1 for a queued write, which the script compares with the
+            # cache floor in the last key.
             arguments.append(bytes([request.accepted for request in chunk]))
 
             keys = [*[request.key for request in chunk], _CACHE_FLOOR_KEY]
             replies = await self._monitor.master().run(_INSTALL, keys, arguments)
             visible += map(bool, replies)
 
+        # Only a request with a lease can fill an empty slot, and so add to the number of keys.
         self.limit.record_added(sum(1 for request in installs if request.lease_id))
         return visible
 
     async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        """Update slots. Return for each request whether its slot had an older entry than the store."""
         if self._monitor.is_cluster:
             return [False] * len(refreshes)
 
         stale: list[bool] = []
         for chunk in _chunks(refreshes, lambda request: _size_bytes(request.key, request.entry)):
             arguments: list[Argument] = []
+            # If there is no entry to write, a faster script only drops leases and older entries.
             if all(request.entry is None and request.version != ZERO for request in chunk):
                 script = _INVALIDATE
                 arguments += [request.version for request in chunk]
@@ -146,6 +153,7 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
             replies = await self._monitor.master().run(script, [request.key for request in chunk], arguments)
             stale += map(bool, replies)
 
+        # Only a request with a lease and an entry can add to the number of keys.
         self.limit.record_added(sum(1 for request in refreshes if request.lease_id and request.entry))
         return stale
 

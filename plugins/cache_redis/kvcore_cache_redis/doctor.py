@@ -195,6 +195,7 @@ async def _check_master(examination: _Examination, client: Redis, info: _Info, s
         remedy = "start the replicas; if they run, check that their `masterauth` is the master's password"
         examination.add("warning", "no replica is connected", "connected_slaves 0", remedy)
 
+    # INFO has this field only if `min-replicas-to-write` is in effect. `info` is empty if INFO is forbidden.
     if settings.sentinels and info and "min_slaves_good_slaves" not in info:
         remedy = "set `min-replicas-to-write 1` and `min-replicas-max-lag 10`"
         examination.add("warning", "it accepts writes while no replica gets them", "min-replicas-to-write 0", remedy)

@@ -122,6 +122,7 @@ def explain(error: Exception) -> tuple[str, str]:
 
     # redis-py replaces TLS errors by its ConnectionError.
     cause = error.__context__ if isinstance(error.__context__, ssl.SSLError) else error
+    # Use the explanation of the most specific class that has one.
     return next(_EXPLANATIONS[kind] for kind in type(cause).__mro__ if kind in _EXPLANATIONS)
 
 

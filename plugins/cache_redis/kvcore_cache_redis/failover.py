@@ -55,6 +55,8 @@ class MasterMonitor:
     def __init__(self, settings: RedisSettings, tracker: IdentityTracker | None = None) -> None:
         self._settings = settings
         self._tracker = tracker or IdentityTracker()
+        # The names of the slots depend on the store's identity, so `run` waits until that is known. The store in turn
+        # waits for `compared`, because Redis may have recorded a newer identity.
         self._awaits_store = tracker is not None and tracker.newest is None
         if self._awaits_store:
             self._tracker.compared.clear()
@@ -100,6 +102,7 @@ class MasterMonitor:
 
     async def run(self) -> None:
         """Find a master and use it until it is lost, again and again."""
+        # The names of the slots depend on the store's identity. Wait for it, but let the cache finish opening.
         if self._awaits_store:
             self._reason = STORE_UNKNOWN
             self.initialized.set()
@@ -119,6 +122,7 @@ class MasterMonitor:
                 self._reason = f"unexpected {type(error).__name__}"
 
             self.initialized.set()
+            # The store waits for the first attempt to read its identity from Redis, even if that has failed.
             self._tracker.compared.set()
             await asyncio.sleep(_UNUSABLE_RETRY_DELAY_S if self.is_unusable else _RETRY_DELAY_S)
             self.retries += 1
@@ -140,6 +144,7 @@ class MasterMonitor:
 
         try:
             await master.check()
+            # The check has compared the store's identity with the one in Redis, which the store was waiting for.
             self._tracker.compared.set()
 
             master.checked_at = requested_at
@@ -151,6 +156,7 @@ class MasterMonitor:
             # Add 10 ms, because a timer may fire 1 ms early.
             asyncio.get_running_loop().call_at(master.usable_at + 0.01, self.initialized.set)
 
+            # Check at each interval, or at once after a command has failed. A failed check ends the loop.
             while True:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_INTERVAL_S):
@@ -174,13 +180,15 @@ class MasterMonitor:
         Raises:
             UnavailableError: The server has failed, or is not the master any more.
         """
-        failure, addresses = await asyncio.gather(master.check(), self._find_master_addresses(), return_exceptions=True)
+        check_error, addresses = await asyncio.gather(
+            master.check(), self._find_master_addresses(), return_exceptions=True
+        )
 
         now_s = asyncio.get_running_loop().time()
-        if failure is not None:
-            is_tolerated = is_timeout(failure.__cause__) and master.is_checked(now_s)
+        if check_error is not None:
+            is_tolerated = is_timeout(check_error.__cause__) and master.is_checked(now_s)
             if not is_tolerated:
-                raise failure
+                raise check_error
 
         if isinstance(addresses, UnavailableError):
             return  # if no Sentinel replies, keep using the master

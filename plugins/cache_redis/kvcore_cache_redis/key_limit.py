@@ -90,6 +90,7 @@ class KeyLimit:
 
     async def _evict_or_defer(self, master: Master) -> float:
         """Evict the excess, unless another process does. Return the seconds to wait before the next attempt."""
+        # Without arguments, this only reads the counters, which all processes share.
         _, _, evictions = await master.add_counts()
         another_process_evicts = evictions != self._seen_evictions
         if another_process_evicts:
@@ -105,25 +106,26 @@ class KeyLimit:
 
         if removed_count:
             _, _, self._seen_evictions = await master.add_counts(evictions=removed_count)
+        # Pause in proportion to the work, so that evictions take only a small share of Redis's time.
         return _DELAY_FACTOR * duration_s
 
     async def _evict(self, master: Master) -> int:
         """Count the entries in a first scan, and remove the excess in a second scan. Return how many were removed."""
-        expiring = await _count_by_expiry(master)
-        excess = expiring.total() - self._max_keys
+        counts_by_second = await _count_by_expiry(master)
+        excess = counts_by_second.total() - self._max_keys
         if excess <= 0:
             return 0
 
         # Find the second by which the excess has expired.
         remaining = excess
-        for second in sorted(expiring):
-            remaining -= expiring[second]
+        for cutoff_second in sorted(counts_by_second):
+            remaining -= counts_by_second[cutoff_second]
             if remaining <= 0:
                 break
 
         # If several processes evict at once, they find about the same second. So they remove the same entries, instead
         # of each removing the whole excess.
-        return await _remove_expiring(master, second, excess)
+        return await _remove_expiring(master, cutoff_second, excess)
 
 
 async def _count_by_expiry(master: Master) -> Counter[int]:

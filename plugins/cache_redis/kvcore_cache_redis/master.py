@@ -152,9 +152,11 @@ class Master:
             self._generation = generation
             self._name = _digest(f"{generation} {self._store}")[:16]
             self.prefix = f"{self.namespace}:{self._name}:"
+            # Other nodes may use the previous generation until their last check runs out, so wait that long.
             self.usable_at = loop.time() + CHECK_VALID_S
 
         self._check_generation(generation)
+        # There is no need to wait if there was no previous generation, or if a node has already waited.
         if not is_new:
             self.usable_at = min(self.usable_at, loop.time())
         self.checked_at = requested_at
@@ -230,6 +232,7 @@ class Master:
             except DRIVER_ERRORS as error:
                 raise to_unavailable(error, str(self), "unknown") from error
         except BaseException as error:  # this includes a cancellation, which is how the core ends slow calls
+            # Have the master checked at once. If this command was forbidden, that check also tests the permissions.
             self._must_check_commands |= is_forbidden(error.__cause__)
             self.check_requested.set()
 
@@ -253,21 +256,24 @@ class Master:
             async with asyncio.timeout(self._timeout_s):
                 return await execute(*command)
 
+        # Once this node has waited out a new generation, tell the script, which then stops calling it new.
         awaited_generation = self._generation if asyncio.get_running_loop().time() >= self.usable_at else ""
         command: list[Argument] = ["EVAL", _GENERATION.text, 2, *self._generation_keys]
         command += (awaited_generation, str(self._store or ""))
-        generation, is_new, needs_marker, store = await ask(*command)
+        generation, is_new, needs_marker, newest_store = await ask(*command)
 
+        # If the server forbids INFO, a small script marks the generation. Redis neither saves nor replicates scripts,
+        # so a missing marker means a restart or a promotion. Then load a new marker and begin its generation.
         if needs_marker:
             try:
                 await ask("EVALSHA", _digest(_MARKER.format(generation)), 0)
             except exceptions.NoScriptError:
                 successor = secrets.token_hex(8)
                 await ask("EVAL", _MARKER.format(successor), 0)
-                generation, is_new, _, store = await ask(*command, generation, successor)
+                generation, is_new, _, newest_store = await ask(*command, generation, successor)
 
-        if store:
-            self._tracker.observe(StoreIdentity.parse(store))
+        if newest_store:
+            self._tracker.observe(StoreIdentity.parse(newest_store))
         return generation, bool(is_new)
 
     def _check_generation(self, generation: str) -> None:
@@ -336,6 +342,7 @@ class Pool:
             finally:
                 self._waiter_count -= 1
 
+            # `aclose` puts None into the queue to say that the pool is closed.
             if connection is None:
                 self._free.put_nowait(None)  # wake the next waiting call too
                 raise UnavailableError(self._close_reason, outcome="not-applied")

@@ -47,8 +47,10 @@ class ServerSurvey:
         """
         replies = await asyncio.gather(*map(self._ask_sentinel, self._sentinels))
         layouts = [layout for _, layout in replies if layout is not None]
+        # Each failover increases the epoch, so the highest epoch is the newest view.
         layout = max(layouts, key=lambda layout: layout.epoch, default=self._layout)
         self._layout = layout
+        # `others` may include the master. The role "master" then wins.
         roles = {} if layout is None else dict.fromkeys(layout.others, "replica") | {layout.master: "master"}
 
         unused_clients = [self._clients.pop(address) for address in self._clients.keys() - roles.keys()]
@@ -62,6 +64,7 @@ class ServerSurvey:
         await asyncio.gather(*map(close, (*self._sentinels.values(), *self._clients.values())))
 
     async def _ask_sentinel(self, address: Address) -> tuple[ServerState, _Layout | None]:
+        """Return the state of a Sentinel, and the servers that it knows, or None if it names no master."""
         client = self._sentinels[address]
         name = self._master_name
         try:
@@ -72,17 +75,20 @@ class ServerSurvey:
                     pipeline.sentinel_get_master_addr_by_name(name)
                     pipeline.sentinel_master(name)
                     pipeline.sentinel_slaves(name)
-                    named, master, replicas = await pipeline.execute(raise_on_error=False)
+                    master_address, master, replicas = await pipeline.execute(raise_on_error=False)
         except DRIVER_ERRORS as error:
             return _down(address, "sentinel", error), None
 
-        if not isinstance(named, tuple) or not isinstance(master, dict):
+        # The pipeline returns the error of a failed command in place of its reply.
+        if not isinstance(master_address, tuple) or not isinstance(master, dict):
             return _state(address, "sentinel", info, f"it does not name the master {name!r}"), None
 
         known = [master, *(replicas if isinstance(replicas, list) else ())]  # an ACL may forbid listing the replicas
         others = frozenset(Address(server["ip"], server["port"]) for server in known)
         problem = "a failover is in progress" if "failover_in_progress" in master["flags"] else ""
-        return _state(address, "sentinel", info, problem), _Layout(master["config-epoch"], Address(*named), others)
+        return _state(address, "sentinel", info, problem), _Layout(
+            master["config-epoch"], Address(*master_address), others
+        )
 
     async def _ask_server(self, address: Address, role: str) -> ServerState:
         if address not in self._clients:

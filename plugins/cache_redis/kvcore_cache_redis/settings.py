@@ -166,6 +166,7 @@ def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
     """Split a URL. Raises `ValueError` if it is malformed, and `SettingsError` if a part would have no effect."""
     parts = urlsplit(text)
     if parts.scheme == "unix":
+        # The address of a Unix socket is its path with the port 0.
         address = Address(unquote(parts.path), 0)
         database = ""
         _, _, host_and_port = parts.netloc.rpartition("@")
@@ -185,6 +186,7 @@ def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
     if not (password or "password" in options or settings.password):
         username, password = "", username  # as in redis-cli, "text" in redis://text@host is the password
 
+    # These three may also be in the query, as in "?db=1". If both places have a value, they must agree.
     for name, value in {"db": database, "username": username, "password": password}.items():
         if value:
             options.setdefault(name, value)

@@ -64,6 +64,7 @@ def build_router(prefix: str, max_state_bytes: int) -> Router:
             await asyncio.to_thread(check_json, body)
             details = await asyncio.to_thread(read_lock_details, body)
 
+        # A lock can be sent with POST or PUT too. It is recognized by its body or by its address.
         if details is not None or _is_lock_address(request):
             await _lock(remote_state, body, request.method)
         else:
@@ -115,6 +116,7 @@ async def _delete_or_unlock(request: AnyRequest, remote_state: NamedDependency[S
 
 
 async def _lock(state: State, document: bytes, method: str) -> None:
+    """Take the lock for the run that `document` describes. Refuse a request that may be meant as an unlock."""
     details = _check_lock_document(document)
     cannot_release = f"{method} cannot release a lock: {_METHOD_ADVICE}"
     is_force_unlock = details.operation == ""
@@ -132,11 +134,13 @@ async def _lock(state: State, document: bytes, method: str) -> None:
 
 
 async def _unlock(state: State, document: bytes) -> None:
+    """Remove the lock, either for `force-unlock` or at the end of the run that holds it."""
     if not document:  # the force-unlock of Terraform and of older OpenTofu sends no body, and so no ID
         await state.unlock(None)
         return
 
     details = _check_lock_document(document)
+    # A force-unlock with a body names the lock's ID, but no operation.
     if not details.operation:
         await state.unlock(details.id)
         return

@@ -124,6 +124,7 @@ class State:
         """
         idempotency_key = sha256(self._lock_key.encode() + b"\0" + document).hexdigest().encode()
         has_document = Check(self._lock_key, value=document)
+        # A write without a value deletes the key.
         was_released = await self._commit(has_document, Write(self._lock_key), idempotency_key=idempotency_key)
 
         # The lock is still there if a script has sent other details, or has used the same ID for an earlier lock.

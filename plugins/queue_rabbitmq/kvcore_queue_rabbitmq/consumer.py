@@ -78,12 +78,14 @@ class RabbitDelivery:
         self.messages = [Message(parent.mutations[n], bool(parent.message.redelivered)) for parent, n in refs]
 
     async def settle(self, results: Sequence[ApplyResult]) -> None:
+        """Publish the rejected mutations as dead letters, and acknowledge each message that is now fully settled."""
         refs, self._refs = self._refs, ()
         if not refs:
             raise UnavailableError("this delivery is already settled")
         self._consumer.check()
 
         publisher = self._consumer.publisher
+        # A ref is a message and the position of a mutation in it. A dead letter is an id, a body and a reason.
         rejected = [
             (f"{get_message_id(parent.message)}/{position}", pack([parent.mutations[position]]), result.reason)
             for (parent, position), result in zip(refs, results, strict=True)
@@ -92,10 +94,12 @@ class RabbitDelivery:
         await publisher.dead_letter(rejected)
 
         finished = []
+        # The mutations of one message can be spread over several deliveries, so count how many remain.
         for parent, _ in refs:
             parent.remaining -= 1
             if not parent.remaining:
                 finished.append(parent.message)
+                # The sender of a probe waits for this reply.
                 if parent.message.reply_to:
                     await publisher.reply(parent.message)
 
@@ -157,6 +161,7 @@ class RabbitConsumer:
         self.check()
 
     async def _subscribe(self) -> None:
+        """Replace the subscription, or make the first one. A failure is not raised, but recorded for `check`."""
         try:
             with translate_errors("not-applied"):
                 # If the queue is missing, this ends the connection, and the next connection declares the queue.
@@ -228,6 +233,7 @@ class RabbitConsumer:
                 async with asyncio.timeout(self._idle_s):
                     await self._changed.wait()
             except TimeoutError:
+                # Nothing has arrived for a while. Renew the subscription, because RabbitMQ can lose it silently.
                 await self.subscribe()
 
     def _take_delivery(self) -> RabbitDelivery:
@@ -257,6 +263,7 @@ class RabbitConsumer:
                 [(get_message_id(message), message.body, f"the message cannot be read: {error}")]
             )
         else:
+            # Replace the time of receipt with the time of the message's oldest write, if it has one.
             self.unacked[message] = oldest_write_ms(parent.mutations) or self.unacked[message]
             self._ready.extend((parent, position) for position in range(len(parent.mutations)))
             if parent.mutations:
@@ -336,6 +343,7 @@ class UnackedCounter:
             if is_subscribed:
                 return
 
+            # Pause before the next attempt, but give up if the connection closes meanwhile.
             done, _ = await asyncio.wait({closed}, timeout=delay_s)
             if done:
                 return
@@ -401,6 +409,7 @@ class UnackedCounter:
         return sorted(self._reported_warnings)
 
     async def _on_request(self, request: AbstractIncomingMessage) -> None:
+        """Reply with this process's warnings, or with the number of messages that each of its consumers holds."""
         if request.correlation_id == _WARNINGS:
             reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
         else:

@@ -59,6 +59,7 @@ class DeadLetterQueue:
 
         try:
             async with self._messages() as messages:
+                # Read until all requested ids are found (`<` tests for a proper subset), or no message is left.
                 while removed_ids < requested_ids and (message := await anext(messages, None)):
                     letters = _parse_dead_letters(message)
                     matches = [letter for letter in letters if letter.id in requested_ids]
@@ -85,7 +86,7 @@ class DeadLetterQueue:
 
     @asynccontextmanager
     async def _messages(self) -> AsyncIterator[AsyncIterator[AbstractIncomingMessage]]:
-        """Yield the messages one by one. On exit, requeue those that are not acknowledged."""
+        """Provide an iterator over the messages. On exit, requeue those that the caller has not acknowledged."""
         fetched: list[AbstractIncomingMessage] = []
 
         async def messages() -> AsyncIterator[AbstractIncomingMessage]:

@@ -61,6 +61,7 @@ async def diagnose(settings: RabbitSettings) -> Diagnosis:
 async def _check_host(
     settings: RabbitSettings, host: str, tls: ssl.SSLContext | None, stack: AsyncExitStack
 ) -> tuple[Finding, RabbitConnection | None]:
+    """Return the finding for a host, and a connection to it, if any. The connection stays open until `stack` closes."""
     subject = f"host {host}"
     try:
         async with asyncio.timeout(settings.connect_timeout_s):
@@ -111,6 +112,7 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
     queues: dict[str, AbstractQueue] = {}
     for name, arguments in settings.queues().items():
         try:
+            # First check that the queue exists, so that none is created. Declaring it then compares its arguments.
             queues[name] = await _declare(connection, name, None)
             await _declare(connection, name, arguments)
         except UnavailableError as error:
@@ -128,6 +130,7 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
         yield _error(connection.server, "publishing is blocked", error, remedy)
         return
 
+    # Join the exchange of the running processes only to ask for their warnings. `tuple` returns none of our own.
     unacked_counter = UnackedCounter(connection, f"{settings.prefix}.workers", consumers=(), warnings=tuple)
     with suppress(TimeoutError):
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):

@@ -43,6 +43,8 @@ async def claim(channel: AbstractChannel, settings: RabbitSettings, store_id: st
     name = f"{settings.prefix}.store"
     with translate_errors("not-applied"):
         try:
+            # The exchange only holds the id. RabbitMQ refuses to declare it again with other arguments, so the first
+            # store wins.
             await channel.declare_exchange(
                 name, ExchangeType.FANOUT, durable=True, arguments={"alternate-exchange": f"{name}.{store_id}"}
             )
@@ -73,6 +75,7 @@ async def accept(settings: RabbitSettings, tracker: IdentityTracker) -> str:
                 asyncio.timeout(settings.connect_timeout_s) as deadline,
                 connect(settings, host, tls_context(settings)) as connection,
             ):
+                # Now that it is connected, allow time for the consumers of the other store to leave.
                 deadline.reschedule(asyncio.get_running_loop().time() + 2 * _CONSUMER_TIMEOUT_S)
                 with translate_errors("unknown"):
                     await _take_over(connection, settings, tracker.newest.id)
@@ -98,6 +101,7 @@ async def _take_over(connection: RabbitConnection, settings: RabbitSettings, sto
             await claim(await connection.channel(), settings, store_id)
         except ForeignQueueError:
             if not await _is_in_use(connection, settings):
+                # This exchange is the other store's claim. The next round of the loop makes ours.
                 await connection.control.exchange_delete(f"{settings.prefix}.store")
             elif loop.time() < deadline_at:
                 await asyncio.sleep(_POLL_INTERVAL_S)  # the server does not say when consumers leave

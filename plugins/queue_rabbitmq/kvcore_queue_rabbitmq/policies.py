@@ -81,7 +81,7 @@ class PolicyGuard:
                 self._warn(f"the queue {name} was deleted with its messages, by a user or a policy with expires")
 
     async def run(self, connection: RabbitConnection, publisher: Publisher) -> None:
-        """Guard the queues until the connection ends."""
+        """Handle the messages that RabbitMQ removes, and keep idle queues from expiring, until the connection ends."""
         try:
             with translate_errors("not-applied"):
                 channel = await connection.open_channel(publisher_confirms=False)
@@ -137,6 +137,7 @@ class PolicyGuard:
         reason = str(message.headers.get("x-first-death-reason", "unknown"))
 
         target = self._settings.dead_letter_queue
+        # If the message was a dead letter before, its original reasons take precedence over this one.
         headers = {REMOVED_HEADER: reason} | {
             name: str(message.headers[name]) for name in (REASON_HEADER, REMOVED_HEADER) if name in message.headers
         }

@@ -169,6 +169,7 @@ class Publisher:
             # when the alarm is over.
             await self.connection.check("unknown")
 
+        # Raise the error of the delivery, if it has failed.
         delivery.result()
 
     async def _deliver(self, queue: str, message: Message, mandatory: bool) -> None:

@@ -108,13 +108,16 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
     async def stay_connected(self) -> None:
         """Keep a connection until cancelled. Whenever the connection is lost, go on to the next host."""
+        # An objection keeps the process from becoming ready, here until a broker confirms that the queues belong to
+        # this store. The empty string withdraws it.
         self._object_to_store(_NOT_ASKED)
+        # Claiming the queues needs the id of the store. Wait for it, but let the queue finish opening.
         if self._tracker is not None and self._store_id is None:
             self.opened.set()
             await self._tracker.known.wait()
 
         hosts = random.sample(self._settings.hosts, len(self._settings.hosts))
-        refused: set[str] = set()
+        refusing_hosts: set[str] = set()
         for attempt, host in enumerate(itertools.cycle(hosts)):
             self._attempts = attempt
             if attempt == len(hosts):  # every host has been tried once
@@ -128,12 +131,12 @@ class RabbitQueue(Queue, QueueAdministration, Status):
                 self._record_failure(host, error)
                 is_refused = isinstance(error, ForeignQueueError) or is_refusal(error)
                 if not is_refused:
-                    refused.discard(host)
-                elif host in refused:  # a first refusal may come from a server that is still starting
+                    refusing_hosts.discard(host)
+                elif host in refusing_hosts:  # a first refusal may come from a server that is still starting
                     self.opened.set()
                     await asyncio.sleep(_REFUSED_RETRY_DELAY_S)
                 else:
-                    refused.add(host)
+                    refusing_hosts.add(host)
             except Exception:  # the task must go on, or nothing would connect any more
                 logger.exception("unexpected error of the connection to RabbitMQ at %s", host)
 
@@ -173,6 +176,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             publisher_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
             if store_id is not None:
                 await run_step(claim(publisher_connection.control, settings, store_id))
+                # The queues belong to this store, so withdraw the objection that keeps the process unready.
                 self._object_to_store("")
 
             consumer_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
@@ -186,6 +190,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             self._has_declared = True
 
             publisher = await run_step(Publisher(publisher_connection, settings).open())
+            # The setup is complete. The session itself has no time limit.
             deadline.reschedule(None)
             logger.info("connected to %s", publisher_connection.server)
             self._host_errors[host] = ""

@@ -74,15 +74,18 @@ class BatchWriter:
         try:
             # All writers lock rows in the same order. Otherwise two of them could wait for each other.
             valid = sorted(self._undecided(mutations), key=attrgetter("key"))
+            # Step 1: write all that can be written directly. Restored mutations need statements of their own.
             for is_restored in (False, True):
                 alike = [mutation for mutation in valid if mutation.restored == is_restored]
                 for group in split(alike, attrgetter("size_bytes"), _MAX_STATEMENT_BYTES):
                     await self._upsert(group)
 
+            # Step 2: read the keys of the others. Usually such a key has the same version or a newer one.
             unwritten = self._undecided(valid)
             if unwritten:
                 await self._evaluate(unwritten)
 
+            # Step 3: the rest are below a fence or the purge horizon, or their keys have changed since step 1.
             newer = self._undecided(unwritten)
             if newer:
                 results = await self._apply_in_transaction(newer)
@@ -98,9 +101,13 @@ class BatchWriter:
         return [mutation for mutation in mutations if mutation.key not in self._results]
 
     async def _upsert(self, mutations: Sequence[Mutation]) -> None:
-        """Run step 1. Either all of the mutations are `restored` or none is, because the statement has one flag."""
+        """Write the mutations that win, with one statement, and record them as applied. The others stay undecided.
+
+        Either all of the mutations are `restored` or none is, because the statement has one flag.
+        """
         parameters = build_entry_parameters(mutations, next(self._database.partitions))
         parameters["restored"] = mutations[0].restored
+        # Only a fence above the lowest version can stop one of these writes. Restores ignore fences.
         parameters["fences_after"] = NO_FENCES if mutations[0].restored else min(parameters["versions"])
 
         rows = await self._database.run(
@@ -142,6 +149,7 @@ def build_entry_parameters(mutations: Sequence[Mutation], partition: Int8) -> di
         "values": ByteaArray([entry.value for entry in entries]),
         "media_types": TextArray([entry.media_type for entry in entries]),
         "expiries": Int8Array([entry.expires_at_ms for entry in entries]),
+        # The column `deleted_at_ms`, which only tombstones have: when the key was deleted, or when it expired.
         "deletions": Int8Array(
             [
                 max(version_ms(entry.version), entry.expires_at_ms or 0) if entry.value is None else None

@@ -161,6 +161,7 @@ class Connection(AsyncConnection[TupleRow]):
         try:
             return await waiting.wait_async(gen, self.pgconn.socket, interval=interval, timeout=timeout)
         except asyncio.CancelledError:
+            # The pool lets an abandoned statement finish, and reuses its connection. Other connections are closed.
             if not self.is_pooled:
                 self.pgconn.finish()
             raise
@@ -190,6 +191,7 @@ class Connection(AsyncConnection[TupleRow]):
         if parameters and self.server.kind == "PostgreSQL":
             parameters = with_index_keys(parameters)
 
+        # A pooler may give each transaction another session, so send the session variables with the statement.
         if self.is_behind_pooler:
             return await self.configure(text, parameters)
         cursor = await self.execute(text, parameters, prepare=prepare, binary=True)
@@ -204,6 +206,7 @@ class Connection(AsyncConnection[TupleRow]):
             StandbyError: The server is a standby.
         """
         results = await self.run_script(_BEGIN + statement("session") + query, self._session | (parameters or {}))
+        # The first result is the single row of session.sql. The last result belongs to `query`.
         ((is_standby, self.started_at, _),) = results[0]
         if is_standby:  # a standby may be behind, and its old entries would get into the cache
             error = StandbyError("this server is a standby")
@@ -231,6 +234,7 @@ class Connection(AsyncConnection[TupleRow]):
         return await self._read_results()
 
     async def _read_results(self) -> list[TupleRow]:
+        """Wait for the statements that were sent. Raise the first error, or return the rows of the last statement."""
         results = await self.wait(generators.execute(self.pgconn))
         *_, last = results
         for result in results:
@@ -266,8 +270,10 @@ class Connection(AsyncConnection[TupleRow]):
         script = ""
         for name in {first, *_SCRIPT_PARTS} - self.templates.keys():
             text = statement(name, self.server.kind)
+            # For the parameter "%(limit)b::int8", this maps "limit" to "::int8".
             types = dict(_PARAMETER.findall(text))
             names = list(types)
+            # A prepared statement belongs to one session. So behind a pooler, the template is the whole statement.
             if not self.is_behind_pooler:
                 script += f"PREPARE kvcore_{name} AS\n{_number_parameters(text, names)}"
                 arguments = ", ".join(f"%({parameter})b{types[parameter]}" for parameter in names)
@@ -351,8 +357,10 @@ async def connect_to_primaries(settings: PgwireSettings) -> AsyncIterator[list[C
         first = await connect_to_any(settings, addresses, None, lambda: time.monotonic() < deadline_at)
         stack.push_async_callback(first.close)
 
+        # The start time identifies a server, which may have several addresses. It is empty on CockroachDB.
         primaries = {first.started_at: first}
         is_postgresql = bool(first.started_at)
+        # The addresses before that of `first` have just failed. `connect` also fails for a standby.
         untried = addresses[addresses.index(first.address) + 1 :] if is_postgresql else []
         for address in untried:
             with suppress(psycopg.Error):
@@ -426,7 +434,7 @@ async def _prepare(connection: Connection, target: Target) -> None:
         # Reset the search path, because behind a pooler another client may have changed it in this session.
         query = f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {query}"
     [[row]] = await connection.run_script(query)
-    version, connection.database, database_count, encoding, pid, path, migrated_schemas = row
+    version, connection.database, database_count, encoding, pid, search_path, migrated_schemas = row
 
     database = connection.info.dbname
     if not database_count:  # CockroachDB accepts connections to a database that does not exist
@@ -435,14 +443,14 @@ async def _prepare(connection: Connection, target: Target) -> None:
         raise psycopg.NotSupportedError(f'database "{database}" has the encoding {encoding}, not UTF8')
 
     connection.server = Server.parse(version)
-    if not (target.schema or path) and "search_path" in connection.info.options:
+    if not (target.schema or search_path) and "search_path" in connection.info.options:
         raise psycopg.errors.InvalidSchemaName("no schema of the URL's search_path exists: create it, or set `schema`")
 
     # Use the configured schema, or else the first schema in the search path that has kvcore's tables, or else the first
     # schema in the path. The session then searches only that schema, so it never uses a table with the same name in
     # another schema.
-    first_schema = path[0] if path else "public"
-    connection.schema = target.schema or next((name for name in path if name in migrated_schemas), first_schema)
+    first_schema = search_path[0] if search_path else "public"
+    connection.schema = target.schema or next((name for name in search_path if name in migrated_schemas), first_schema)
 
     if connection.server.kind == "CockroachDB":
         if target.has_pooler:

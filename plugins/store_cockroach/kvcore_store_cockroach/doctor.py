@@ -107,6 +107,7 @@ def _by_host(servers: Mapping[ServerAddress, Finding]) -> Iterator[Finding]:
         findings = [finding for address, finding in servers.items() if address.host == host]
         listening = [each for each in findings if "connection refused" not in each.evidence.lower()]
         first, *others = listening or findings[:1]
+        # Several findings keep their addresses as subjects. A single finding is named after the host.
         if others:
             yield from (first, *others)
         else:
@@ -140,22 +141,24 @@ class _Doctor:
     async def run(self) -> Diagnosis:
         addresses = await self._target.resolve()
         server_findings = await asyncio.gather(*map(self._check_server, addresses))
-        servers = dict(zip(addresses, server_findings, strict=True))
+        finding_by_address = dict(zip(addresses, server_findings, strict=True))
 
         if self._ahead_ms:  # a primary was reached
+            # `_check_server` has reported each standby as an error, but beside a primary it is normal.
             for address in self._standbys:
-                servers[address] = Finding(
-                    level="ok", subject=servers[address].subject, summary="a standby, used once promoted"
+                finding_by_address[address] = Finding(
+                    level="ok", subject=finding_by_address[address].subject, summary="a standby, used once promoted"
                 )
 
+        # Only now is the newest identity known. Report the servers that have an older or a different database.
         for address, connection in self._reached.items():
             problem = describe_mismatch(connection.identity, self._tracker)
             if problem:
                 summary, _, remedy = problem.partition(": ")
                 remedy = _STOP_ONE if len(self._primaries) > 1 else remedy
                 evidence = f"its identity is {connection.identity}, and the newest is {self._tracker.newest}"
-                subject = servers[address].subject
-                servers[address] = Finding(
+                subject = finding_by_address[address].subject
+                finding_by_address[address] = Finding(
                     level="error", subject=subject, summary=summary, evidence=evidence, remedy=remedy
                 )
 
@@ -164,7 +167,9 @@ class _Doctor:
             hosts = sorted(self._primaries.values())
             self._add_finding("error", "database", summary, ", ".join(hosts), _STOP_ONE)
 
-        return Diagnosis(findings=[*_by_host(servers), *dict.fromkeys(self._findings)], ahead_ms=self._ahead_ms)
+        return Diagnosis(
+            findings=[*_by_host(finding_by_address), *dict.fromkeys(self._findings)], ahead_ms=self._ahead_ms
+        )
 
     def _set_table_placeholders(self, schema: str, server: Server) -> None:
         names = [Identifier(schema, table).as_string() for table in tables(server)]
@@ -182,6 +187,7 @@ class _Doctor:
         self._findings.append(Finding(level=level, subject=subject, summary=summary, evidence=evidence, remedy=remedy))
 
     async def _check_server(self, address: ServerAddress) -> Finding:
+        """Return whether a server works. Findings about the database as a whole are added to `_findings`."""
         subject = f"database server {address}"
         try:
             async with await connect(self._settings, address) as connection, asyncio.timeout(_CHECK_TIMEOUT_S):
@@ -198,6 +204,7 @@ class _Doctor:
             evidence = failure.evidence
             patterns = _CONNECTION_ERRORS if error.sqlstate is None else _STATEMENT_ERRORS
             reasons = (reason for pattern, reason in patterns if re.search(pattern, evidence, re.IGNORECASE))
+            # The first pattern that matches wins over the general reason. Both have the form "summary: remedy".
             summary, _, remedy = next(reasons, failure.reason).format_map(self._placeholders).partition(": ")
         else:
             if connection.server.is_supported:
@@ -227,8 +234,8 @@ class _Doctor:
         self._reached[connection.address] = connection
 
         await check_privileges(connection)
-        ((_, names, _),) = await connection.run("ping")
-        for danger in describe_dangers(self._settings, names):
+        ((_, danger_names, _),) = await connection.run("ping")
+        for danger in describe_dangers(self._settings, danger_names):
             self._add_finding(danger.level, danger.subject, danger.summary, danger.evidence, danger.remedy)
 
         if connection.server.kind == "PostgreSQL":
@@ -254,9 +261,9 @@ class _Doctor:
                 )
 
     async def _check_postgresql(self, connection: Connection) -> None:
-        ((standbys,),) = await connection.run("replication")
+        ((asynchronous_standbys,),) = await connection.run("replication")
         self._primaries[connection.started_at] = str(connection.address)
-        if standbys:
+        if asynchronous_standbys:
             self._add_finding(
                 "warning",
                 "database",

@@ -114,8 +114,10 @@ def classify_error(error: psycopg.Error) -> Failure:
     """Return what an error means."""
     state = error.sqlstate or _guess_state_class(error)
     state_class = state[:2]
+    # Look up the exact SQLSTATE, then its class. An unknown error is treated like class 42, an invalid statement.
     retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state_class) or _BY_STATE["42"]
 
+    # 57P05 means that the server has closed an idle session. In both cases, the statement has not run.
     if state == "57P05" or format_error(error) in _UNSENT_MESSAGES:
         retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
     # PostgreSQL and CockroachDB both report an outdated prepared statement as "not supported", with this message.

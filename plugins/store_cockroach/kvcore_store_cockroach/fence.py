@@ -24,6 +24,7 @@ async def fence(database: Database, prefix: str, version: Version) -> None:
             f"the clock of this node is {ahead_ms / 1000:.0f} s ahead of the database's: synchronize the clocks with NTP"
         )
 
+    # Only a flag, which nothing waits for. Once the fence may be written, no error may say "not-applied".
     may_exist = asyncio.Event()
     try:
         await database.run("fence", {"prefix": prefix, "version": version}, on_in_doubt=may_exist.set)

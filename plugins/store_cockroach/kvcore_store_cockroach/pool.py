@@ -180,6 +180,7 @@ class Database:
 
         `on_in_doubt` may raise an exception to prevent the retry. `writes` says whether `action` may change rows.
         """
+        # A statement has timed out. If commits are waiting for a missing standby, this write would hang too.
         if writes and self._commits_may_wait:
             is_stalled = await self.run("stalled") == [(True,)]
             if is_stalled:
@@ -246,6 +247,7 @@ class Database:
             elif self._pool.closed:
                 await connection.close()
             else:
+                # The caller was cancelled while its statement runs. Let the statement finish in the background.
                 self._start_task(self._reclaim(connection))
 
     async def _reclaim(self, connection: Connection) -> None:
@@ -255,6 +257,7 @@ class Database:
             async with asyncio.timeout(max(remaining_s, _MIN_REPLY_WAIT_S)):
                 await connection.finish_statement()
         except TimeoutError:
+            # The statement may be waiting for a missing standby. The next write checks for that.
             self._commits_may_wait = connection.server.kind == "PostgreSQL"
             await self._give_up(connection)
         except psycopg.Error:
@@ -315,6 +318,8 @@ class Database:
         addresses = await self._order_addresses()
 
         def should_retry() -> bool:
+            # The server has no free connection. Go on only while calls are waiting: without a time limit if the pool
+            # has other connections, which can serve them meanwhile.
             if not self._waiters:
                 return False
             return self.stats().open > 0 or time.monotonic() < started_at + _FREE_CONNECTION_TIMEOUT_S
@@ -349,6 +354,7 @@ class Database:
         now_s = time.monotonic()
         self._failed_at = {key: at for key, at in self._failed_at.items() if at > now_s - 2 * _MAX_CONNECTION_AGE_S}
 
+        # Likely primaries come first. Within a rank, the servers that have failed recently come last.
         return sorted(
             addresses[first:] + addresses[:first],
             key=lambda address: (

@@ -64,6 +64,8 @@ class Purger:
         before_ms = version_ms(before)
         now_s = asyncio.get_running_loop().time()
 
+        # A sweep searches the indexes from their start, which is slow on CockroachDB. So the calls between two sweeps
+        # begin where the sweep before the last one ended.
         is_sweep = now_s >= self._next_sweep_at
         lower = _LowerBounds() if is_sweep else self._lower_bounds
         bounds = {
@@ -77,6 +79,7 @@ class Purger:
 
         result = await self._purge_between(bounds, min(limit, _MAX_ROWS))
 
+        # While `_writers` are running, some rows still wait for the raised purge horizon to settle.
         is_finished = not result.more and not self._writers
         if is_sweep and is_finished:  # otherwise the next call continues the sweep
             self._lower_bounds = self._last_sweep_end
@@ -85,6 +88,7 @@ class Purger:
         return result
 
     async def _purge_between(self, bounds: dict[str, Any], limit: int) -> PurgeResult:
+        """Free expired values, and then remove old rows, up to `limit` in all."""
         partition = next(self._database.partitions)
         parameters = bounds | {"limit": Int8(limit), "max_bytes": Int8(_MAX_BYTES), "partition": partition}
         ((removed, expired_count),) = await self._database.run("expire", parameters)
@@ -92,6 +96,8 @@ class Purger:
 
         removed += await self._remove("purge_results", bounds, limit - removed)
 
+        # Tombstones and fences may go only up to the settled purge horizon, which every running write has seen. If that
+        # leaves room within the limit, try to raise the horizon and remove more.
         async with self._lock:
             removed += await self._remove_settled(bounds, limit - removed)
             if removed < limit:
@@ -115,17 +121,18 @@ class Purger:
         return removed + await self._remove("purge_fences", parameters, limit - removed)
 
     async def _advance(self, bounds: dict[str, Any]) -> bool:
-        """Take the next step towards a higher settled horizon, and return True if one has been reached.
+        """Try to raise the settled purge horizon, and return True if it has risen.
 
-        If the last raise has not settled yet, check on its writers. Otherwise raise the horizon to cover the oldest
-        rows.
+        A raised horizon is settled when the writes that were running at the raise, `_writers`, have ended. This call
+        does not wait for them: later calls check on them, and raise the horizon no further until then.
         """
         run = self._database.run
         if self._writers:
             self._writers &= set(await run("writers"))
         else:
-            ((stored, *stamps),) = await run("next_horizon", bounds | {"limit": Int8(_ROWS_PER_RAISE)})
-            self._settled = min(self._settled, stored)  # restoring a backup may have lowered the horizon
+            # `stamps` are the horizons that the next tombstones and the old fences need, or None without such rows.
+            ((stored_horizon, *stamps),) = await run("next_horizon", bounds | {"limit": Int8(_ROWS_PER_RAISE)})
+            self._settled = min(self._settled, stored_horizon)  # restoring a backup may have lowered the horizon
             wanted = max(filter(None, stamps), default=ZERO)
             if wanted <= self._settled:
                 return False

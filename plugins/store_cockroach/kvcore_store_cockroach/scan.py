@@ -32,19 +32,19 @@ async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
     now_ms = time.time_ns() // 1_000_000
 
     items: list[KeyMetadata] = []
-    after = ""
+    last_key = ""
     read_bytes = 0
     extra_rows = 1  # rows to read beyond those that the page needs, to learn whether more keys follow
-    count = min(limit + extra_rows, _LONG_KEY_ROWS)
+    rows_to_read = min(limit + extra_rows, _LONG_KEY_ROWS)
 
     while True:
-        rows, may_have_more = await _next_rows(database, key_range, count)
+        rows, may_have_more = await _next_rows(database, key_range, rows_to_read)
         for row in rows:
             if len(items) == limit:
-                return ScanPage(items, after)
+                return ScanPage(items, last_key)
 
-            after, _, size_bytes, _, expires_at_ms = row
-            read_bytes += len(after)
+            last_key, _, size_bytes, _, expires_at_ms = row
+            read_bytes += len(last_key)
             # Another program may have removed a value without setting `deleted_at_ms`.
             if size_bytes is not None and (expires_at_ms is None or expires_at_ms > now_ms):
                 items.append(KeyMetadata(*row))
@@ -52,11 +52,11 @@ async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
         if not may_have_more:
             return ScanPage(items, None)
         if time.monotonic() > deadline_at or read_bytes > MAX_READ_BYTES:
-            return ScanPage(items, after)
+            return ScanPage(items, last_key)
 
-        key_range = key_range.after(after)
+        key_range = key_range.after(last_key)
         extra_rows = min(extra_rows * 10, _STEP_ROWS)  # take larger steps through expired keys
-        count = limit - len(items) + extra_rows
+        rows_to_read = limit - len(items) + extra_rows
 
 
 async def _next_rows(database: Database, key_range: KeyRange, count: int) -> tuple[Sequence[TupleRow], bool]:
@@ -76,6 +76,7 @@ async def _next_rows(database: Database, key_range: KeyRange, count: int) -> tup
 
         limit = min(count, _LONG_KEY_ROWS)
         part = index_keys[:limit]
+        # The head of a long key is its beginning, which the index has. Widen the part to all keys of its heads.
         lowest = head(min(part))
         highest = highest_index_key(max(part))
         rows = await database.run(

@@ -94,6 +94,7 @@ async def check(connection: Connection) -> None:
     try:
         missing = await _find_missing(connection)
     except psycopg.errors.UndefinedTable:
+        # The tables also seem to be missing if the user may not use the schema, so rule that out first.
         await _check_usage(connection)
         missing = migrations(connection.server)
 
@@ -155,6 +156,7 @@ async def migrate(settings: PgwireSettings) -> Sequence[str]:
         try:
             return await run(connection, settings)
         except psycopg.Error as error:
+            # `_step` has added the name of the failed step to the error as a note.
             step = "".join(f" in {note}" for note in getattr(error, "__notes__", ()))
             message = f"the migration failed on {connection.server}{step}: {_explain(error, settings)}"
             error_type = NotReadyError if _may_pass(error) else UnavailableError
@@ -207,6 +209,7 @@ def _explain(error: psycopg.Error, settings: PgwireSettings) -> str:
     if _is_conflict(error):
         return f"it conflicts with another transaction or schema change ({failure.evidence})"
 
+    # Only errors from the steps of a migration have a note: see `_step`.
     is_in_step = hasattr(error, "__notes__")
     is_about_server = _may_pass(error) or (error.sqlstate or "").startswith(_SERVER_SQLSTATES)
     if is_in_step and not is_about_server:
@@ -230,11 +233,13 @@ async def _migrate_between_requests(connection: Connection, settings: PgwireSett
 
 
 async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) -> list[str]:
+    """Apply the missing migrations in one transaction, and return their names. A lock makes other runs wait."""
     names = {"names": sql.TextArray(tables(connection.server))}
     async with connection.transaction():
         await connection.configure("SET LOCAL statement_timeout = 0")
         await connection.execute("SELECT pg_advisory_xact_lock(%s)", [_ADVISORY_LOCK_ID])
         missing = await _prepare_schema(connection, settings)
+        # Note which tables the user's other programs find under our names, because no new table may hide them.
         (visible_before,) = await connection.run_script(sql.statement("visible"), names)
 
         for name, script in missing.items():
@@ -244,8 +249,8 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
                 await connection.execute(script)
                 await _record(connection, name, script)
 
-        (visible,) = await connection.run_script(sql.statement("visible"), names)
-        hidden = set(visible_before) - set(visible)
+        (visible_after,) = await connection.run_script(sql.statement("visible"), names)
+        hidden = set(visible_before) - set(visible_after)
         if hidden:
             raise psycopg.errors.DuplicateTable(f"a new table would hide {min(hidden)[0]} in the user's search path")
         await connection.configure(sql.statement("layout"))  # "visible" has changed the search path
@@ -254,6 +259,7 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
 
 
 async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings) -> list[str]:
+    """Apply the missing migrations statement by statement. Return the names that no other run has recorded first."""
     await connection.execute("SET statement_timeout = 0")
     await connection.execute("SET lock_timeout = 0")
     missing = await _retry(connection, partial(_prepare_schema, connection, settings))
@@ -271,6 +277,7 @@ async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings)
         if is_new:
             applied.append(name)
 
+    # This statement fails if a table or a column is missing.
     await _retry(connection, partial(connection.run, "layout", prepare=False))
     return applied
 
@@ -280,6 +287,7 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
     rows = await connection.run(
         "columns", {"schema": connection.schema, "names": sql.TextArray(tables(connection.server))}
     )
+    # A missing schema gives no rows. A schema without any of our tables gives one row of NULLs.
     existing_tables = {table: set(columns) for table, columns in rows if table}
 
     has_migrations_table = existing_tables.get("kvcore_migrations", set()) >= _COLUMNS["kvcore_migrations"]
@@ -288,6 +296,7 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
         if not await _find_missing(connection):  # so all tables are ours, even if their layout has changed
             return {}
 
+    # A table belongs to another program if it lacks our columns, or if there is no table of migrations.
     for table, columns in existing_tables.items():
         if "kvcore_migrations" not in existing_tables or not columns >= _COLUMNS[table]:
             raise psycopg.errors.DuplicateTable(f'relation "{table}" already exists in the schema {connection.schema}')

@@ -116,6 +116,7 @@ class Servers:
 
         # Before switching to a server, compare it with all other primaries that a survey finds.
         chosen = self._chosen
+        # A server is recognized by its start time, because its address may lead to another server by now.
         is_switch = chosen is None or chosen.started_at != connection.started_at
         if connection.server.kind == "PostgreSQL" and is_switch:
             is_promoted = chosen is not None and connection.identity.replaces(chosen.identity)
@@ -129,6 +130,7 @@ class Servers:
         async with time_limit(self._settings):
             await _observe_and_mark(connection, self._tracker)
 
+        # The cache may have recorded a newer identity of the store, so wait until it has been asked.
         await self._tracker.compared.wait()
         problem = describe_mismatch(connection.identity, self._tracker)
         if problem:
@@ -175,6 +177,7 @@ class Servers:
 
             shown = list(distinct.values()) or replies[:1]
             found = [self._describe(reply) for reply in shown]
+            # If a host has only one server, show the configured name instead of the resolved address.
             states += found if len(found) > 1 else [replace(state, address=host) for state in found]
         return states
 
@@ -203,6 +206,7 @@ class Servers:
             if other.identity.replaces(newest.identity):
                 newest = other
 
+        # The newest must have replaced every other server. The same start time means the same server.
         for other in (connection, *others):
             if other.started_at != newest.started_at and not newest.identity.replaces(other.identity):
                 raise WrongServerError(
@@ -241,6 +245,7 @@ class Servers:
                 logger.warning("%s", warning)
 
     async def _ask(self, address: ServerAddress) -> None:
+        """Connect to a server, and record its state in `_replies`."""
         try:
             async with await connect(self._settings, address) as connection, time_limit(self._settings):
                 await identify(connection)
@@ -273,6 +278,7 @@ async def identify(connection: Connection) -> None:
     # another store, unless it is restored in the place of the original.
     store_id = derive_store_id(seed, connection.system_id, connection.database, connection.schema)
     connection.identity = StoreIdentity(store_id, accepted_at_ms, connection.timeline)
+    # Ignore a mark that names another store, such as a mark that a dump has copied from the original.
     connection.replaced_by = replaced_by if replaced_by.startswith(store_id) else ""
 
 

@@ -85,6 +85,7 @@ class PgwireStore(Store, Status):
         return INITIAL_LIMITS if self._database.server is None else self._database.server.limits
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        """Return the entries of the keys. If the values are large, the result may cover only the first keys."""
         if not keys:
             return []
 
@@ -93,6 +94,7 @@ class PgwireStore(Store, Status):
         max_value_bytes = _MAX_STATEMENT_BYTES // len(keys) if len(keys) > 1 else _UNLIMITED
         rows = await self._rows(keys, max_value_bytes)
 
+        # A row has the key, the size of the value, and then the fields of an `Entry`. A tombstone has no size.
         omitted_sizes = {key: size for key, size, _, value, *_ in rows if value is None and size is not None}
         if omitted_sizes:
             # Read the omitted values with a second statement, but only for the first keys, up to `MAX_READ_BYTES`.

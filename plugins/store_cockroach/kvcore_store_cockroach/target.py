@@ -106,15 +106,18 @@ class Target(msgspec.Struct, frozen=True):
                 "of libpq such as sslmode, and percent-encoding for special characters in the password"
             ) from None
 
+        # kvcore handles these three parameters itself, so they are not passed on to libpq.
         timeout_s = float(url_parameters.pop("connect_timeout", settings.connect_timeout_s))
         schema = url_parameters.pop("schema", settings.schema)
         has_pooler = url_parameters.pop("pgbouncer", "false") == "true"
 
         parameters["application_name"] = url_parameters.get("fallback_application_name", "kvcore")
+        # The URL overrides the settings, and `_REQUIRED` overrides both.
         parameters |= url_parameters | _REQUIRED
         _check_tls(settings, url_parameters, parameters)
         _check_options(settings, url_parameters.get("options", ""), schema)
 
+        # Use the system's authorities if they are asked for, or if "verify-full" would otherwise have none.
         default_roots_file = Path(os.environ.get("HOME", "/"), ".postgresql/root.crt")
         has_roots = parameters["sslrootcert"] or os.access(default_roots_file, os.R_OK)
         if parameters["sslrootcert"] == "system" or (parameters["sslmode"] == "verify-full" and not has_roots):
@@ -182,6 +185,7 @@ def _parse(url: str, settings: PgwireSettings) -> tuple[tuple[str, ...], dict[st
     if has_only_port and not _has_default_hosts(settings):
         raise _refusal(settings, f"has a port, but no host: give the ports in store.{settings.backend}.hosts")
 
+    # libpq turns "a:1,b:2" into host="a,b" and port="1,2". Pair them again, with IPv6 addresses in brackets.
     names = url_parameters.pop("host", url_parameters.get("hostaddr", "")).split(",")
     ports = [int(port or default_port) for port in url_parameters.get("port", "").split(",")]
     url_parameters["port"] = ports[0]
@@ -204,6 +208,7 @@ def _read_parameters(url_without_scheme: str, settings: PgwireSettings) -> dict[
     if "schema" in given and not re.fullmatch(SCHEMA_PATTERN, given["schema"]):
         raise _refusal(settings, "has an unsupported value for schema: use up to 63 letters, digits, _ and -")
 
+    # Parse the URL without its query, and then add the parameters one by one, to notice any that contradict it.
     parameters: dict[str, Any] = conninfo_to_dict("postgresql://" + url_without_scheme.removesuffix(query))
     for item in filter(None, query.split("&")):
         key = item.partition("=")[0]

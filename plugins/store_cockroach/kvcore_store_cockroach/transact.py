@@ -69,6 +69,7 @@ class TransactionRunner:
             raise UnavailableError("the database did not confirm the commit", outcome="unknown")
 
     async def _attempt(self, connection: Connection) -> None:
+        """Run the transaction once: lock and read its keys, let `decide` choose the writes, and commit them."""
         self._has_sent_commit = False
         try:
             script = await connection.render_begin(self._idle_timeout_ms)
@@ -89,11 +90,13 @@ class TransactionRunner:
             await connection.release_locks()
 
     def _parse_snapshot(self, rows: Sequence[TupleRow]) -> Snapshot:
+        """Build a snapshot from three kinds of rows: an entry with its fence, a saved result, or the purge horizon."""
         entries, results, fences = {}, {}, {}
         purge_horizon = ZERO
 
         for key, version, value, media_type, expires_at_ms, fence, total_bytes, digest, result in rows:
             self._transaction.check_size(total_bytes)
+            # A missing key is locked through a placeholder row, whose version is empty.
             if version:
                 entries[key] = Entry(version, value, media_type, expires_at_ms)
             if fence and key:
@@ -129,10 +132,11 @@ class TransactionRunner:
         Every transaction takes its locks in the same order: its keys, then its digests in sorted order, and last a
         partition of the change log. So two transactions cannot deadlock.
         """
+        # Missing keys were locked by inserting placeholder rows. Remove those that no write replaces.
         written_keys = (write.key for write in commit.writes)
-        unused = set(self._transaction.keys).difference(snapshot.entries, written_keys)
-        if unused:
-            yield "delete_placeholders", {"keys": TextArray(unused)}
+        unused_placeholders = set(self._transaction.keys).difference(snapshot.entries, written_keys)
+        if unused_placeholders:
+            yield "delete_placeholders", {"keys": TextArray(unused_placeholders)}
 
         for results in split(sorted(commit.results.items()), lambda item: len(item[1].data), _MESSAGE_BYTES):
             parameters = {

@@ -68,12 +68,12 @@ def status(connection: Connection, as_json: AsJson = False) -> None:
     Check that every process has a new key before you make it the first. The token needs the scope admin.
     """
     with connection.open() as client:
-        processes, gap = _list_processes(client)
+        processes, incomplete_reason = _list_processes(client)
 
     rows = [(item.role, item.address, item.status, " ".join(item.key_ids) or "off") for item in processes]
     show(processes, format_table([("ROLE", "ADDRESS", "STATUS", "KEYS"), *rows]), as_json=as_json)
-    if gap:
-        print_message(gap)
+    if incomplete_reason:
+        print_message(incomplete_reason)
 
 
 @connected
@@ -84,34 +84,34 @@ def rewrite(connection: Connection, as_json: AsJson = False) -> None:
     token needs the scope admin. If a value cannot be rewritten, the exit code is 1.
     """
     rewritten = 0
-    total = _Pass()
+    last_pass = _Pass()
     with connection.open() as client:
         key_id = _find_common_key(client)
 
         # Repeat until a pass finds no old value. That last pass verifies the work of the earlier passes.
         for _ in range(_MAX_PASSES):
-            total = _run_pass(client, key_id)
-            rewritten += total.rewritten
-            if not total.old:
+            last_pass = _run_pass(client, key_id)
+            rewritten += last_pass.rewritten
+            if not last_pass.old:
                 break
 
-        if total.old or _find_common_key(client) != key_id:
+        if last_pass.old or _find_common_key(client) != key_id:
             raise KvcoreError("a process still writes with another key: see `kvctl encryption status`")
 
-    if total.failed:
-        for failure in total.failures:
+    if last_pass.failed:
+        for failure in last_pass.failures:
             print_message(failure)
-        raise KvcoreError(f"rewrote {rewritten:,} values, but {total.failed:,} failed: do not remove a key yet")
+        raise KvcoreError(f"rewrote {rewritten:,} values, but {last_pass.failed:,} failed: do not remove a key yet")
 
     # The saved results of idempotency keys cannot be rewritten, so the old keys are needed until these results have
     # expired. Writes in the queue are not encrypted, so they need no old key.
     remove_at = datetime.now(UTC).replace(second=0, microsecond=0) + timedelta(seconds=RESULT_TTL_S, minutes=2)
     text = (
-        f"rewrote {rewritten:,} values; all {total.checked:,} now have the key {key_id}\n"
+        f"rewrote {rewritten:,} values; all {last_pass.checked:,} now have the key {key_id}\n"
         f"You can remove the other keys after {remove_at:%Y-%m-%d %H:%M} UTC, when the results of idempotency keys have"
         " expired. Keep a copy for older backups."
     )
-    result = {"key_id": key_id, "values": total.checked, "rewritten": rewritten, "remove_other_keys_at": remove_at}
+    result = {"key_id": key_id, "values": last_pass.checked, "rewritten": rewritten, "remove_other_keys_at": remove_at}
     show(result, text, as_json=as_json)
 
     # Perhaps the operator has not made the new key the first yet. "The other keys" would then include the new key.
@@ -132,10 +132,11 @@ def _list_processes(client: Client) -> tuple[list[_Process], str]:
 
 def _find_common_key(client: Client) -> str:
     """Return the id of the key that all processes encrypt with. Raise `KvcoreError` if they differ or have none."""
-    processes, gap = _list_processes(client)
-    if gap:
-        print_message(f"check yourself that all processes have the same first key: {gap}")
+    processes, incomplete_reason = _list_processes(client)
+    if incomplete_reason:
+        print_message(f"check yourself that all processes have the same first key: {incomplete_reason}")
 
+    # A process encrypts with its first key. "" stands for a process whose encryption is off.
     first_ids = {process.key_ids[0] if process.key_ids else "" for process in processes}
     if first_ids == {""}:
         raise KvcoreError("encryption is off: set plugins.store_encryption.keys_file, and restart all processes")

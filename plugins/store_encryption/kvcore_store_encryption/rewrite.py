@@ -77,6 +77,7 @@ async def rewrite_page(store: EncryptedStore, request: RewriteRequest) -> Rewrit
     page = await require(store.inner, Capability.LISTING).scan(KeyRange().after(request.after), _PAGE_KEYS)
 
     keys = [item.key for item in page.items]
+    # Take the first keys that fit into `_PAGE_BYTES`, but at least one. The store may return even fewer.
     totals = accumulate(len(item.key) + item.size_bytes for item in page.items)
     wanted = [key for key, total in zip(keys, totals, strict=True) if total <= _PAGE_BYTES] or keys[:1]
     entries = dict(zip(wanted, await store.inner.get(wanted), strict=False))
@@ -92,6 +93,7 @@ async def rewrite_page(store: EncryptedStore, request: RewriteRequest) -> Rewrit
         old=len(writes),
         rewritten=rewritten,
         failures=failures,
+        # If only a part of the page was read, the next request continues after the last key of that part.
         after=page.after if len(entries) == len(keys) else keys[len(entries) - 1],
     )
 

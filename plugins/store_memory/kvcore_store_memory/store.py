@@ -95,6 +95,7 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
             else:
                 result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation), self._purge_horizon)
 
+            # A repeated mutation also counts as applied, but must not be written and logged again.
             if result.status is ApplyStatus.APPLIED and (stored is None or stored.version != mutation.version):
                 writes.append(mutation)
             results.append(result)
@@ -111,7 +112,7 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
 
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         items: list[KeyMetadata] = []
-        key: str | None = None
+        last_key: str | None = None
         now_ms = self._now_ms()
         keys = self._live_keys.irange(
             key_range.start, key_range.end, inclusive=(True, False), reverse=key_range.reverse
@@ -119,10 +120,12 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
 
         for number, next_key in enumerate(keys):
             if len(items) == limit or number == _MAX_SCAN_KEYS:
-                return ScanPage(items, key)
-            key, entry = next_key, self._entries[next_key]
+                return ScanPage(items, last_key)
+            last_key, entry = next_key, self._entries[next_key]
             if entry.value is not None and entry.is_live(now_ms):
-                items.append(KeyMetadata(key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms))
+                items.append(
+                    KeyMetadata(last_key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms)
+                )
         return ScanPage(items, None)
 
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:
@@ -132,13 +135,16 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
             self._prefix_fences.insert(index, (version, prefix))
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
+        """Turn expired values into tombstones, then remove old tombstones, results and fences: up to `limit` in all."""
         before_ms = version_ms(before)
+        # `take` excludes its bound, so add 1 to include what expires in this millisecond.
         expired = {key: self._entries[key] for key in self._expiring.take(self._now_ms() + 1, limit)}
         for key, entry in expired.items():
             self._set_entry(key, msgspec.structs.replace(entry, value=None), entry)
         self._append({key: entry.version for key, entry in expired.items()})
         removed = len(expired)
 
+        # The purge horizon rises with each removed tombstone or fence, and stops late writes in its place.
         for key in self._tombstones.take(before_ms, limit - removed):
             tombstone = self._entries.pop(key)
             self._purge_horizon = max(self._purge_horizon, version_stamp(tombstone.version))
@@ -204,6 +210,7 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
             self._result_times.set(digest, self._now_ms() + 1000 * result.ttl_s)
 
     def _append(self, record: ChangeRecord) -> None:
+        """Add a record to the change log. If the log is too large, first drop its oldest records."""
         if not record:
             return
 

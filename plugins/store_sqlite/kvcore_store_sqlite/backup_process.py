@@ -107,6 +107,7 @@ class _Heartbeat:
 
 
 def _back_up(database: Path, target: Path, damaged_target: Path) -> list[str]:
+    """Copy and check a database, and return a line for each damage. A damaged copy is named `damaged_target`."""
     if os.path.lexists(target):
         raise SettingsError(f"{target} already exists; choose another name")
     if not os.access(target.parent, os.W_OK):

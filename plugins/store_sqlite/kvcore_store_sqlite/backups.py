@@ -93,6 +93,7 @@ class BackupSchedule:
             try:
                 await self._inspect_folder()
                 if self._age_s() < interval_s:
+                    # An empty text clears the warning.
                     self._report("failure", "")
                 elif time.monotonic() >= self._retry_at:
                     await self._make_backup()
@@ -101,6 +102,8 @@ class BackupSchedule:
                 self._report("failure", _NO_FOLDER if is_missing else _FAILED, str(error))
 
             due_in_s = interval_s - self._age_s()
+            # Sleep until the next backup is due, but at most `_POLL_S`. If it is overdue, as after a failure, still
+            # pause, so that the loop does not spin.
             await asyncio.sleep(min(due_in_s if due_in_s > 0 else interval_s, _POLL_S))
 
     def _age_s(self) -> float:
@@ -129,11 +132,14 @@ class BackupSchedule:
 
         own = [backup for backup in backups if backup.series == series]
         self._newest_at = max((backup.began_at for backup in own if not backup.is_damaged), default=-math.inf)
+        # Warn if the newest backup is damaged, unless the database was restored since. "" clears the warning.
         if own and own[-1].is_damaged and own[-1].began_at > restored_at:
             self._report("damage", DAMAGE_WARNING, "found by a backup")
         else:
             self._report("damage", "")
 
+        # Backups of another series may have writes that this database lacks. Warn about them, unless a repair has ended
+        # their series, or the operator has restored the database since they were made.
         repaired_ids = self._store.read_backup_series().repaired_ids
         foreign = [backup for backup in backups if backup.series != series and not backup.series.endswith(repaired_ids)]
         unexcused = [backup for backup in foreign if backup.began_at > restored_at]
@@ -144,6 +150,11 @@ class BackupSchedule:
             self._report("series", "")
 
     async def _leave_series_if_behind(self, backups: Iterable[_Backup]) -> None:
+        """Begin a new series if a backup has later changes than the database had when it was opened.
+
+        The database has then lost writes. Backups displace only those of their own series, so the backups that still
+        have these writes are kept.
+        """
         series = self._read_series()
         restored_at = self._store.read_backup_series().restored_at
         own_number = self._store.change_number_at_start
@@ -173,6 +184,7 @@ class BackupSchedule:
             with BackupProcess(self._database, target, damaged_target=damaged_target) as process:
                 damage = await self._in_thread(process.wait, max(interval_s, 2 * STALL_S), _OVERDUE)
         finally:
+            # Delay the next attempt in case this one has failed. An intact backup lifts the delay below.
             self._retry_at = time.monotonic() + min(interval_s, _RETRY_S)
 
         if damage:
@@ -236,6 +248,7 @@ class BackupSchedule:
         surplus = set(damaged[1:-1])
         if len(good) >= self._settings.backups_kept:
             oldest_kept = good[-self._settings.backups_kept]
+            # `own` is sorted by time. Everything before the oldest good backup that is kept goes, damaged or not.
             surplus.update(own[: own.index(oldest_kept)])
 
         for backup in surplus:

@@ -53,6 +53,7 @@ def read_database(path: Path) -> Iterator[apsw.Connection]:
 
         # `immutable` ignores the write-ahead log, so it is only correct if there is none.
         options = "vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
+        # Both options turn SQLite's locks off, so they are left out if a node uses the database.
         yield stack.enter_context(connect(path, options if is_unused else ""))
 
 
@@ -75,6 +76,7 @@ def copy_database(connection: apsw.Connection, target: Path, on_progress: Callab
             try:
                 connection.execute("VACUUM INTO ?", (str(target.absolute()),))
             except (apsw.CorruptError, apsw.ConstraintError):
+                # VACUUM stops at damage. Start again and copy the raw pages, which need not be intact.
                 os.ftruncate(file, 0)
                 _copy_pages(connection, target, on_progress)
 

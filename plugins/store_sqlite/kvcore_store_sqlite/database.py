@@ -84,6 +84,7 @@ class DatabaseFile:
 
             stack.callback(self._skip_unsafe_checkpoint)
             stack.callback(self.truncate_wal)
+            # Opening has succeeded, so keep everything open. Closing runs the steps of the stack in reverse order.
             self._close = stack.pop_all().close
 
         self._wal = Path(f"{real_path}-wal")
@@ -127,6 +128,7 @@ class DatabaseFile:
 
         problem = ""
         try:
+            # NOOP copies nothing. It returns the pages in the WAL, and how many of them are already copied.
             pages, copied_pages = self.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
             is_due = self._has_old_writes() or pages >= self._checkpoint_pages
             if is_due and copied_pages < pages:
@@ -269,6 +271,7 @@ def read_schema_version(path: Path, file: int) -> int:
 
 
 def _prepare(path: Path, file: int, connection: apsw.Connection, version: int) -> None:
+    """Configure the writer's connection, and migrate the schema from `version`, which is 0 for a new database."""
     for _ in connection.execute(statement("prepare")):
         pass  # a pragma takes effect when its result is read
     if connection.pragma("journal_mode") != "wal":

@@ -89,6 +89,7 @@ class DiskThread:
         job = _Job(work)
         self._jobs.put(job)
 
+        # Block for a moment first, so that quick work needs no round trip through the event loop.
         is_done = job.wait(_INITIAL_WAIT_S)
         if not is_done:
             finished = self._finished = asyncio.Event()

@@ -36,7 +36,7 @@ _Rows = Generator[tuple[Any, ...], None, None]
 def scan(connection: apsw.Connection, key_range: KeyRange, limit: int, now_ms: int, damage: KnownDamage) -> ScanPage:
     """Do the work of `Listing.scan` in an open transaction. Raise `apsw.CorruptError` if keys may be missing."""
     items: list[KeyMetadata] = []
-    after = ""
+    last_key = ""
     characters = 0
     max_rows = max(limit, _MAX_KEYS)
 
@@ -46,12 +46,14 @@ def scan(connection: apsw.Connection, key_range: KeyRange, limit: int, now_ms: i
     ):
         for count, row in enumerate(heapq.merge(short_keys, long_keys, reverse=key_range.reverse)):
             if len(items) == limit or count == max_rows or characters > _MAX_CHARACTERS:
-                return ScanPage(items, after)
+                return ScanPage(items, last_key)
 
-            key, size_bytes, checksum, joined = row
-            item = decode_metadata(joined, checksum, size_bytes) or _list_damaged(key.decode(), size_bytes, damage)
-            after = item.key
-            characters += len(after)
+            key, size_bytes, checksum, joined_metadata = row
+            item = decode_metadata(joined_metadata, checksum, size_bytes) or _list_damaged(
+                key.decode(), size_bytes, damage
+            )
+            last_key = item.key
+            characters += len(last_key)
 
             if item.expires_at_ms is None or now_ms < item.expires_at_ms:
                 items.append(item)
@@ -75,7 +77,11 @@ def _scan_table(connection: apsw.Connection, table: str, key_range: KeyRange) ->
 
 
 def _walk(connection: apsw.Connection, table: str, start: str, end: str | None, *, reverse: bool) -> _Rows:
-    """Yield the rows of a range, and check the neighbour after it."""
+    """Yield the rows from `start` to `end`. Raise `apsw.CorruptError` if the index for listings is damaged.
+
+    The query goes on beyond the range, because a damaged name could end the range too early. So the first row outside
+    of the range is checked too.
+    """
     query = statement("scan_reverse" if reverse else "scan", table)
     is_before = gt if reverse else lt
     bindings = {"start": start, "stop": b"" if end is None else end}  # no upper bound: blobs sort after all text
@@ -88,10 +94,12 @@ def _walk(connection: apsw.Connection, table: str, start: str, end: str | None, 
         while row is not None:
             key = row[0]
             following = next(cursor, None)
+            # A damaged name shows as empty, or as out of order with the next name.
             if not key or (following and not is_before(key, following[0] or b"")):
                 raise apsw.CorruptError(_MISMATCH)
 
             if not low <= key < high:
+                # This is a proper end only if the name lies beyond the range, not before it, and is a real key.
                 is_past_the_end = key < low if reverse else key >= high
                 if not is_past_the_end or _lacks_value(connection, table, key):
                     raise apsw.CorruptError(_MISMATCH)

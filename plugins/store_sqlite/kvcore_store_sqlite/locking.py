@@ -49,6 +49,7 @@ def open_locked(path: Path) -> Iterator[int]:
         InUseError: another process uses the database.
         SettingsError: the file cannot be written, or its file system has no locks.
     """
+    # Check for this process's own lock before opening: closing a second descriptor would release that lock.
     with suppress(OSError):
         if _identity(path.stat()) in _locked_files:
             raise _in_use_error(path)
@@ -79,19 +80,20 @@ def lock_for_reading(path: Path) -> Iterator[bool]:
     Raises:
         OSError: the file cannot be read.
     """
+    # If this process holds the lock, do not open the file: closing it again would release the lock.
     if _identity(path.stat()) in _locked_files:
         yield False
         return
 
     with path.open("rb") as file:
-        is_locked = True
+        is_unused = True
         try:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _LOCK_BYTE)
         except (BlockingIOError, PermissionError):
-            is_locked = False
+            is_unused = False
         except OSError:
             pass  # the file system has no locks, so no node can use the database
-        yield is_locked
+        yield is_unused
 
 
 def lock(path: Path, file: int) -> None:

@@ -84,6 +84,7 @@ def restore(file: Path, allow_damaged: bool, path: Path | None, config: Path | N
     with read_database(source) as connection:
         is_archived = replace_database(path, partial(copy_database, connection), archive_path, is_restore=True)
 
+    # A plain copy of a node's file lacks the writes that were still in its -wal file, unless that was copied too.
     with source.open("rb") as header:
         if not is_backup(header.fileno()) and not Path(f"{source}-wal").exists():
             typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_FILE_COPY_WARNING}", err=True)
@@ -118,6 +119,7 @@ def _examine(path: Path) -> CheckResult:
 
 
 def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
+    """Replace the database at `path` with the intact keys of `source`. Exit with 1 if keys may be lost."""
     archive_path = _name_archive(path)
     # `source` stays open to the end. It may be the database itself, and closing it would release our lock.
     with ExitStack() as stack:

@@ -101,6 +101,7 @@ class Pages:
         return number not in self._visited and self._read(number)[0] in _PAGE_TYPES
 
     def _walk(self, waiting: list[int]) -> Iterator[Record]:
+        """Yield the records in the pages with these numbers and below them. Add damaged pages to `unreadable`."""
         while waiting:
             number = waiting.pop()
             if number in self._visited:
@@ -128,19 +129,20 @@ class Pages:
                     self.unreadable.add(number)
 
     def _parse_cell(self, page: bytes, position: int) -> Record:
+        """Return the record in a cell. `position` is the page's number times the page size, plus the cell's offset."""
         row_id, size, offset, end = _locate_payload(page, position % _PAGE_BYTES)
         payload = bytearray(page[offset:end])
 
         # The rest of a long payload is in overflow pages. Each of them begins with the number of the next.
-        number = int.from_bytes(page[end : end + _POINTER_BYTES])
-        chain = {0}  # the number 0 ends a chain
+        next_page = int.from_bytes(page[end : end + _POINTER_BYTES])
+        seen_pages = {0}  # the number 0 ends a chain
         while len(payload) < size:
-            if number in chain:
+            if next_page in seen_pages:
                 raise ValueError("the chain of overflow pages is broken")
-            chain.add(number)
-            overflow = self._read(number)
+            seen_pages.add(next_page)
+            overflow = self._read(next_page)
             payload += overflow[_POINTER_BYTES:]
-            number = int.from_bytes(overflow[:_POINTER_BYTES])
+            next_page = int.from_bytes(overflow[:_POINTER_BYTES])
 
         return Record(position, row_id, _parse_columns(bytes(payload)))
 
@@ -150,6 +152,8 @@ class Pages:
         trunk, expected_count = struct.unpack_from(">II", header, _FREELIST_OFFSET)
         free: set[int] = set()
         with suppress(struct.error):
+            # The list is a chain of trunk pages, which are free themselves. Each has the number of the next trunk, a
+            # count, and from byte 8 on that many numbers of free pages.
             while trunk and trunk not in free:
                 free.add(trunk)
                 page = self._read(trunk)
@@ -171,6 +175,8 @@ class Pages:
             if page[0] in _PAGE_TYPES:
                 continue
 
+            # Read the page as if it were a trunk: the next trunk, a count, and that many numbers of free pages. An
+            # overflow page also begins with a page number, so an impossible number or a page of zeros means damage.
             next_page, count, *leaves = struct.unpack(f">{_PAGE_BYTES // 4}I", page)
             if next_page > self._count or not any(page):
                 destroyed.add(number)
@@ -187,9 +193,11 @@ def _find_cells(page: bytes, header_bytes: int) -> list[int]:
     that number is only used if no number of cells fills the used space exactly.
     """
     freeblock, count, content_start, fragment_bytes = struct.unpack_from(">HHHB", page, 1)
+    # The offsets of the cells follow the header. Their number is in doubt, so read up to the end of the page.
     pointers = struct.unpack_from(f">{(_PAGE_BYTES - header_bytes) // 2}H", page, header_bytes)
 
     with suppress(IndexError, ValueError, struct.error):
+        # The cells take up the content area, except for fragments and a chain of free blocks in ascending order.
         used_bytes = _PAGE_BYTES - content_start - fragment_bytes
         previous = 0
         while freeblock > previous:
@@ -197,6 +205,7 @@ def _find_cells(page: bytes, header_bytes: int) -> list[int]:
             freeblock, free_bytes = struct.unpack_from(">HH", page, freeblock)
             used_bytes -= free_bytes
 
+        # Count how many cells it takes to fill that space.
         found = 0
         while used_bytes > 0:
             offset = pointers[found] % _PAGE_BYTES
@@ -254,11 +263,16 @@ def _parse_varint(data: bytes, start: int) -> tuple[int, int]:
 
 
 def _parse_columns(payload: bytes) -> list[int | bytes | None]:
-    header_bytes, offset = _parse_varint(payload, 0)
+    """Decode a record of SQLite. Text is returned as bytes.
+
+    A record has a header with a *serial type* for each column, and then the data of all columns. The serial type gives
+    the kind and the length of the data. For NULL, 0 and 1, it stands for the value itself.
+    """
+    header_bytes, header_offset = _parse_varint(payload, 0)
     start = header_bytes
     columns: list[int | bytes | None] = []
-    while offset < header_bytes:
-        serial_type, offset = _parse_varint(payload, offset)
+    while header_offset < header_bytes:
+        serial_type, header_offset = _parse_varint(payload, header_offset)
         if serial_type >= _FIRST_STRING_TYPE:
             end = start + (serial_type - _FIRST_STRING_TYPE) // 2
             columns.append(payload[start:end])
@@ -276,7 +290,7 @@ def _find_committed_pages(wal: BinaryIO) -> dict[int, tuple[int, int]]:
     """
     header = wal.read(_WAL_HEADER_BYTES).ljust(_WAL_HEADER_BYTES, b"\0")
     is_big_endian = header[3] & 1  # the last bit of the magic number
-    words = ">II" if is_big_endian else "<II"
+    word_format = ">II" if is_big_endian else "<II"
     salt = header[16:24]
     first, second = struct.unpack_from(">II", header, 24)  # the two halves of a checksum, which each frame continues
 
@@ -286,14 +300,14 @@ def _find_committed_pages(wal: BinaryIO) -> dict[int, tuple[int, int]]:
         salt_and_checksum = frame[8:_FRAME_HEADER_BYTES]
         page = frame[_FRAME_HEADER_BYTES:]
 
-        for even, odd in struct.iter_unpack(words, number_and_size + page):
+        for even, odd in struct.iter_unpack(word_format, number_and_size + page):
             first = (first + even + second) & 0xFFFFFFFF
             second = (second + odd + first) & 0xFFFFFFFF
         if salt_and_checksum != salt + struct.pack(">II", first, second):
             break
 
-        number, is_commit = struct.unpack(">II", number_and_size)  # only a commit states the size of the database
-        pending[number] = wal.fileno(), wal.tell() - _PAGE_BYTES
+        page_number, is_commit = struct.unpack(">II", number_and_size)  # only a commit states the size of the database
+        pending[page_number] = wal.fileno(), wal.tell() - _PAGE_BYTES
         if is_commit:
             committed.update(pending)
             pending.clear()

@@ -45,8 +45,10 @@ def replace_database(path: Path, write: Callable[[Path], object], archive_path: 
 
             has_wal = wal.exists() and wal.stat().st_size > 0
             is_archived = path.stat().st_size > 0 or has_wal
+            # A lock belongs to a file and not to its name, so lock the new file before it takes the name.
             with open_locked(new_path) as new_file:
                 _copy_owner(os.fstat(old_file), new_file)
+                # Link instead of renaming, so that there is a database at `path` at every moment.
                 if is_archived:
                     archive_path.hardlink_to(path)
                     if has_wal:

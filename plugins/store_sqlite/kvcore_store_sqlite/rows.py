@@ -109,6 +109,7 @@ def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
 
         size_bytes = len(value)
         value_id = None
+        # A large value goes to a separate table, and the row of its key has only its id.
         if size_bytes > _SMALL_VALUE_BYTES:
             # Only the first large value needs a query for its id. The others count up from there.
             large_id = large_id + 1 if large_values else connection.execute(statement("next_large")).get

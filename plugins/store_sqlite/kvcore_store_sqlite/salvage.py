@@ -60,6 +60,7 @@ class Salvage:
     def write(self, target: Path) -> None:
         """Create the new database. Raise `SettingsError` if no key can be saved."""
         wal = Path(f"{self._source}-wal")
+        # A backup is never in WAL mode, so a -wal file beside it belongs to another database.
         has_wal = wal.exists() and not is_backup(self._file)
         target.touch(mode=0o600)
 
@@ -70,6 +71,7 @@ class Salvage:
 
             # After page 1, an empty database consists of its schema and its root pages, and root pages never move.
             roots = range(2, self._new.pragma("page_count") + 1)
+            # If the trees are incomplete, also search the pages that damage has cut off from their roots.
             read = self._pages.read_trees if self._are_trees_complete(roots) else self._pages.read_used_pages
 
             with self._new:
@@ -91,6 +93,7 @@ class Salvage:
         wrong side brings back deleted keys. The list has no second copy, but the trees can be compared with each other.
         """
         difference = 0  # a sum of hashes, because the names may be too large for memory
+        # An entry adds its name and the id of its large value. The index and the large values subtract them again.
         for record in self._pages.read_trees(roots[1:]):  # without the migrations, which look like large values
             match record.row_id, record.columns:
                 case None, [bytes(name), _, _, _, int(), large_id, _, _, _, _]:  # an entry with a value
@@ -109,11 +112,14 @@ class Salvage:
                 execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
             case int(large_id), [None, bytes()]:  # a large value
                 execute("INSERT INTO large_positions VALUES (?, ?)", (large_id, record.position))
+            # The saved result of an idempotency key.
             case int(), [bytes(digest), int(expires_at), int(checksum), bytes(result)] if checksum == crc32(result):
                 with suppress(apsw.ConstraintError):
                     execute(statement("insert_results"), (digest, expires_at, checksum, result))
+            # A prefix fence.
             case int(), [bytes(version), bytes(prefix)] if _is_past_timestamp(version):
                 execute(statement("fence"), (version.decode(), prefix.decode(errors="replace")))
+            # The only row of `kvcore_store`. It has no checksum, so its times are taken only if they are in the past.
             case 1, [int(), bytes(horizon), int(seed), int(series), int(restored_at), bytes(repaired)]:
                 repaired_ids = f"{repaired.decode(errors='replace')} {format_series_id(seed, series)}"
                 execute("UPDATE kvcore_store SET seed = ?, repaired_series = ?", (seed, repaired_ids))
@@ -122,18 +128,20 @@ class Salvage:
                     execute("UPDATE kvcore_store SET horizon = ?", (horizon.decode(),))
 
     def _save_entry(self, record: Record) -> None:
+        """Save a record if it is an intact entry. If it is a damaged entry with a value, note its name."""
         columns: list[Any] = record.columns
         if len(columns) != 10 or not all(isinstance(column, bytes) for column in columns[:3]):
             return  # this record is not an entry
         key, version, media_type, expires_at_ms, size_bytes, large_id, _, checksum, value_checksum, inline = columns
 
         # A flipped bit can give two large values the same id. The checksum then chooses the right value.
-        values = [inline]
+        candidates = [inline]
         if large_id is not None:
             positions = self._new.execute("SELECT position FROM large_positions WHERE id = ?", (large_id,))
-            values += [self._pages.read_record(position).columns[1] for (position,) in positions]
+            candidates += [self._pages.read_record(position).columns[1] for (position,) in positions]
 
-        for value in values:
+        for value in candidates:
+            # A value is never a number, and only a tombstone, which has no size, may lack its value.
             if isinstance(value, int) or (value is None and size_bytes is not None):
                 continue
 
@@ -154,6 +162,10 @@ class Salvage:
             self._damaged_names.add(key)
 
     def _count_losses(self) -> None:
+        """Set `keys`, `lost_keys` and `may_have_lost_more`. Raise `SettingsError` if no key was saved.
+
+        A key is lost if it is in `listed`, the names from the old index for listings, but not in `saved`.
+        """
         execute = self._new.execute
         if not self.keys:
             raise SettingsError(
@@ -162,6 +174,7 @@ class Salvage:
             )
 
         self.keys = execute("SELECT count(*) FROM saved WHERE size IS NOT NULL").get
+        # A name is both in its row and in the index, so it takes two unreadable pages to lose it without a trace.
         self.may_have_lost_more = len(self._pages.unreadable) > 1
 
         # If the index has as many names as there are intact keys, a name without a row is only a damaged name.

@@ -60,6 +60,7 @@ def schema_version(path: Path, connection: apsw.Connection) -> int:
     except apsw.SQLError as error:
         raise path_error(path, _OTHER_LAYOUT.format(name="kvcore_migrations")) from error
 
+    # Each migration that this version does not know names the oldest kvcore that can still use the schema.
     if not all(may_use_schema(oldest_version) for (oldest_version,) in later):
         reason = f"a newer version of kvcore has written this database (schema {version}, known: {max(known)})"
         raise NewerSchemaError(*path_error(path, f"{reason}; install a newer kvcore").args)

@@ -72,6 +72,7 @@ class DiskSpace:
 
         A transaction that `frees_space` must leave only `_MIN_SPARE_BYTES`. Others must leave all of the spare space.
         """
+        # `growth` is what the database file will grow by when the WAL is moved into it. That space is never lent.
         growth, _ = self._required_bytes()
         if growth:
             covers_growth = self._disk_reserve.grow_to(growth + _MIN_SPARE_BYTES)
@@ -95,6 +96,7 @@ class DiskSpace:
         if not self._wal_bytes():
             return
 
+        # Wait for readers only here. At other times the event loop uses this connection, and must not block.
         self._writer.set_busy_timeout(_READER_TIMEOUT_MS)
         with suppress(apsw.Error):
             with self._disk_reserve.released():

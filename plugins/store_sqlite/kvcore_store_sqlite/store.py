@@ -207,6 +207,7 @@ class SqliteStore(Store, Status):
         try:
             results = await self._writer.run(partial(self._write, mutations), frees_space=False)
         except DiskFullError:
+            # `ping` reports a full disk until this much fits, or until a put succeeds.
             self._refused_bytes = sum(mutation.size_bytes for mutation in mutations)
             raise
 
@@ -231,11 +232,13 @@ class SqliteStore(Store, Status):
                     raise RejectedByStoreError(reason)
 
             write_commit(self._connection, commit, self._now_ms())
+            # The writer expects a result, and whether there is anything to commit.
             return None, bool(commit.writes or commit.results)
 
         try:
             await self._writer.run(work, frees_space=lambda: self._counts_as_delete(commit))
         except DiskFullError:
+            # `ping` reports a full disk until this much fits, or until a put succeeds.
             self._refused_bytes = sum(mutation.size_bytes for mutation in commit.writes)
             self._refused_bytes += sum(len(result.data) for result in commit.results.values())
             raise
@@ -260,6 +263,7 @@ class SqliteStore(Store, Status):
         except DiskFullError:
             if limit <= 1:
                 raise
+        # A purge needs disk space too, and this one did not fit. Try a smaller one.
         return await self.purge(before, limit // 2)
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
@@ -306,8 +310,11 @@ class SqliteStore(Store, Status):
     # --- in a transaction: see `writer.Work` --------------------------------------------------------------------------
 
     def _write(self, mutations: Sequence[Mutation]) -> tuple[list[ApplyResult], bool]:
+        """Write mutations in the open transaction. Return their results, and whether there is anything to commit."""
         now = self._now_ms()
+        # `results` has only the mutations that are not written. All others get the status APPLIED at the end.
         results = self._find_unwritable(mutations, now)
+        # A mutation with the version ZERO is a probe, which writes nothing.
         allowed = [mutation for mutation in mutations if mutation.key not in results and mutation.entry.version != ZERO]
         written = build_change_record(rows.write(self._connection, allowed))
 

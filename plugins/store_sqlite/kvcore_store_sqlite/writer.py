@@ -86,6 +86,7 @@ class DiskWriter:
                     if in_thread:
                         return await self._thread.run(partial(self._write_and_commit, work))
                     result = self._write(work, self._space.adjust_disk_reserve)
+                    # `_write` leaves the transaction open only if there is something to commit.
                     if self._connection.in_transaction:
                         await self._thread.run(self._commit)
                     return result
@@ -96,6 +97,7 @@ class DiskWriter:
             except (ReadOnlyError, DamagedStoreError) as error:
                 if isinstance(error, DamagedStoreError):
                     self._database.damage.add(str(error))
+                # Retry only if nothing was written: while another program holds the lock, or with rebuilt indexes.
                 if error.outcome != "not-applied":
                     raise
 
@@ -198,6 +200,7 @@ class DiskWriter:
                     return result
             raise disk_full()
         finally:
+            # A commit with borrowed space does not show that writes work, so make the next `ping` test that.
             self.committed_at = float("-inf")
 
     def _commit_with_disk_reserve(self) -> None:
@@ -219,6 +222,7 @@ class DiskWriter:
         self._write(
             lambda: (None, changelog.shorten(self._connection)), partial(self._space.may_borrow, frees_space=True)
         )
+        # `_write` leaves the transaction open only if `shorten` has removed a record.
         if not self._connection.in_transaction:
             return False
 

@@ -100,6 +100,7 @@ def _build_session(settings: OtelSettings) -> Session | None:
 
     session = Session()
     session.trust_env = not is_local
+    # Requests calls `auth` for every request, so each export gets the current headers.
     session.auth = add_headers
     return session
 
@@ -139,9 +140,11 @@ class _LogOnceExporter(SpanExporter):
         return False
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
+        """Export spans, and log only when exporting begins to fail and when it recovers."""
         if self._is_shut_down:
             return SpanExportResult.FAILURE
 
+        # `capture_log` fills in the reason from what the wrapped exporter logs.
         self._reason = ""
         try:
             result = self._exporter.export(spans)

@@ -19,6 +19,7 @@ def build_check(files: Mapping[str, str]) -> Callable[[ProposedWrite], None]:
     Raises:
         SettingsError: a file cannot be read, or is not a valid schema.
     """
+    # The longest prefix comes first, so a key gets the most specific schema.
     validators = {prefix: _load_schema(files[prefix]) for prefix in sorted(files, key=len, reverse=True)}
 
     def check(write: ProposedWrite) -> None:
