@@ -46,8 +46,10 @@ class BackgroundTasks:
         self._stack.callback(task.cancel)
 
     async def _supervise(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
+        """Run an endless task, and restart it whenever it ends. Even a normal return counts as a crash."""
         counter = self._metrics.task_crashes.labels(name)
         while True:
+            # Forget the earlier crashes if this run lasts for `_RECOVERY_S`.
             recovery = asyncio.get_running_loop().call_later(_RECOVERY_S, self._crashes.pop, name, None)
             try:
                 # `gather` makes a new task, so a stray CancelledError counts as a crash and does not end this loop.

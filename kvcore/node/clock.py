@@ -75,6 +75,8 @@ class HybridClock:
             ClockSkewError: the version would be too far ahead of the wall clock.
         """
         now = self.now_ms() if now_ms is None else now_ms
+        # A timestamp has milliseconds in its high bits and a counter in its low bits. Count up from the last timestamp,
+        # unless the wall clock is later: then start at the wall clock, with the counter 0.
         timestamp = self._last + 1
         timestamp_ms = timestamp >> _COUNTER_BITS
         if timestamp_ms < now:
@@ -91,6 +93,7 @@ class HybridClock:
         Raises:
             ClockSkewError: the version is too far ahead of the wall clock, and is ignored.
         """
+        # Take the time and the counter without the node's tag, which is the form that `_last` has.
         digits = version[_BASE_TIME]
         if len(version) != TIMESTAMP_DIGITS:  # the version has two timestamps
             digits = max(digits, version[_STAMP_TIME])

@@ -144,6 +144,7 @@ class LineHandler(logging.Handler):
         fields = {"node": self.node, "request_id": context.request_id}
         if len(context.traceparents) == 1:  # a call that serves several traces gets no trace id
             fields["trace_id"] = get_trace_id(context.traceparent)
+        # Add what the log call has passed with `extra=log_fields(...)`.
         fields |= getattr(event["_record"], "fields", {})
         if "key" in fields and not self._plain_keys:
             fields["key"] = hash_key(fields["key"])
@@ -153,9 +154,11 @@ class LineHandler(logging.Handler):
         return line | ({"exc_info": event["exc_info"]} if "exc_info" in event else {})
 
     def _render_text(self, _: Any, __: str, line: MutableMapping[str, Any]) -> str:
+        """Return a line for people: time, level, logger, message, `name=value` fields, and an indented traceback."""
         time, level, logger, message = (line.pop(name) for name in ("time", "level", "logger", "message"))
-        trace = line.pop("exception", "")
+        traceback = line.pop("exception", "")
         message = _escape(message)
+        # Other programs wait for the lines of `announce`, so these lines have only their message.
         if logger == _announcements.name:
             return message
 
@@ -166,7 +169,7 @@ class LineHandler(logging.Handler):
             fields = f"{_DIM}{fields}{_RESET}" if fields else ""
 
         text = f"{time} {label} {logger}: {message}{fields}"
-        return "\n    ".join([text, *map(_escape, trace.splitlines())])
+        return "\n    ".join([text, *map(_escape, traceback.splitlines())])
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record, or count it as lost."""
@@ -176,6 +179,7 @@ class LineHandler(logging.Handler):
             location = f"{record.pathname}:{record.lineno}"
             line = self.format(_record(f"cannot format a line of {location} ({type(error).__name__}): {record.msg!r}"))
 
+        # After a loss, report it first, with a timeout of 0. If the output is still full, drop this line too.
         if self._lost:
             notice = self.format(_record(f"{self._lost} lines were lost: the reader is too slow"))
             has_caught_up = self._write(notice, 0)

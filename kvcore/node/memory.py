@@ -190,6 +190,7 @@ class MemoryBudget:
         try:
             await asyncio.wait([waiter.admitted], timeout=self._wait_s)
         finally:
+            # After a timeout or a cancellation, leave the queue. The next waiter may be able to start.
             if not waiter.admitted.done():
                 self._queue.remove(waiter)
                 self._admit_waiters()
@@ -318,6 +319,7 @@ class MemoryClaim:
         for data in () if self._is_closed else objects:
             total_bytes += len(data)
             # There can be twice as many watchers as other requests, so half as much always fits.
+            # Above that size, only an object that no other claim holds needs new memory, and so must fit the budget.
             if total_bytes > SMALL_BYTES // 2 and not budget.is_shared(data):
                 needed_bytes = len(data) if shared else 0  # as everywhere, the first object may pass the level
                 if budget.used_bytes + needed_bytes >= budget.full_bytes:
@@ -335,6 +337,7 @@ class MemoryClaim:
             counted_bytes = self._counted_bytes
             self.size_bytes = self._counted_bytes = 0
             self.budget.add(-counted_bytes)
+            # The size is now 0, so this gives back the claim's part of the reserve for medium requests.
             if self._medium_bytes:
                 self._count_medium()
 

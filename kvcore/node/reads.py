@@ -144,6 +144,7 @@ class ReadPath:
             raise RequestError(f"min_version {min_version} is in the future: send a version from an ETag")
 
         counter = _ValueCounter(max_bytes, min_version)
+        # A cache in this process answers without waiting, so take its hits first. None marks a key that is still open.
         hits: Sequence[ReadResult | None] = [None] * len(keys)
         if self.cache_is_in_process and not from_store:
             hits = await self.read_hits(keys, [min_version] * len(keys), counter.count)
@@ -182,6 +183,7 @@ class ReadPath:
         except UnavailableError:
             return [None] * len(keys)
 
+        # True if any key asks for a version other than `ZERO`.
         has_min_version = min_versions.count(ZERO) < len(keys)
         if has_min_version:
             # If either timestamp of a `min_version` is in the future, the key is no hit, because `read` must refuse it.
@@ -213,6 +215,7 @@ class ReadPath:
                 hits.append(None)
                 continue
 
+            # A key that is cached as missing is a hit too (a "negative" one), unless its value has only just expired.
             is_live = entry.is_live(now_ms)
             needs_store = not is_live and self._may_be_renewed(entry, now_ms)
             if needs_store or (on_entry and not _accepts(on_entry, entry)):
@@ -223,6 +226,7 @@ class ReadPath:
             reads["hit" if is_live else "negative"].value += 1
             versions.append(entry.version)
 
+        # Later writes of this node must get higher versions than those that it has served.
         self._clock.observe_all(versions)
         return hits
 
@@ -258,6 +262,7 @@ class ReadPath:
             self._reads["bypass"].inc(len(keys))
             remaining = dict.fromkeys(keys, "bypass")
         elif self._invalidator.trusts_cache():
+            # `_collect_hits` adds each key that gets no result to `remaining` or `expired`.
             async for chunk in self._cache.read(keys, on_entry, inline=inline):
                 yield self._collect_hits(list(chunk), min_version, now_ms, remaining, expired)
                 del chunk  # free outdated values now, because the wait for newer ones may be long
@@ -290,6 +295,7 @@ class ReadPath:
     ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
         """Yield the results that the cache could not give. `remaining` says why, for each key."""
         deadline_at = asyncio.get_running_loop().time() + self._deadline_s
+        # Only the misses fill the cache. Both generators read nothing until they are iterated.
         miss_reads = self._read_through([key for key in remaining if remaining[key] == "miss"], deadline_at, on_entry)
         bypass_reads = self._from_store([key for key in remaining if remaining[key] != "miss"], deadline_at, on_entry)
 
@@ -299,6 +305,7 @@ class ReadPath:
                     yield self._build_results(entries, remaining, now_ms)
             return
 
+        # Even the store may not have `min_version` yet. Collect all entries, and wait for those that are too old.
         entries = await _merge_chunks(miss_reads, min_version) | await _merge_chunks(bypass_reads, min_version)
         results = self._build_results(entries, remaining, now_ms)
 
@@ -329,6 +336,7 @@ class ReadPath:
             elif isinstance(entry, (ResponseTooLargeError, NoMemoryError, BatcherFullError)):
                 results[key] = entry  # the cache is not down and may have an accepted write, so do not ask the store
             elif isinstance(entry, Entry) and entry.version >= min_version:
+                # The entry is new enough, so it can only have failed to be a hit because it has just expired.
                 expired[key] = Entry(entry.version)  # only the version is compared with the store
             elif isinstance(entry, KvcoreError):
                 remaining[key] = "bypass"
@@ -355,9 +363,12 @@ class ReadPath:
         entries = {
             key: entry for key, entry in cached.items() if isinstance(entry, Entry) and entry.version >= min_version
         }
+        # Misses, errors and entries below `min_version` need no check, and are treated as with a trusted cache.
         unusable = [(key, entry) for key, entry in cached.items() if key not in entries]
         results = self._collect_hits(unusable, min_version, now_ms, remaining, expired={})
 
+        # "stale" means that the store was asked, even if it confirms the entry. If the store is down, `stored_versions`
+        # stays empty, so every entry passes as "unconfirmed".
         cache_status: CacheStatus = "unconfirmed"
         stored_versions: dict[str, Version] = {}
         if not self._invalidator.store_is_down:
@@ -474,6 +485,7 @@ class ReadPath:
         delays = exponential_delays(_MIN_POLL_DELAY_S, _MAX_POLL_DELAY_S)
         fill_deadline_at = loop.time() + _FILL_WAIT_S
 
+        # `keys` shrinks to the keys without a result. A fill gives None for a key that another reader is filling.
         while keys and loop.time() < fill_deadline_at:
             async for chunk in self._fill_batcher.iter_results(keys, deadline_at, on_entry):
                 by_key = {key: entry for key, entry in chunk if entry is not None}
@@ -524,6 +536,7 @@ class _ValueCounter:
         if entry is None or entry.value is None or entry.version < self._min_version:
             return
 
+        # The first value is always allowed, so that even a value above `max_bytes` can be read.
         if self._total_bytes and self._total_bytes + len(entry.value) > self._max_bytes:
             raise ResponseTooLargeError(
                 f"the values of one batch may have {self._max_bytes} bytes together: read this key in another request"
@@ -535,6 +548,7 @@ class _ValueCounter:
             return
 
         size_bytes = response_bytes(len(entry.value))
+        # Updating the request's memory claim takes time, so collect small values and claim them together.
         if self._unclaimed_bytes + size_bytes < _CLAIM_STEP_BYTES:
             self._unclaimed_bytes += size_bytes
             return

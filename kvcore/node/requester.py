@@ -67,6 +67,7 @@ def poll_requesters(requesters: Sequence[Requester]) -> None:
         if requester.fileno >= 0:
             poller.register(requester.fileno, _HANG_UP)
 
+    # Do not wait. Only hang-ups were asked for, so any event means that its socket is closed or broken.
     events = poller.poll(0)
     if events:
         closed = dict(events)

@@ -84,25 +84,30 @@ class _QueueProgress:
         with suppress(UnavailableError):
             self._add_sample(await self._stats(), started_at, now_ms)
 
+        # How long the queue holds up the purge. While its progress is unknown (0), count from the start of sampling.
         if self.stored_before_ms:
             self.held_s = (now_ms - self.stored_before_ms) / 1000
         else:
             self.held_s = started_at - self._started_at
 
     def _add_sample(self, stats: QueueStats, started_at: float, now_ms: int) -> None:
+        """Advance `stored_before_ms` if this sample and the previous one prove progress, as the class explains."""
         is_behind = stats.waiting["writes"] > 0
         unacked_ms = stats.oldest_unacked_ms
+        # 0: a worker has not replied. None: no worker reports a write, which tells nothing about those that wait.
         is_oldest_unknown = unacked_ms == 0 or (is_behind and unacked_ms is None)
         if is_oldest_unknown:
             return
 
         oldest_ms = min(now_ms, unacked_ms or now_ms)
-        first = self._first
-        if first is not None:
-            is_stuck = is_behind and (oldest_ms <= first.oldest_ms or unacked_ms == first.unacked_ms)
-            if is_stuck or started_at - first.at < self._redelivery_s:
+        previous = self._first
+        if previous is not None:
+            # Keep the previous sample until the workers have moved on, and any write that it missed has had time to
+            # reach the queue.
+            is_stuck = is_behind and (oldest_ms <= previous.oldest_ms or unacked_ms == previous.unacked_ms)
+            if is_stuck or started_at - previous.at < self._redelivery_s:
                 return
-            self.stored_before_ms = min(first.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
+            self.stored_before_ms = min(previous.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
 
         self._first = _Sample(self._now_s(), oldest_ms, unacked_ms)
 
@@ -182,6 +187,7 @@ class Retention:
         held_from_ms = max(await self._read_stored_before_ms(now_ms), now_ms - int(1000 * tuning.max_hold_s))
         keep_from_ms = min(keep_from_ms, held_from_ms)
 
+        # What is older than `before_ms` is due for removal, but `keep_from_ms` takes precedence.
         before_ms = now_ms - int(1000 * retention_s)
         trimmed = None
         try:
@@ -194,8 +200,10 @@ class Retention:
                     now_us=1000 * store_now_ms,
                 )
                 self._metrics.changes.records.set(trimmed.records)
+                # If the limit on changes has cut the log further, the tombstones of that time may go too.
                 before_ms = max(before_ms, trimmed.start_us // 1000 - ahead_ms)
         finally:
+            # Let the purge advance even if the trim has failed.
             self._before = version_at(min(before_ms, keep_from_ms))
         return trimmed
 

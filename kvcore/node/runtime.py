@@ -175,13 +175,16 @@ class Instance:
         return None
 
     async def _check_health(self) -> Health:
+        """Ping all tiers, and combine the results with the problems of the process. Update `start_problem` too."""
         pings = await asyncio.gather(*map(ping, self.tiers.values()))
         components: dict[str, ComponentHealth] = dict(zip(self.tiers, pings, strict=True))
         up = {kind for kind, component in zip(self.tiers, pings, strict=True) if component.status == "up"}
         if "cache" in up:
             components["cache"] = msgspec.structs.replace(components["cache"], detail=self.invalidator.limitation)
 
+        # A store that is up can still have a problem, such as a full disk. If it is down, a migration may say why.
         store_problem = components["store"].detail if "store" in up else self._migration.problem
+        # The start is complete once the store is up and the queue does not object to it. The text is then empty.
         if self.start_problem:
             failure = f"cannot use the store: {store_problem or components['store'].detail}"
             self.start_problem = redact(self._identity.objection if "store" in up else failure)
@@ -284,6 +287,7 @@ async def open_node(
         service, feed = _open_service(stack, components, checks)
         node = Node(components, service, feed, checks)
 
+        # Even a node that applies no queued writes takes the refreshes of workers that cannot reach the cache.
         in_node = node.settings.worker.in_node
         if "queue" in node.tiers and (in_node or "cache" in node.tiers):
             worker = _build_worker(components, feed)
@@ -334,6 +338,7 @@ async def run_plugins(instance: Node | WorkerInstance, plugins: PluginRegistry) 
         PluginError: a plugin failed to start.
         SettingsError: a plugin cannot work with its settings.
     """
+    # The plugin that provides the store gets its own backend, without the wrappers. Other plugins get None.
     store = instance.tiers["store"].backend
     while isinstance(store, StoreWrapper):
         store = store.inner
@@ -370,6 +375,7 @@ def _build_worker(components: Components, feed: Feed | None = None) -> Worker:
 def _open_service(
     stack: AsyncExitStack, components: Components, checks: WriteChecks | None
 ) -> tuple[KeyValueService, Feed | None]:
+    """Build the service and, if the store has a change log, the feed. Start their background tasks."""
     settings = components.resolved.settings
     clock = components.clock
     metrics = components.metrics
@@ -410,10 +416,12 @@ async def _open_components(
     clock: HybridClock | None,
     tuning: Tuning,
 ) -> Components:
+    """Open what both a node and a worker need, and leave the closing to `stack`."""
     settings = resolved.settings
     metrics = Metrics()
     store_factory = plugins.choose("store", settings.store.backend)
     if clock is None:
+        # Without a shared store, there are no other clocks to agree with, so the skew has no practical limit.
         is_shared = Capability.SHARED in store_factory.capabilities
         clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
 
@@ -431,6 +439,7 @@ async def _open_components(
     migrate = store_factory.migrate
     if settings.store.auto_migrate and migrate:
         tasks.start("migration", partial(migration.run, partial(migrate, resolved.backends["store"])))
+        # Let the migration go first, but start even if the database is down. The task keeps trying.
         with suppress(TimeoutError):
             await asyncio.wait_for(migration.attempted.wait(), _FIRST_MIGRATION_TIMEOUT_S)
 
@@ -467,6 +476,7 @@ async def _open_tiers(
 
         settings = getattr(resolved.settings, kind)
         factory = plugins.choose(kind, settings.backend)
+        # Backends share the tracker so that they never mix the data of two stores: see `kvcore.backends.identity`.
         arguments = [tracker] if has_identity and Capability.IDENTITY in factory.capabilities else []
         backend = await stack.enter_async_context(factory.open(resolved.backends[kind], *arguments))
         tiers[kind] = Tier(

@@ -47,6 +47,7 @@ class Scanner:
             await asyncio.sleep(0)  # an embedded store never yields to other requests
             previous_bytes = _page_bytes(page)
             page = await self.page(key_range.after(page.after), limit)
+            # `self.page` has added the new page to the memory of the request, so take the previous page off.
             claim = CURRENT_CLAIM.get()
             if claim is not None:
                 claim.add(-previous_bytes)

@@ -250,15 +250,16 @@ class KeyValueService:
         """
         ack = ack or self.default_ack
         prefixes = self._history_prefixes
-        transacted = [
+        # A write needs a transaction if it has a condition, or if its key has a history.
+        transaction_positions = [
             position
             for position, write in enumerate(writes)
             if write.condition is not None or (prefixes and write.key.startswith(prefixes))
         ]
 
-        if not transacted:
+        if not transaction_positions:
             return await self._write_path.write(writes, ack=ack, caller=caller, on_early_result=on_early_result)
-        if len(transacted) == len(writes):
+        if len(transaction_positions) == len(writes):
             return await self._transact_each(writes, caller, _to_write_result, on_early_result)
 
         # The call has both kinds of writes, so write the two parts at the same time.
@@ -267,12 +268,13 @@ class KeyValueService:
         async def write_part(positions: Sequence[int]) -> None:
             part = await self.write([writes[position] for position in positions], ack=ack, caller=caller)
             results.update(zip(positions, part, strict=True))
+            # The part that finishes first passes on its results, so that they do not wait for the other part.
             if on_early_result is not None and len(results) < len(writes):
                 for position in positions:
                     on_early_result(position, results[position])
 
-        others = sorted(set(range(len(writes))).difference(transacted))
-        await asyncio.gather(write_part(transacted), write_part(others))
+        plain_positions = sorted(set(range(len(writes))).difference(transaction_positions))
+        await asyncio.gather(write_part(transaction_positions), write_part(plain_positions))
         return [results[position] for position in range(len(writes))]
 
     async def transact(
@@ -353,6 +355,8 @@ class KeyValueService:
         Raises:
             KvcoreError: any other error of `Versions.read`.
         """
+        # If the version is gone, the request still runs, to look for a saved result. This write is then only a
+        # placeholder: without a saved result, the request gets `refusal` and writes nothing.
         write = Write(key)
         refusal = None
         try:
@@ -362,9 +366,11 @@ class KeyValueService:
                 return error
             refusal = NotInHistoryError(str(error))  # a traceback would form a cycle with the request
         else:
+            # The original TTL is the time from the write to its expiry. It is None if the version had no expiry.
             ttl_s = entry.expires_at_ms and max(1, round((entry.expires_at_ms - version_ms(entry.version)) / 1000))
             write = Write(key, entry.value, entry.media_type, ttl_s, condition)
 
+        # A retry is recognised by this description, because its write differs if the version is gone by then.
         described_condition = (condition.exists, condition.version) if condition else None
         description = ("revert", key, version, described_condition)
         request = TransactionRequest((write,), idempotency_key, caller, description=description, refusal=refusal)
@@ -426,13 +432,14 @@ class KeyValueService:
         Errors of single keys: `RequestError` (the entry can never be restored), `UnavailableError` (`outcome` says
         whether it may have been restored).
         """
+        # Keys with a history take another path, which also records each entry as a version.
         recorded = {key: entry for key, entry in entries.items() if key.startswith(self._history_prefixes)}
-        others = {key: entry for key, entry in entries.items() if key not in recorded}
+        without_history = {key: entry for key, entry in entries.items() if key not in recorded}
 
-        results = await self._write_path.restore(others, caller)
+        results = await self._write_path.restore(without_history, caller)
         results += await self._write_path.restore(recorded, caller, partial(self.versions.restore, author=caller))
 
-        by_key = dict(zip([*others, *recorded], results, strict=True))
+        by_key = dict(zip([*without_history, *recorded], results, strict=True))
         return [by_key[key] for key in entries]
 
 

@@ -61,6 +61,7 @@ class _Backoff:
 
     async def sleep(self, error: Exception) -> None:
         """Wait before the next try: twice as long each time, up to a limit."""
+        # An open circuit breaker only follows from earlier failures, so after a logged error it is no news.
         is_logged = str(error) == self._last_logged_error or (
             self._last_logged_error and isinstance(error, CircuitOpenError)
         )
@@ -142,6 +143,7 @@ class Worker:
             await asyncio.sleep(_STATS_INTERVAL_S)  # each update is a request to the queue's server
 
     async def _consume(self, channel: Channel, handle: DeliveryHandler) -> None:
+        """Pass each delivery of a channel to `handle`, until cancelled. After an error, wait and subscribe again."""
         counter = self._metrics.retries("consume-writes" if channel == "writes" else "consume-refreshes")
         backoff = _Backoff(f"consuming {channel}", counter)
         while True:
@@ -152,6 +154,7 @@ class Worker:
                         backoff.reset()
             except UnavailableError as error:
                 await backoff.sleep(error)
+                # Stay unsubscribed while the cache is out of reach, so that other processes get the refreshes.
                 if channel == "refreshes":
                     await self._wait_for_cache()
             except Exception as error:  # a bug in the queue's backend must not stop the worker
@@ -206,8 +209,10 @@ class Worker:
     # --- writes -------------------------------------------------------------------------------------------------------
 
     async def _handle_writes(self, delivery: Delivery) -> None:
+        """Apply a delivery to the store, refresh the cache, and only then acknowledge the delivery."""
         messages = delivery.messages
         mutations = [message.mutation for message in messages]
+        # The metrics take a write's age from its version. That would be wrong for restored entries and probes.
         versions = [mutation.version for mutation in mutations if not (mutation.restored or mutation.is_probe)]
         self._metrics.set_oldest_unacked(min(versions, default=None))
 
@@ -237,18 +242,21 @@ class Worker:
         Otherwise one such key would hold up the writes of all other keys.
         """
         results = await apply_all(self._apply, mutations)
-        waiting = [mutation for mutation, result in zip(mutations, results, strict=True) if result is KEY_UNAVAILABLE]
-        if not waiting:
+        unavailable = [
+            mutation for mutation, result in zip(mutations, results, strict=True) if result is KEY_UNAVAILABLE
+        ]
+        if not unavailable:
             return results
 
-        if waiting[0].key != self._last_unavailable_key:
-            self._last_unavailable_key = waiting[0].key
+        # The same mutation comes back until its key is available, so do not log it each time.
+        if unavailable[0].key != self._last_unavailable_key:
+            self._last_unavailable_key = unavailable[0].key
             message = "the store is unavailable for this key only, retrying"
-            logger.warning(message, extra=mutation_log_fields(waiting[0]))
-        self._metrics.retries("apply").inc(len(waiting))
+            logger.warning(message, extra=mutation_log_fields(unavailable[0]))
+        self._metrics.retries("apply").inc(len(unavailable))
 
         await asyncio.sleep(_FIRST_DELAY_S)  # a queue with no other writes would deliver these again at once
-        for mutation in waiting:  # one by one, because together they may exceed the size of a message
+        for mutation in unavailable:  # one by one, because together they may exceed the size of a message
             await self._publish_write([mutation])
         return results
 

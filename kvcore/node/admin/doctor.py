@@ -35,19 +35,21 @@ async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[T
     """Examine all tiers at the same time."""
     settings = resolved.settings
     kinds = list(resolved.backends)
-    names = [str(getattr(settings, kind).backend) for kind in kinds]
+    backend_names = [str(getattr(settings, kind).backend) for kind in kinds]
     diagnoses = await asyncio.gather(*(_examine_tier(resolved, plugins, kind) for kind in kinds))
     sections = [
         TierFindings(tier=kind, backend=name, findings=diagnosis.findings)
-        for kind, name, diagnosis in zip(kinds, names, diagnoses, strict=True)
+        for kind, name, diagnosis in zip(kinds, backend_names, diagnoses, strict=True)
     ]
 
+    # Add a section about this machine: how its clock compares with each server's, and which plugins are broken.
     ahead_ms = {name: ms for diagnosis in diagnoses for name, ms in diagnosis.ahead_ms.items()}
     local_findings = [*clock_findings(ahead_ms, int(settings.clock.max_ahead_s * 1000)), *_plugin_findings(plugins)]
     return [*sections, TierFindings(tier=None, backend="", findings=local_findings)] if local_findings else sections
 
 
 async def _examine_tier(resolved: ResolvedSettings, plugins: PluginRegistry, kind: Kind) -> Diagnosis:
+    """Return the backend's own diagnosis or, if it offers none, the result of a ping. A failure becomes a finding."""
     name = getattr(resolved.settings, kind).backend
     factory = plugins.choose(kind, name)
     backend_settings = resolved.backends[kind]

@@ -35,6 +35,7 @@ class Migration:
         await asyncio.Event().wait()  # a background task that ends counts as crashed
 
     async def _attempt(self, migrate: Callable[[], Awaitable[Sequence[str]]]) -> bool:
+        """Call `migrate` once, and return True if it succeeds. A problem that repeats itself is logged only once."""
         try:
             for name in await migrate():
                 logger.info("applied the migration %s", name)

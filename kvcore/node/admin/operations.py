@@ -152,6 +152,7 @@ class Administration:
                 refusal = self._checks.find_refusal(write)
                 if refusal:
                     raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
+            # Replay only what was checked, which excludes the letters beyond the first `MAX_DEAD_LETTERS`.
             ids = [letter.id for letter in found]
 
         return await queue.guarded("replay", backend.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)

@@ -29,6 +29,7 @@ async def open_authenticator(
         SettingsError: the settings cannot work, or there is no token.
     """
     mode = resolved.settings.auth.mode
+    # `resolved.authentication` has the settings of a plugin's authenticator. The built-in modes have none.
     if resolved.authentication is None or mode is None:
         yield build_token_authenticator(resolved, on_error=on_error)
         return
@@ -57,6 +58,7 @@ def build_token_authenticator(
             )
         return TokenAuthenticator(auth.tokens, auth.file, on_error=on_error)
 
+    # A setting such as `open_metrics = false` asks for a token. Without tokens, it would silently protect nothing.
     restricted = [name for name in auth.__struct_fields__ if name.startswith("open_") and not getattr(auth, name)]
     if auth.mode is None and restricted:
         raise SettingsError(f"auth.{restricted[0]} = false needs a token; create one with kvctl token create")

@@ -82,11 +82,14 @@ class CacheCalls:
         if tier.backend.in_process:  # it cannot stall, and a timer would cost more than the call
             return tier.without_breaker().guarded(operation, call, deadline_s=math.inf, results_for=results_for)
 
+        # Both attempts share `_stall_s`. For example, 1 s is split into a short attempt of 0.1 s and a long attempt of
+        # 0.9 s. The short attempt ignores the breaker, so only a failure of the long attempt opens the breaker.
         has_two_attempts = is_repeatable and 2 * deadline_s <= self._stall_s
         long_deadline_s = round(self._stall_s - deadline_s if has_two_attempts else self._stall_s, 2)
 
         short_attempt = tier.without_breaker().guarded(operation, call, results_for=results_for)
         long_attempt = tier.guarded(operation, call, deadline_s=long_deadline_s, results_for=results_for)
+        # While the breaker is open, this call fails at once, unless it is time to test whether the cache is back.
         trial = tier.guarded(operation, call, results_for=results_for)
 
         async def wrapper(items: Sequence[Item]) -> Sequence[Result]:

@@ -259,6 +259,7 @@ class Invalidator:
             self._confirm_samples(Position.parse(checkpoint))
             return
 
+        # If another process repairs, rely on its checkpoint. Take over only if a sample stays unconfirmed too long.
         if not self._turn.is_mine and await self._is_in_log(log, checkpoint, watermarks):
             self._confirm_samples(Position.parse(checkpoint))
             if not self._samples or not self._turn.should_take_over(self._samples[0].at):
@@ -335,6 +336,7 @@ class Invalidator:
         newest = covered[-1]
         while self._samples and self._samples[0].at <= newest.at:
             self._samples.popleft()
+        # If no sample is left, remember this state, so that the next round can tell that nothing has changed.
         self._caught_up = None if self._samples else (str(checkpoint), newest.watermarks)
 
         self._record_confirmation(newest.at)
@@ -365,10 +367,12 @@ class Invalidator:
             is_overdue = self._now_s() > deadline_at
             is_saved = await self._advance_checkpoint(checkpoint, position)
             if not is_saved or position.covers(watermarks):
+                # `_repair` may have made the steps smaller, so return to their full size.
                 self._step_limits = _STEP_LIMITS
                 return
             checkpoint = str(position)
 
+        # Either the log does not continue from the checkpoint, or catching up takes too long.
         await self._start_over(log, checkpoint, is_overdue=is_overdue)
 
     async def _repair(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> Position | None:
@@ -434,6 +438,7 @@ class Invalidator:
 
 
 def _split_into_calls(requests: list[RefreshRequest]) -> list[list[RefreshRequest]]:
+    """Split requests into groups, each with few enough keys and bytes for one call to the cache."""
     calls: list[list[RefreshRequest]] = []
     key_bytes = 0
     for request in requests:

@@ -113,31 +113,33 @@ class CacheReader:
             try:
                 reservations = await self._reserve(leases.build_requests(keys))
             except UnavailableError as error:
+                # Go on without the cache. If it may have granted the leases, the end of the block must release them.
                 if error.outcome == "unknown":
                     leases.open.update(keys)
                 return await load(keys)
 
-            wanted: list[str] = []
+            keys_to_load: list[str] = []
             for key, reservation in zip(keys, reservations, strict=True):
                 if reservation.granted:
                     leases.open.add(key)
                 if reservation.granted or reservation.holder.startswith(WRITER_PREFIX):
-                    wanted.append(key)
+                    keys_to_load.append(key)
 
-            self._leases_refused.inc(len(keys) - len(wanted))
-            if not wanted:
+            self._leases_refused.inc(len(keys) - len(keys_to_load))
+            if not keys_to_load:
                 return [None] * len(keys)
 
-            entries = dict(zip(wanted, await load(wanted), strict=False))
+            entries = dict(zip(keys_to_load, await load(keys_to_load), strict=False))
             await self._install_loaded({key: entry for key, entry in entries.items() if key in leases.open}, leases)
 
         # If `load` has stopped early, end the results before the first key that it has left out.
-        if len(entries) < len(wanted):
-            first_left_out = wanted[len(entries)]
+        if len(entries) < len(keys_to_load):
+            first_left_out = keys_to_load[len(entries)]
             keys = keys[: keys.index(first_left_out)]
         return [entries.get(key) for key in keys]
 
     async def _install_loaded(self, loaded: Mapping[str, Entry | KvcoreError], leases: Leases) -> None:
+        """Cache the loaded entries, except errors and large values. Filling a slot uses up its lease."""
         entries = {key: entry for key, entry in loaded.items() if isinstance(entry, Entry) and not entry.is_large}
         if not entries:
             return

@@ -103,6 +103,7 @@ class CacheRefresher:
             logger.debug("could not refresh the cache: %s", error)
 
             # The invalidators repair the keys in the change log. Superseded and rejected writes are not in that log.
+            # Only a shared cache is sure to have an invalidator running, so for any other cache, return all keys.
             unlogged = {
                 mutation.key
                 for mutation, result in pairs
@@ -161,11 +162,12 @@ def build_refreshes(
             # A restored entry is not cached, because the store may already have had its version with another value.
             entry = None if mutation.entry.is_large else mutation.entry
 
-        existing = by_key.get(mutation.key)
+        # If a key has several mutations, the highest version wins. At equal versions, prefer a request with an entry.
+        earlier_request = by_key.get(mutation.key)
         is_best_request = (
-            existing is None
-            or existing.version < stored_version
-            or (existing.version == stored_version and existing.entry is None)
+            earlier_request is None
+            or earlier_request.version < stored_version
+            or (earlier_request.version == stored_version and earlier_request.entry is None)
         )
         if is_best_request:
             by_key[mutation.key] = RefreshRequest(

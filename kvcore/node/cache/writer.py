@@ -76,10 +76,12 @@ class CacheWriter:
             else:
                 reservations = await self._reserves.many(requests)
         except asyncio.CancelledError:
+            # The cache may have granted any of the leases already, so release them all.
             leases.open.update(unique_keys)
             leases.release()
             raise
 
+        # Each key has got an error, its cached version, or its lease. `leases.open` collects the leases to release.
         overload = None
         for key, reservation in zip(unique_keys, reservations, strict=True):
             if not isinstance(reservation, Reservation):
@@ -102,6 +104,7 @@ class CacheWriter:
 
         Return for each mutation whether readers now see its version or a newer one, or the error of the cache.
         """
+        # A cache without the capability ACCEPTED_WRITES must not get a write before the store has it.
         if self._accepted_writes is None:
             self._issuer.release((write.key, write.lease_id) for write in mutations)
             return [False] * len(mutations)
@@ -109,6 +112,7 @@ class CacheWriter:
         results = await self._installs.many(
             [InstallRequest(write.key, write.entry, write.lease_id, self._ttl_ms, accepted=True) for write in mutations]
         )
+        # Release the leases of the writes that the cache has refused (False) or has failed to take (an error).
         if not all(result is True for result in results):
             pairs = zip(mutations, results, strict=True)
             self._issuer.release((write.key, write.lease_id) for write, result in pairs if result is not True)

@@ -114,7 +114,9 @@ class Feed:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Page | Exception] = loop.create_future()
         watcher = _Watcher(after, prefix, limit, loop.time() + wait_s, future)
+        # The dict serves as an ordered set. The poller finds the watcher there, and sets the result of its future.
         self._watchers[watcher] = None
+        # Only a watcher that is up to date, and willing to wait, can be left to the poller's next regular round.
         if not wait_s or after is None or after != self._live_position:
             self._wakeup.set()
 
@@ -151,6 +153,7 @@ class Feed:
             stored = await self._get(keys) if keys else ()
         entries = [entry if entry is None or entry.is_live(now_ms) else Entry(entry.version) for entry in stored]
 
+        # Cut the list before the entry that overfills the page, but always keep the first entry.
         size_bytes = 0
         for count, (key, entry) in enumerate(zip(keys, entries, strict=False)):
             size_bytes += len(key) + (len(entry.value or b"") if entry else 0)
@@ -162,6 +165,7 @@ class Feed:
         """Serve watchers, until cancelled."""
         while True:
             with suppress(TimeoutError):
+                # `_live_position` stays set until a round finds no watchers. Only then sleep without a timeout.
                 is_watched = self._watchers or self._live_position
                 async with asyncio.timeout(_POLL_INTERVAL_S if is_watched else None):
                     await self._wakeup.wait()
@@ -181,6 +185,7 @@ class Feed:
             await asyncio.sleep(_ROUND_DELAY_S)
 
     async def _poll_once(self, watchers: Sequence[_Watcher]) -> None:
+        """Run one round: find the end of the log (`_head`), and read pages for some of the watchers behind it."""
         if not watchers:
             self._live_position = None
             return
@@ -198,12 +203,15 @@ class Feed:
             else:
                 lagging.setdefault((watcher.position, watcher.limit), []).append(watcher)
 
+        # Idle watchers have no changes to get, but their time to wait may be over.
         self._deliver(idle, [], self._head)
+        # `_live_position` follows the watchers that keep up. If none is left there, it jumps to the end of the log.
         if (self._live_position, MAX_CHANGES) not in lagging:
             self._live_position = self._head
 
         # Prefer the watchers that are nearest to the end of the log. But use one read for the watcher that has waited
         # longest, so that no watcher starves.
+        # A group is a position and a limit. The higher the sum of its record numbers, the nearer it is to the end.
         nearest = sorted(lagging, key=lambda group: (sum(group[0].numbers), group[1]), reverse=True)
         longest_waiting = islice(lagging, 1)
         groups = list(dict.fromkeys([*longest_waiting, *nearest]))
@@ -216,7 +224,7 @@ class Feed:
         prefixes = {watcher.prefix for watcher in watchers}
         try:
             with outcome_not_applied():
-                matches, last = _filter_by_prefix(await self._log.read(after, self._watermarks), prefixes, limit)
+                matches, last_read = _filter_by_prefix(await self._log.read(after, self._watermarks), prefixes, limit)
             keys = list(dict.fromkeys(log_entry.key for log_entry in matches))
             entries = dict(zip(keys, await self.entries(keys), strict=False))
             purged = await self._read_purged([key for key, entry in entries.items() if entry is None])
@@ -227,14 +235,16 @@ class Feed:
 
         if len(entries) < len(keys):  # the page is full
             matches = list(takewhile(lambda log_entry: log_entry.key in entries, matches))
-            last = matches[-1]
+            last_read = matches[-1]
 
-        position = self._head if last is None else last.position
-        if (after, limit) == (self._live_position, MAX_CHANGES) and last is not None:
+        position = self._head if last_read is None else last_read.position
+        # These are the watchers that keep up. Only their delay says how fast the feed is.
+        if (after, limit) == (self._live_position, MAX_CHANGES) and last_read is not None:
             self._live_position = position
-            oldest = matches[0] if matches else last
+            oldest = matches[0] if matches else last_read
             self._metrics.delay.observe(max(0.0, time.time() - oldest.at_us / 1e6))
 
+        # Report each key once, at its last place in this page. A key whose row was purged is reported as deleted.
         newest = {log_entry.key: log_entry for log_entry in matches}
         entries |= {key: Entry(max(purge_horizon, newest[key].version)) for key, purge_horizon in purged.items()}
         changes = []
@@ -246,6 +256,7 @@ class Feed:
 
         self._deliver(watchers, changes, position)
 
+        # Let the other watchers go first in the next round, and start that round soon if the log has more.
         for watcher in watchers:
             if watcher in self._watchers:
                 self._watchers[watcher] = self._watchers.pop(watcher)  # move it to the end
@@ -292,6 +303,7 @@ def _filter_by_prefix(
     log: Iterable[LogEntry], prefixes: set[str], limit: int
 ) -> tuple[list[LogEntry], LogEntry | None]:
     """Return up to `limit` keys that have one of the prefixes, and the last key that was read."""
+    # Drop the prefixes that a shorter prefix covers: with `a/`, the prefix `a/b/` adds nothing.
     shortest: list[str] = []  # none begins with another, so a key can only match the last prefix that sorts before it
     for prefix in sorted(prefixes):
         if not (shortest and prefix.startswith(shortest[-1])):
@@ -300,6 +312,7 @@ def _filter_by_prefix(
     matches: list[LogEntry] = []
     log_entry = None
     for log_entry in log:
+        # Watchers never see the rows of the history.
         if log_entry.key >= RESERVED_PREFIX:
             continue
         index = bisect_right(shortest, log_entry.key)
@@ -312,6 +325,7 @@ def _filter_by_prefix(
 
 def _group_by_prefix(changes: Sequence[ChangeEvent], prefixes: set[str]) -> dict[str, list[ChangeEvent]]:
     """Return the changes for each prefix that has any, in their order."""
+    # Sort by key, so that the keys with a prefix form one slice. `order` leads back to the positions in `changes`.
     order = sorted(range(len(changes)), key=lambda index: changes[index].key)
     keys = [changes[index].key for index in order]
 

@@ -141,6 +141,8 @@ class ChangeLogReader:
         if len(position.numbers) > len(watermarks.numbers):
             return False
 
+        # The records that the position names must still exist, with the same times. After a restore from a backup, the
+        # same numbers can belong to other records.
         ids = _record_ids(position.numbers)
         times_us = [header.at_us for header in await self._headers(ids) if header is not None]
         return len(times_us) == len(ids) and _checksum(watermarks, times_us) == position.checksum
@@ -160,11 +162,13 @@ class ChangeLogReader:
             if after.partial and record_id.number == numbers[record_id.partition]:
                 _, skip_count = after.partial  # the watcher has already read the first keys of this record
 
+            # Move the position to this record. `numbers` and `times` have the last record read in each partition.
             numbers[record_id.partition] = record_id.number
             times[record_id.partition] = at_us
             new_numbers = _strip_zeros(numbers)
             checksum = _checksum(watermarks, list(times.values()))
 
+            # Each key gets a position to continue from. Within a record, `partial` says how many keys were read.
             for count, key in enumerate(sorted(record)[skip_count:], start=skip_count + 1):
                 partial = (record_id.partition, count) if count < len(record) else None
                 yield LogEntry(key, record[key], at_us, Position(new_numbers, checksum, partial))
@@ -181,6 +185,8 @@ class ChangeLogReader:
         Raises:
             CursorExpiredError: the log does not continue from this position.
         """
+        # Another process may have made `after` since the watermarks were read. Take the higher number in each
+        # partition, so that such a position does not count as expired.
         furthest = tuple(
             map(max, zip_longest(after.numbers[: len(watermarks.numbers)], watermarks.numbers, fillvalue=0))
         )
@@ -190,6 +196,7 @@ class ChangeLogReader:
 
         versions: dict[str, Version] = {}
         for record_id, at_us, record in records:
+            # Move the position to this record. The times are needed for its checksum.
             numbers[record_id.partition] = record_id.number
             times[record_id.partition] = at_us
             versions |= {
@@ -208,6 +215,7 @@ class ChangeLogReader:
         Return the position's record number in each partition, the times of those records by partition, and the
         following records with their ids and times.
         """
+        # A position leaves out its trailing zeros. Add them, so that there is one number for each partition.
         trailing_zeros = [0] * (len(watermarks.numbers) - len(after.numbers))
         numbers = [*after.numbers, *trailing_zeros]
         is_beyond_log = len(numbers) > len(watermarks.numbers) or any(
@@ -216,8 +224,12 @@ class ChangeLogReader:
         if is_beyond_log:
             raise CursorExpiredError(_EXPIRED_MESSAGE)
 
-        unread = _unread_ids(numbers, watermarks, limits)
-        header_ids = [*_record_ids(numbers), *(record_id for partition in unread for record_id in partition)]
+        # Read the headers of the records at the position and after it. If one is missing, the log was trimmed.
+        unread_by_partition = _unread_ids(numbers, watermarks, limits)
+        header_ids = [
+            *_record_ids(numbers),
+            *(record_id for partition in unread_by_partition for record_id in partition),
+        ]
         headers = {
             record_id: header
             for record_id, header in zip(header_ids, await self._headers(header_ids), strict=True)
@@ -226,22 +238,27 @@ class ChangeLogReader:
         if len(headers) < len(header_ids):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
 
+        # Other times or another epoch mean that the numbers now belong to other records, as after a restore.
         times = {record_id.partition: headers[record_id].at_us for record_id in _record_ids(numbers)}
         if _checksum(watermarks, list(times.values())) != after.checksum:
             raise CursorExpiredError(_EXPIRED_MESSAGE)
 
-        partial_ids = [
+        # If the position is in the middle of a record, read that record again. The unread records follow, oldest first.
+        partly_read_ids = [
             record_id for record_id in _record_ids(numbers) if after.partial and after.partial[0] == record_id.partition
         ]
-        ids = [*partial_ids, *_merge_by_time(unread, headers, watermarks, limits)]
-        records = [record for record in await self._records(ids) if record is not None]
-        if len(records) < len(ids):
+        ids_to_read = [*partly_read_ids, *_merge_by_time(unread_by_partition, headers, watermarks, limits)]
+        records = [record for record in await self._records(ids_to_read) if record is not None]
+        if len(records) < len(ids_to_read):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
 
         return (
             numbers,
             times,
-            [(record_id, headers[record_id].at_us, record) for record_id, record in zip(ids, records, strict=True)],
+            [
+                (record_id, headers[record_id].at_us, record)
+                for record_id, record in zip(ids_to_read, records, strict=True)
+            ],
         )
 
     async def trim(self, *, before_us: int, max_changes: int, keep_from_us: int, now_us: int) -> TrimResult:
@@ -257,14 +274,16 @@ class ChangeLogReader:
         start_us = 0
         rounds = 0
 
+        # Each round removes one batch of the oldest records. `firsts` has the number of the first remaining record in
+        # each partition. `last_ids` never changes, and is empty only if the log is empty.
         while last_ids:
             rounds += 1
             if rounds > _MAX_TRIM_ROUNDS:
                 break
 
             first_ids = _record_ids(firsts)
-            unread = _unread_ids(firsts, watermarks, _TRIM_LIMITS)
-            ids = list({*first_ids, *last_ids, *chain(*unread)})
+            following_ids = _unread_ids(firsts, watermarks, _TRIM_LIMITS)
+            ids = list({*first_ids, *last_ids, *chain(*following_ids)})
             headers = {id_: header for id_, header in zip(ids, await self._headers(ids), strict=True) if header}
             if len(headers) < len(ids):  # another node is trimming
                 break
@@ -273,18 +292,21 @@ class ChangeLogReader:
             headers |= {
                 id_: replace(header, at_us=0) for id_, header in headers.items() if header.at_us > now_us + _FUTURE_US
             }
+            # The log is complete from the latest start of any trimmed partition. An untrimmed one starts at 1.
             start_us = max((headers[id_].at_us for id_ in first_ids if id_.number > 1), default=0)
-            changes = sum(headers[id_].total_changes for id_ in last_ids)
-            changes -= sum(headers[id_].total_changes for id_ in first_ids)
+            # `total_changes` is a running total, so the difference counts the changes after the first records.
+            change_count = sum(headers[id_].total_changes for id_ in last_ids)
+            change_count -= sum(headers[id_].total_changes for id_ in first_ids)
 
+            # An old record becomes the first of its partition, and the record before it is removed.
             old_ids = []
-            for id_ in _merge_by_time(unread, headers, watermarks, _TRIM_LIMITS):
-                cutoff_us = keep_from_us if changes > max_changes else min(before_us, keep_from_us)
+            for id_ in _merge_by_time(following_ids, headers, watermarks, _TRIM_LIMITS):
+                cutoff_us = keep_from_us if change_count > max_changes else min(before_us, keep_from_us)
                 if headers[id_].at_us >= cutoff_us:
                     break
                 previous_id = RecordId(id_.partition, id_.number - 1)
                 old_ids.append(previous_id)
-                changes -= headers[id_].total_changes - headers[previous_id].total_changes
+                change_count -= headers[id_].total_changes - headers[previous_id].total_changes
                 firsts[id_.partition] = id_.number
             if not old_ids:
                 break
@@ -292,14 +314,15 @@ class ChangeLogReader:
             await self._trim(old_ids)
             await asyncio.sleep(0.01)  # leave time for requests
 
-        records = sum(end - firsts[partition] + 1 for partition, end in last_ids)
-        return TrimResult(records, start_us, more=rounds > _MAX_TRIM_ROUNDS)
+        record_count = sum(end - firsts[partition] + 1 for partition, end in last_ids)
+        return TrimResult(record_count, start_us, more=rounds > _MAX_TRIM_ROUNDS)
 
     async def _find_firsts(self, watermarks: HighWatermarks) -> list[int]:
         """Return the number of the first record of each partition, or 0 for an empty partition.
 
         This uses bisection, because a scan would have to pass all deleted rows that the database has not vacuumed yet.
         """
+        # Each partition's first record is between its `low` and its `high`. One call halves all these ranges.
         lows = [1] * len(watermarks.numbers)
         highs = list(watermarks.numbers)
 
@@ -341,12 +364,14 @@ def _merge_by_time(
 
     `headers` must also have the record before the given records of each partition, if there is such a record.
     """
+    # The last given record of each partition, unless the partition really ends there.
     cutoff_ids = {ids[-1] for ids in partitions} - set(_record_ids(watermarks.numbers))
     size_bytes = key_count = 0
     for record_id in heapq.merge(*partitions, key=lambda record_id: headers[record_id].at_us):
         yield record_id
 
         header = headers[record_id]
+        # `total_changes` is a running total, so subtracting the previous record's total gives this record's keys.
         previous = headers.get(RecordId(record_id.partition, record_id.number - 1))
         size_bytes += header.size_bytes
         key_count += header.total_changes - (previous.total_changes if previous else 0)

@@ -63,6 +63,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]) -> ProcessMetrics:
     """Return the counts since the start of this process, and its present state."""
+    # Collect a small table of counts for each operation and status, which `add_up` merges below. The sum of a
+    # histogram's buckets is its number of requests. `_KIND_OF` has only the operations on keys.
     requests, errors, latency = [], [], []
     for (operation, status), histogram in metrics.http.requests.items():
         buckets = _name_buckets(histogram.buckets())

@@ -140,6 +140,7 @@ class Reporter:
                 )
 
     async def _save_periodically(self, tier: Tier[Any]) -> None:
+        """Save a report in one tier at every interval, and sometimes purge old reports, until cancelled."""
         backend: Reports = require(tier.backend, Capability.REPORTS)
         purge = background_call(tier, "purge_reports", lambda: backend.purge_reports(int(FORGET_AFTER_S * 1000)))
         purged_at = -math.inf
@@ -151,6 +152,8 @@ class Reporter:
                     await purge()
                     purged_at = self._now_s()
             except UnavailableError as error:
+                # `_saving_since` is when the present run of successful saves began, or infinity while saving fails. So
+                # only the first failure is logged, and `min` below keeps the time of the first success.
                 if self._saving_since[tier.kind] != math.inf:
                     logger.warning("could not save the report for the cluster view in %s: %s", tier.name, error)
                 self._saving_since[tier.kind] = math.inf
@@ -177,6 +180,7 @@ class Reporter:
         )
 
     def _build_report(self, status: str, detail: str = "") -> Report:
+        """Return a report with this status. Its counts cover the time since the oldest sample of the metrics."""
         recent = self._read_metrics().since(self._samples[0])
         serves_cache = self._role == "node" and "cache" in self._tiers
         return Report(

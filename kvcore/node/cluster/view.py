@@ -94,20 +94,22 @@ class ClusterView:
         return _add_up(*await self._read_processes())
 
     async def _read_cluster(self) -> Cluster:
-        health, (processes, gap), queue, servers = await asyncio.gather(
+        """Collect the state of all processes and servers, and derive the cluster's problems and status from it."""
+        health, (processes, why_incomplete), queue_stats, servers_by_tier = await asyncio.gather(
             self._reporter.health.latest(_INTERVAL_S),  # first, so that this node's own report can use the result
             self._read_processes(),
             self._read_queue_stats(),
             asyncio.gather(*map(self._read_servers, self._tiers)),
         )
         tiers: dict[str, ClusterTier] = {
-            kind: self._describe_tier(kind, health, states) for kind, states in zip(self._tiers, servers, strict=True)
+            kind: self._describe_tier(kind, health, states)
+            for kind, states in zip(self._tiers, servers_by_tier, strict=True)
         }
 
         problems = list(_find_problems(processes, tiers))
-        if gap and self._reports:  # backends that cannot keep reports are not a fault
-            problems.append(gap)
-        if queue is not None and queue.consumers.get("writes") == 0:
+        if why_incomplete and self._reports:  # backends that cannot keep reports are not a fault
+            problems.append(why_incomplete)
+        if queue_stats is not None and queue_stats.consumers.get("writes") == 0:
             problems.append("no worker takes the writes from the queue: start one with `kvctl worker`")
 
         can_write = any(
@@ -121,8 +123,8 @@ class ClusterView:
             status=cluster_status,
             problems=problems,
             node=self._reporter.process_id,
-            metrics=_add_up(processes, gap),
-            queue_waiting=None if queue is None else queue.waiting.get("writes"),
+            metrics=_add_up(processes, why_incomplete),
+            queue_waiting=None if queue_stats is None else queue_stats.waiting.get("writes"),
             processes=list(map(_describe_process, processes)),
             tiers=tiers,
         )
@@ -132,14 +134,15 @@ class ClusterView:
         own_report, results = await asyncio.gather(
             self._reporter.report(), asyncio.gather(*(call.latest(_INTERVAL_S) for call in self._reports.values()))
         )
-        readable = [
+        # Here the results only show which tiers respond. `_decode_reports` uses each tier's last successful read.
+        readable_tiers = [
             kind
             for kind, result in zip(self._reports, results, strict=True)
             if not isinstance(result, UnavailableError)
         ]
 
         # A missing report proves that a process is gone only if the tier has been taking reports all along.
-        silent_status = "gone" if any(map(self._reporter.is_reliable, readable)) else "unknown"
+        silent_status = "gone" if any(map(self._reporter.is_reliable, readable_tiers)) else "unknown"
         # The last report of each process wins: it has the highest uptime and, among equals, the lowest age.
         newest: dict[str, _Process] = {}
         for report, age_s in sorted(self._decode_reports(), key=lambda pair: (pair[0].uptime_s, -pair[1])):
@@ -147,12 +150,14 @@ class ClusterView:
             newest[report.id] = _Process(report, age_s, silent_status if is_silent else report.status)
         newest[own_report.id] = _Process(own_report, 0.0, own_report.status)
 
-        gap = ""
-        if self._reports and not readable:
-            gap = "the reports of other nodes and workers cannot be read now, so the figures may lack them"
+        why_incomplete = ""
+        if self._reports and not readable_tiers:
+            why_incomplete = "the reports of other nodes and workers cannot be read now, so the figures may lack them"
         elif not self._reports and Capability.SHARED in self._tiers["store"].backend.capabilities:
-            gap = "other nodes and workers are not shown: neither the store nor the cache has the capability `reports`"
-        return _without_replaced(list(newest.values())), gap
+            why_incomplete = (
+                "other nodes and workers are not shown: neither the store nor the cache has the capability `reports`"
+            )
+        return _without_replaced(list(newest.values())), why_incomplete
 
     def _decode_reports(self) -> Iterator[tuple[Report, float]]:
         """Yield the reports that were last read from each tier, with their present ages in seconds."""
@@ -181,6 +186,7 @@ class ClusterView:
     def _describe_tier(
         self, kind: Kind, health: Health | UnavailableError, states: Sequence[ServerState]
     ) -> ClusterTier:
+        """Combine this node's health check of a tier with the states of the tier's servers."""
         tier = self._tiers[kind]
         if isinstance(health, UnavailableError):  # one of the tiers hangs
             status = "degraded"
@@ -202,8 +208,10 @@ class ClusterView:
             )
             for state in states
         ]
+        # Remember the versions, so that a server still shows its version while it is down.
         self._versions |= {(kind, server.address): server.version for server in servers}
 
+        # If the backend lists no servers, show the tier itself as its only server.
         if not servers:
             role = "server" if Capability.SHARED in tier.backend.capabilities else "embedded"
             servers = [ClusterServer(address="", role=role, version=version, status=status, detail="")]
@@ -221,11 +229,13 @@ def _without_replaced(processes: Sequence[_Process]) -> list[_Process]:
     def get_start_age_s(process: _Process) -> float:
         return process.age_s + process.report.uptime_s
 
-    latest = {get_place(process): process for process in sorted(processes, key=get_start_age_s, reverse=True)}
+    # The oldest start comes first, so each place ends up with the process that has started last.
+    last_started = {get_place(process): process for process in sorted(processes, key=get_start_age_s, reverse=True)}
 
     shown = []
     for process in sorted(processes, key=lambda process: (get_place(process), process.report.id)):
-        last = latest[get_place(process)]
+        last = last_started[get_place(process)]
+        # A process that has reported since `last` started was not replaced, but shares the address.
         runs_beside_last = process.status != "stopped" and process.age_s < get_start_age_s(last)
         if process is last or runs_beside_last:
             shown.append(process)
@@ -233,6 +243,7 @@ def _without_replaced(processes: Sequence[_Process]) -> list[_Process]:
 
 
 def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
+    """Return the combined metrics of the running processes. `gap` says why some may be missing, or is empty."""
     reports = [report for report, _, status in processes if status not in _NOT_RUNNING]
 
     def add_rates(get_counts: Callable[[ProcessMetrics], Mapping[str, int]]) -> dict[str, float]:
@@ -246,6 +257,7 @@ def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
     read_count = sum(reads.values())
     latency = add_rates(lambda metrics: metrics.latency)
     lag_s = quantile(add_rates(lambda metrics: metrics.lag), 0.99)
+    # The percentile covers only stored writes, so also consider the writes that a worker still holds.
     lags = [lag_s, *(report.metrics.oldest_write_s for report in reports)]
 
     return ClusterMetrics(
@@ -267,6 +279,7 @@ def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
 
 
 def _describe_process(process: _Process) -> ClusterProcess:
+    """Return a process as the API shows it. A process that is not running gets no figures, which would be outdated."""
     report, age_s, status = process
     is_running = status not in _NOT_RUNNING
     metrics = report.metrics

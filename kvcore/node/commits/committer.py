@@ -112,6 +112,7 @@ class Committer:
             transaction = self._with_version_rows(transaction, history_keys)
 
         clock = self._clock.fork()  # the node's clock is not safe to use from another thread
+        # `transact` returns nothing, so `run` leaves its outcome here. The store may repeat `run` after a conflict.
         last_run: list[tuple[CommitBuilder, T] | KvcoreError] = []  # one item, which each run replaces
 
         def run(snapshot: Snapshot) -> Commit:
@@ -163,16 +164,19 @@ class Committer:
         if builder.rows or builder.versions:
             self._size.count(builder)
 
+        # `outdated` has the keys that were not written, but need a refresh too.
         writes = builder.writes
         if not (writes or builder.outdated):
             return
 
+        # With the id of its lease, a write can fill a slot of the cache that has no entry yet.
         if leases is not None and leases.granted:
             writes = [replace(write, lease_id=leases.id_of(write.key)) for write in writes]
         applied = ApplyStatus.APPLIED
         results = [ApplyResult(applied, write.entry.version) for write in writes]
 
         is_refreshed = await self._cache_refresher.refresh(writes, results, builder.outdated)
+        # The refresh has ended these leases, so the caller need not release them.
         if is_refreshed and leases is not None:
             leases.open.difference_update([write.key for write in writes], builder.outdated)
 

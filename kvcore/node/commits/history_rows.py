@@ -408,6 +408,8 @@ def record_versions(
         if records and replaced and records[-1].version == replaced.version:
             replaced_record = records[-1]
 
+        # Before the new versions, make sure that the history has the state that they replace: either a key that is
+        # deleted or expired, or a readable value. The author of an unrecorded write is unknown (None).
         if replaced is None or not replaced.is_live(builder.now_ms):
             if replaced is not None and records and replaced_record is None:  # a delete that was not recorded
                 added.insert(0, _NewVersion(Entry(replaced.version), None, version_ms(replaced.version)))
@@ -447,19 +449,22 @@ def _append_versions(
     name = list_name(old.key)
     max_versions = settings.versions
     added = added[-max_versions:]
-    old_records = [record for record in old.records if record.kept_until_ms > builder.now_ms]
-    surplus = max(0, len(old_records) + len(added) - max_versions)
-    records = old_records[surplus:]
+    # Drop the expired records, and then as many of the oldest as the added versions push out.
+    unexpired = [record for record in old.records if record.kept_until_ms > builder.now_ms]
+    surplus = max(0, len(unexpired) + len(added) - max_versions)
+    records = unexpired[surplus:]
 
+    # If the history has no space for the growth, record nothing. A list that does not grow always fits.
     added_sizes = [None if entry.value is None else len(entry.value) for entry, _, _ in added]
     new_bytes = _versions_bytes(old.key, _value_sizes(records) + added_sizes)
-    growth_bytes = new_bytes - _versions_bytes(old.key, _value_sizes(old_records))
+    growth_bytes = new_bytes - _versions_bytes(old.key, _value_sizes(unexpired))
     if growth_bytes > max(0, free_bytes - builder.added_bytes):
         builder.dropped_bytes += _versions_bytes(old.key, added_sizes)
         return
     builder.added_bytes += growth_bytes
 
     kept_until_ms = builder.now_ms + int(1000 * settings.retention_s)
+    # The numbers of the rows that no remaining record uses, in an order that makes `pop` take the lowest.
     unused_rows = sorted(set(range(max_versions)).difference(record.value_row for record in records), reverse=True)
     for entry, author, at_ms in added:
         if entry.value is None:
@@ -481,6 +486,7 @@ def _append_versions(
             )
         )
 
+    # The rows that are left over may still have the values of dropped versions.
     for value_row in unused_rows:
         builder.remove(value_row_name(name, value_row))
     builder.put(name, VersionList(old.key, records), kept_until_ms)

@@ -80,6 +80,7 @@ class HistorySize:
         self._metrics.dropped.inc(builder.dropped_bytes)
 
         self._added_bytes += builder.added_bytes
+        # Other nodes add rows too, so after adding its allowance, this node asks `run` to measure again.
         if self._added_bytes > self._allowance_bytes:
             self._is_outdated.set()
 
@@ -137,6 +138,8 @@ class HistorySize:
 
         async with aclosing(self._measurement):
             while True:
+                # The longer the last measurement took, the longer the wait, so that a large history is listed less
+                # often.
                 with suppress(TimeoutError):
                     async with asyncio.timeout(max(_INTERVAL_S, _IDLE_FACTOR * duration_s)):
                         await self._is_outdated.wait()
@@ -158,6 +161,7 @@ class HistorySize:
         await self._measurement.fresh()
 
     async def _measure(self) -> None:
+        """Add up the sizes of all rows of the history, and make that sum the basis of the estimate."""
         self._is_outdated.clear()
         added_before_bytes = self._added_bytes
         total_bytes = 0
@@ -168,6 +172,7 @@ class HistorySize:
             # The store reports the damage. Go on with the estimate, so that healthy keys can still be deleted.
             total_bytes = max(total_bytes, self._measured_bytes + added_before_bytes)
 
+        # Warn only when the size crosses the limit: `_measured_bytes` is still the previous measurement.
         if total_bytes <= self.max_deletion_bytes:
             self.problem = ""
         elif self._measured_bytes <= self.max_deletion_bytes:

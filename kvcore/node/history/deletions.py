@@ -147,6 +147,7 @@ class Deletions:
         Raises:
             HistoryFullError: the history or the disk has no space for the keys.
         """
+        # With an idempotency key, the commit saves `new_id` under a digest of the request, where a retry finds it.
         request = msgspec.msgpack.encode((prefix, author, idempotency_key))
         digests = [blake2b(request, digest_size=16).digest()] if idempotency_key else []
 
@@ -193,6 +194,7 @@ class Deletions:
         keys = [item.key for item in listed.items]
         page = PageName(deletion_id, self._clock.stamp())
         size_bytes = sum(sizes[: len(keys)])
+        # The values are in memory twice: as they were read, and joined into the row of the page.
         await wait_for_memory(2 * size_bytes)
 
         def decide(builder: CommitBuilder) -> ScanPage:
@@ -207,6 +209,7 @@ class Deletions:
             count = self._count_fitting(kept_bytes(key, old.media_type, len(old.value or b"")) for key, old in entries)
             existing = [(key, old) for key, old in entries[:count] if old.value is not None]
 
+            # Each tombstone must get a higher version than the entry that it replaces.
             builder.clock.observe(latest_timestamp(old.version for _, old in existing))
             kept = [_delete_key(builder, record, key, old) for key, old in existing]
             if kept:
@@ -229,6 +232,7 @@ class Deletions:
                     lock_rows=page.rows,
                     client_keys=keys,
                     author=author,
+                    # Leave room for values that have grown since the listing.
                     max_bytes=2 * (size_bytes + _MAX_PAGE_BYTES),
                 )
 
@@ -253,6 +257,8 @@ class Deletions:
         # List pages instead of records, because a deletion that found no key has a record, but nothing to undo.
         key_range = KeyRange(reverse=True).with_prefix(PAGES).after(PAGES + before if before else before)
         page = await self._store.scanner.page(key_range, _LISTED_ROWS)
+        # A deletion has many rows, so reduce their names to ids. `page.after` counts too, so that the listing advances
+        # even if all scanned rows have expired.
         names = [item.key for item in page.items] + ([page.after] if page.after else [])
         ids = sorted({PageName.parse(name).deletion_id for name in names}, reverse=True)
 
@@ -279,11 +285,13 @@ class Deletions:
         Raises:
             NotInHistoryError: the deletion is not kept.
         """
+        # `after` is the stamp of the previous page, whose row of values sorts after its row of keys.
         last_row = after and PageName(Version(deletion_id), after).values_row
         # A page has two rows. If a third row follows, this is not the last page.
         listed = await self._store.scanner.page(KeyRange().with_prefix(PAGES + deletion_id).after(last_row), 3)
         if not listed.items:
             await self.get(deletion_id)  # raises if the deletion is gone
+            # The scan may have stopped early among expired rows. The next call then continues from there.
             return KeptPage(None, [], {}, listed.after and PageName.parse(listed.after).stamp)
 
         page = PageName.parse(listed.items[0].key)
@@ -299,6 +307,7 @@ class Deletions:
                 entries[item.key] = entry
 
         is_last = listed.after is None and listed.items[-1].key in page.rows
+        # If a row of the page exists but no key could be read, the list of keys is damaged or gone.
         has_lost_keys = not kept and any(map(stored.has, page.rows))
         keys = [item.key for item, _ in kept]
         return KeptPage(page, keys, entries, None if is_last else page.stamp, damaged, has_lost_keys)
@@ -314,6 +323,7 @@ class Deletions:
             return []
         if await self.get(deletion_id) != record:  # an erasure may have removed a page during the listing
             return await self.find_lost_pages(deletion_id)
+        # The lost keys are unknown, so the item has a printable name of the deletion's rows in place of a key.
         return [((PAGES + deletion_id).replace(RESERVED_PREFIX, "history:"), "refused", _LOST_PAGES)]
 
     async def undo_page(
@@ -328,6 +338,7 @@ class Deletions:
         if page is None:
             return UndoResult(found.after)
         if found.has_lost_keys:
+            # The keys are unknown, so report a printable name of their row instead.
             name = page.keys_row.replace(RESERVED_PREFIX, "history:")
             return UndoResult(found.after, skipped=[(name, "refused", _DAMAGED_PAGE)])
 
@@ -351,15 +362,16 @@ class Deletions:
                     _bring_back(builder, item, found.entries[item.key])
                     result.undone += 1
 
+            # `_bring_back` has marked its items as undone. Save these marks, so that a repeated undo recognises them.
             if result.undone:
                 record.undone_keys += result.undone
                 builder.put(page.keys_row, items, record.expires_at_ms)
                 put_deletion(builder, page.deletion_id, record)
             return result
 
-        values = [DELETIONS + page.deletion_id, page.keys_row]
+        rows_to_read = [DELETIONS + page.deletion_id, page.keys_row]
         result = await self._store.commit(
-            decide, read_values=values, client_keys=found.keys, author=author, is_dry_run=is_dry_run
+            decide, read_values=rows_to_read, client_keys=found.keys, author=author, is_dry_run=is_dry_run
         )
         self._undone_keys.inc(0 if is_dry_run else result.undone)
         return result
@@ -390,16 +402,18 @@ def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: E
 
 def _find_obstacle(stored: SnapshotReader, page: KeptPage, item: KeptKey) -> tuple[_SkipReason, str] | None:
     """Return the reason and the detail if an undo must skip a key."""
-    entry = page.entries.get(item.key)
+    kept_entry = page.entries.get(item.key)
     current = stored.snapshot.entries.get(item.key)
 
     if is_damaged(current):
         return "refused", _DAMAGED_VALUE
+    # A key may come back only if it still has the tombstone that this deletion gave it.
     if current is None or current.version != item.tombstone:
         return "changed", ""
     if item.key in page.damaged:
         return "refused", _DAMAGED_VALUE
-    if entry is None or not entry.is_live(stored.now_ms):
+    # `page.entries` leaves out the values that had already expired when the page was read.
+    if kept_entry is None or not kept_entry.is_live(stored.now_ms):
         return "expired", ""
     return None
 

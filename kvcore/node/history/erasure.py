@@ -66,6 +66,7 @@ class Eraser:
             RequestError: the key or prefix is not valid, or the store cannot list keys. Nothing was erased.
             UnavailableError, UnreadableValueError: with the outcome "unknown", because a part may have been erased.
         """
+        # The empty prefix is not a valid key, but is allowed: it erases the whole history.
         if text or not is_prefix:
             self._validator.check_key(text)
         require(self._store.backend, Capability.LISTING)
@@ -85,17 +86,20 @@ class Eraser:
 
     async def _steps(self, text: str, is_prefix: bool, after: str) -> AsyncGenerator[tuple[int, str]]:
         """Erase the rows after a name. After each commit, yield the number of erased values and the last name."""
+        # First the records of the deletions that lie wholly under the prefix. They hold no values, so they count 0.
         if is_prefix:
             async for names in self._list_rows(DELETIONS, after):
                 await self._store.commit(partial(_remove_deletions, names, text), read_values=names)
                 yield 0, names[-1]
 
+        # Then the versions. A row's name has only the head of its key, so the lists are read for the whole keys.
         versions_prefix = VERSIONS + key_head(text) if is_prefix else list_name(text)
         async for names in self._list_rows(versions_prefix, after):
             lists = set(map(_list_of, names))
             count = await self._store.commit(partial(_remove_versions, names, text), read_values=lists, lock_rows=names)
             yield count, names[-1]
 
+        # Last the pages of all deletions, because the name of a page does not show which keys it has.
         async for names in self._list_rows(PAGES, after):
             for page in dict.fromkeys(map(PageName.parse, names)):  # after a repair, a page may have only one row
                 yield await self._erase_from_page(page, text, is_prefix), page.values_row
@@ -107,18 +111,22 @@ class Eraser:
 
     async def _erase_from_page(self, page: PageName, text: str, is_prefix: bool) -> int:
         """Erase the matching keys of a page of a deletion, and return their number."""
-        name = DELETIONS + page.deletion_id
-        record = read_deletion(await self._store.read([name]), page.deletion_id) if text else None
+        record_name = DELETIONS + page.deletion_id
+        # Remove the whole page if everything is erased (`text` is empty), if its deletion is gone, or if the erased
+        # prefix covers the whole deletion.
+        record = read_deletion(await self._store.read([record_name]), page.deletion_id) if text else None
         if record is None or (is_prefix and record.prefix.startswith(text)):
             # The record still exists if the deletion began after the first step of this erasure.
-            await self._store.commit(partial(_remove_deletions, [name], text), read_values=[name])
+            await self._store.commit(partial(_remove_deletions, [record_name], text), read_values=[record_name])
             return await self._remove_page(page)
 
+        # All keys of the page begin with the deletion's prefix, so nothing outside that prefix can match.
         if not text.startswith(record.prefix):
             return 0
         return await self._remove_keys(page, lambda key: key.startswith(text) if is_prefix else key == text)
 
     async def _remove_page(self, page: PageName) -> int:
+        """Remove both rows of a page, and return how many keys it had, or 0 if its keys cannot be read."""
         items: Sequence[KeptKey] = ()
         with suppress(UnreadableValueError):  # its tombstones then stay until the deletion would have expired
             items = await self._read_keys(page)
@@ -142,6 +150,7 @@ class Eraser:
 
         def decide(builder: CommitBuilder) -> None:
             _release_tombstones(builder, erased)
+            # If any keys remain, `put_page` below replaces these removals with the new rows.
             for row in page.rows:
                 builder.remove(row)
 
@@ -149,6 +158,7 @@ class Eraser:
             if record is None:
                 return
 
+            # Subtract the erased keys from the totals of the deletion, and collect the keys that remain.
             others = []
             for item, value in read_page(builder, page):
                 if matches(item.key):
@@ -161,6 +171,7 @@ class Eraser:
             if others:
                 put_page(builder, page, others, record)
             elif builder.has(page.keys_row):
+                # This commit removes the page. An undo must not report it as lost.
                 record.pages -= 1
             put_deletion(builder, page.deletion_id, record)
 
@@ -191,13 +202,14 @@ def _remove_deletions(names: Sequence[str], prefix: str, builder: CommitBuilder)
 
 def _remove_versions(names: Sequence[str], prefix: str, builder: CommitBuilder) -> int:
     """Remove those rows of versions whose key begins with `prefix`. Return the number of removed values."""
-    matches = {name: _has_prefix(builder, name, prefix) for name in set(map(_list_of, names))}
+    # Each key has one row with its list, and several rows with values. Decide once for each list.
+    matches_by_list = {name: _has_prefix(builder, name, prefix) for name in set(map(_list_of, names))}
 
     removed_values = 0
     for name in names:
-        if matches[_list_of(name)]:
+        if matches_by_list[_list_of(name)]:
             existed = builder.remove(name)
-            is_list = name in matches
+            is_list = name in matches_by_list
             if existed and not is_list:
                 removed_values += 1
     return removed_values

@@ -47,6 +47,7 @@ class Versions:
         """Return the versions of a key, newest first. The current value is always one of them."""
         self._validator.check_key(key)
 
+        # A listing gives the size of the current value without reading it. `key + "\x01"` is the next possible key.
         only_this_key = KeyRange(key, key + "\x01")
         page = await self._store.scanner.page(only_this_key, 1)
         stored = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
@@ -56,12 +57,15 @@ class Versions:
         if current is not None and not (records and records[0].version == current.version):
             # The history lacks the current version, or its value. Describe it from the key's own entry.
             authors = {record.version: record.author for record in read_records(stored, key)}
-            write = current.version, version_ms(current.version), authors.get(current.version)
+            version_time_author = current.version, version_ms(current.version), authors.get(current.version)
             if current.is_live(stored.now_ms):
                 size_bytes = page.items[0].size_bytes if page.items else 0  # a snapshot has no sizes
-                records.insert(0, VersionRecord(*write, size_bytes, current.media_type, current.expires_at_ms))
+                records.insert(
+                    0, VersionRecord(*version_time_author, size_bytes, current.media_type, current.expires_at_ms)
+                )
             elif records:
-                records.insert(0, VersionRecord(*write))
+                # The key is deleted or has expired. Show that as a delete, but only after earlier versions.
+                records.insert(0, VersionRecord(*version_time_author))
 
         return records[: self._store.settings.versions]
 
@@ -124,6 +128,7 @@ def _find_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:
         if record.kept_until_ms <= stored.now_ms:
             break
 
+        # A delete needs no row. A value's row is live, or is erased or expired (stop), or was lost (skip the record).
         row = value_row_name(name, record.value_row or 0)
         if record.value_row is None or stored.has(row):
             records.append(record)

@@ -113,6 +113,7 @@ class Follower:
         while True:
             version, state = await self._read()
             self._cursor = state.cursor
+            # A live owner keeps writing the cursor key, so each new version starts the wait again.
             if version != seen_version:
                 seen_version = version
                 seen_at = now()
@@ -178,6 +179,7 @@ class Follower:
         """Save the cursor. Return False if another process has taken over."""
         async with self._lock:
             version, state = await self._read()
+            # Without a version, the cursor key was deleted. It has no owner then, and `_write` creates it again.
             if version is not None and state.owner != self._id:
                 return False
 

@@ -175,6 +175,7 @@ class Lifespan(Collector):
         """Let the plugin stop. If it takes too long, cancel its tasks."""
         self._stopping.set()
         try:
+            # Only a plugin that has finished starting can react to `_stopping`, so do not wait for any other.
             if self.started.done() and await self._wait(_STOP_TIMEOUT_S):
                 return
             state = "stopped" if self.started.done() else "started"
@@ -230,6 +231,7 @@ class Lifespan(Collector):
         delay_s = 0.0
 
         while True:
+            # A job that runs for `_RECOVERY_S` has recovered: its failure leaves `/health`, and the delay starts over.
             recovery = loop.call_later(_RECOVERY_S, self._failures.pop, task, None)
             try:
                 await job()
@@ -282,6 +284,7 @@ async def run_lifespans(
         lifespans.append(build(plugin))
         return lifespans[-1].context
 
+    # `collect` calls `add_lifespan` for each plugin to get the hook's argument `context`. That fills `lifespans`.
     managers = plugins.collect("kvcore_lifespan", resolved, context=add_lifespan)
     try:
         for lifespan in lifespans:

@@ -386,6 +386,7 @@ class TierMetrics:
         return any(state == "open" and not gauge.value for (_, state), gauge in self._connections.items())
 
     def _update_pools(self) -> None:
+        """Copy each backend's counts of connections, retries and warnings into the metrics."""
         self._connections.clear()
         self._connections_limit.clear()
 

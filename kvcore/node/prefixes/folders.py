@@ -50,6 +50,7 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
     """Return a page of keys and folders. `scan` lists the store, as `kvcore.backends.Listing.scan` does."""
     loop = asyncio.get_running_loop()
     deadline_at = loop.time() + _MAX_PAGE_S
+    # `rest` is the range that is still to be listed. It shrinks past each key, and past each whole folder.
     rest = request.key_range.with_prefix(request.prefix)
     items: list[KeyMetadata] = []
     folders: list[str] = []
@@ -86,8 +87,8 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
 
         # After a folder, the next key is probably in a folder too, so one key is enough. After a plain key, scan more
         # at once. One item beyond the limit shows whether there is another page.
-        missing = request.limit - len(items) - len(folders) + 1
-        scan_limit = min(scan_limit * _SCAN_GROWTH, missing) if folder is None else 1
+        wanted_count = request.limit - len(items) - len(folders) + 1
+        scan_limit = min(scan_limit * _SCAN_GROWTH, wanted_count) if folder is None else 1
         await asyncio.sleep(0)  # an embedded store never yields to other requests
 
 

@@ -142,6 +142,8 @@ class PrefixOperations:
         key_range = _CLIENT_KEYS.with_prefix(prefix).after(None if after is None else after.key)
         keeps_values = undo and self._deletions.are_kept
 
+        # First find the id under which the values are kept, or None to delete them for good. Once keys may be gone, as
+        # on any later page, no error may claim that nothing was changed.
         with outcome_unknown_if(after is not None):
             self._check_prefix(prefix)
             if self._checks is not None:
@@ -180,6 +182,7 @@ class PrefixOperations:
         Return the id of the deletion if it keeps values, and whether keys may be gone already.
         """
         version = self._clock.stamp()
+        # A listing misses queued writes. So store those that the cache has now, and stop the others with a fence.
         needs_fence = self._backlog.may_exist
         if needs_fence:
             await self._store_accepted(prefix, version)

@@ -193,6 +193,7 @@ class Batcher(Generic[Item, Result]):
             else:
                 self._schedule()
 
+            # `start` is the first item that was not yielded yet. Wait for its result, and yield all that are ready.
             while start < len(items):
                 while caller.results[start] is _PENDING and caller.error is None:
                     await caller.wait()
@@ -227,12 +228,15 @@ class Batcher(Generic[Item, Result]):
             await asyncio.wait(self._running)
 
     def _add(self, items: Sequence[Item], deadline_at: float | None, requesters: Sequence[Requester]) -> _Caller:
+        """Put items on the waiting list, and return their caller. Items that do not fit get `BatcherFullError`."""
         caller = _Caller(len(items), deadline_at, requesters)
         sizes = list(map(self._item_size, items))
+        # Each item gets its size, its caller and its position.
         added = list(map(_QueuedItem, items, sizes, itertools.repeat(caller), itertools.count()))
         self._waiting_bytes += sum(sizes)
 
         # Reject items from the end, until the others are within the limits.
+        # The last item's own size does not count, so that an empty list takes an item of any size.
         rejected: list[_QueuedItem] = []
         while added and (
             len(self._waiting) + len(added) > self._limits.waiting
@@ -285,12 +289,14 @@ class Batcher(Generic[Item, Result]):
     def _count_fitting(self) -> int:
         """Return how many of the waiting items fit into one call."""
         distinct: set[Any] = set()
-        total = 0
+        total_bytes = 0
         for count, queued in enumerate(self._waiting):
+            # Equal items count once if they are coalesced. Otherwise the position makes every item distinct.
             identity = queued.item if self._coalesce else count
             if identity not in distinct and queued.caller.is_waiting:
-                total += queued.size_bytes
-                if len(distinct) == self._limits.batch or (distinct and total > self._limits.batch_bytes):
+                total_bytes += queued.size_bytes
+                # The first item always fits, whatever its size.
+                if len(distinct) == self._limits.batch or (distinct and total_bytes > self._limits.batch_bytes):
                     return count
                 distinct.add(identity)
         return len(self._waiting)
@@ -320,6 +326,7 @@ class Batcher(Generic[Item, Result]):
 
     async def _send(self, batch: list[_QueuedItem]) -> None:
         """Make a bulk call, and give the results to the callers."""
+        # Items that did not fit into this batch may start another call meanwhile.
         self._schedule()
         if not batch:
             return
@@ -340,6 +347,7 @@ class Batcher(Generic[Item, Result]):
                 raise
             return
 
+        # Either equal items were sent once and must share a result, or the call has stopped early.
         if len(results) < len(batch):
             batch, results = self._requeue_unfinished(batch, items, results)
         for count, caller in enumerate(_set_results(batch, results), 1):
@@ -352,6 +360,7 @@ class Batcher(Generic[Item, Result]):
     ) -> tuple[list[_QueuedItem], Sequence[Result | KvcoreError]]:
         """Return the items that have a result, and their results. Put the others back at the front of the list."""
         if self._coalesce:
+            # `items` is what was sent. It has each item once, whereas `batch` has it once for each time it was added.
             by_item = dict(zip(items, results, strict=False))
             remaining = [queued for queued in batch if queued.item not in by_item]
             batch = [queued for queued in batch if queued.item in by_item]

@@ -94,9 +94,11 @@ def isolated(call: BulkCall[Item, Result]) -> BulkCall[Item, Result | KvcoreErro
         async def recover(part: Sequence[Item], error: KvcoreError) -> Sequence[Result | KvcoreError] | None:
             nonlocal failures
             failures += 1
+            # None makes `bisect` try each half.
             if isinstance(error, BackendError) and len(part) > 1 and failures < _MAX_FAILED_CALLS:
                 return None
 
+            # After the first failure, these items were also part of an earlier call, which may have had an effect.
             if isinstance(error, UnavailableError):
                 error = error.after(may_have_applied=failures > 1)
             return [copy_error(error) for _ in part]
@@ -126,11 +128,13 @@ def isolated_apply(
 
         async def recover(part: Sequence[Mutation], error: KvcoreError) -> Sequence[ApplyResult] | None:
             nonlocal may_have_applied
+            # Any other error means that the store is unavailable. The probe raises if that holds for other keys too.
             if not isinstance(error, (BackendError, RejectedByStoreError)):
                 if not skip_unavailable_keys:
                     raise error
                 await _probe(apply, PROBE)
 
+            # The failed call may have stored some mutations. None makes `bisect` try each half.
             may_have_applied = True
             return None if len(part) > 1 else [await _apply_alone(apply, part[0], skip_unavailable_keys)]
 
@@ -156,6 +160,7 @@ async def _apply_alone(
     except UnavailableError:
         if not skip_unavailable_keys:
             raise
+        # Blame the key only if the store still works. Otherwise this probe raises.
         await _probe(apply, PROBE)
         return KEY_UNAVAILABLE
     return result
@@ -175,9 +180,11 @@ def isolated_refresh(refresh: BulkCall[RefreshRequest, bool]) -> BulkCall[Refres
     async def recover(part: Sequence[RefreshRequest], error: KvcoreError) -> Sequence[bool] | None:
         if not isinstance(error, BackendError):
             raise error
+        # None makes `bisect` try each half, until one request is left.
         if len(part) > 1:
             return None
 
+        # The probe raises if the whole cache is broken. Otherwise refresh without the entry, which only drops old data.
         await _probe(refresh, RefreshRequest(PROBE.key, ZERO, None, 1))
         try:
             return await refresh([replace(part[0], entry=None)])

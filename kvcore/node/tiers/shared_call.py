@@ -44,6 +44,8 @@ class SharedCall(Generic[T]):
 
     async def fresh(self) -> T:
         """Return the result of a call that begins after now, or raise its error. The result is not kept."""
+        # A call that has already begun may have read old data, so let it end. The first waiter to wake up then starts
+        # the next call, and the others join that call.
         earlier = self._task
         if earlier is not None and self._has_begun:
             await asyncio.wait([earlier])
@@ -97,6 +99,7 @@ class SharedCall(Generic[T]):
         return self._now_s() - self._ended_at < interval_s + _RECENT_S
 
     async def _run(self, *, keep: bool) -> T | UnavailableError:
+        """Make the call, and return its result or its `UnavailableError`. With `keep`, save the result in `last`."""
         self._has_begun = True
         try:
             result = await self._call()

@@ -139,6 +139,7 @@ class Tier(Generic[B]):
         timeout_s = max(deadline_s, self.settings.deadline_s)
         timed_call = call if timeout_s == math.inf else _Timeouts(timeout_s).limit(call)
         on_call_end = self._call_observer(operation)
+        # These errors are replies of a server that works, so they do not count against the circuit breaker.
         responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, DamagedStoreError, *refusals)
 
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
@@ -170,6 +171,7 @@ class Tier(Generic[B]):
             # A bug in a backend must not stop the node. Catch more than `Exception`, because SystemExit, a panic of a
             # Rust extension and a stray CancelledError do not inherit from it.
             except BaseException as error:
+                # Pass on a cancellation only if this task was really cancelled.
                 task = asyncio.current_task()
                 if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
                     self.breaker.record_cancellation()
@@ -219,6 +221,7 @@ class Tier(Generic[B]):
     def _with_span(
         self, tracer: Tracer, operation: str, call: Callable[P, Awaitable[Result]]
     ) -> Callable[P, Awaitable[Result]]:
+        """Return `call`, which now runs in a span of its own whenever the current request is sampled."""
         name = f"{self.kind}.{operation}"
         attributes: dict[str, str | int] = {"kvcore.tier": self.kind, "kvcore.backend": self.settings.backend}
 
@@ -282,6 +285,7 @@ class _Timeouts:
                     raise
                 raise TimeoutError from error
             finally:
+                # After a timeout, take back its cancellation, so that the task does not count as cancelled.
                 has_timed_out = deadlines.pop(task, None) is None
                 if has_timed_out:
                     task.uncancel()

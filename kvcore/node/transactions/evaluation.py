@@ -277,12 +277,14 @@ class Evaluation:
         # Versions get `builder.now_ms`, which is from before this check: see `kvcore.node.requester`.
         poll_requesters([pending.requester for pending in group])
         for pending in group:
+            # Running the request adds the sizes of the values that it reads and updates.
             self._request_bytes = 0
             if loop_time >= pending.deadline_at:
                 results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
             elif pending.requester.is_gone and pending.write_keys:
                 results.append(abandoned_error())
             elif pending.value_keys:
+                # Only a request that needs values can parse JSON. Each gets its own allowance for that.
                 self._json = JsonWork(self._max_parsed_bytes)
                 results.append(self._replay_or_run(pending))
                 parsed_bytes += self._json.parsed_bytes
@@ -350,6 +352,8 @@ class Evaluation:
             return None
 
         size_bytes = response_bytes(value_bytes)
+        # The budget does not know the earlier results of this group yet. Those of the same claim add to the size of
+        # this request, and the rest counts as the memory of others. A group's claim stands for separate requests.
         own_bytes = 0 if claim.is_group else self._returned_bytes.get(claim, 0)
         if not claim.fits(own_bytes + size_bytes, uncounted_bytes=self._all_returned_bytes - own_bytes):
             return NoMemoryError()
@@ -368,6 +372,7 @@ class Evaluation:
             if key in self._cached and self._is_unstored(key, self._cached[key]):
                 cached[key] = self._cached[key]
 
+        # A condition can name a version that the store lacks because its write is still queued.
         expected: dict[str, Version] = {}
         if self._may_have_backlog:
             for operation in pending.operations:
@@ -387,10 +392,11 @@ class Evaluation:
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all operations succeed."""
         for key in pending.history_keys:  # an unreadable list of versions must fail this request, not the group
-            versions = self._entries.get(list_name(key), _NEVER_WRITTEN)
-            if not is_damaged(versions):
-                _readable(key, versions)
+            version_list = self._entries.get(list_name(key), _NEVER_WRITTEN)
+            if not is_damaged(version_list):
+                _readable(key, version_list)
 
+        # `written` has this request's writes, which its later operations see. `entries` has each operation's result.
         written: dict[str, Entry] = {}
         entries: list[Entry | None] = []
         failures: list[FailedCondition] = []
@@ -401,6 +407,7 @@ class Evaluation:
                 if self._condition_holds(operation, current):
                     entries.append(self._run_operation(pending, operation, current, written))
                 else:
+                    # Report the version from before this request, because the request's own writes will be discarded.
                     stored = self._live_or_none(self._entries.get(key))
                     failures.append(FailedCondition(index, key, None if stored is None else stored.version))
             except RequestError as error:
@@ -476,6 +483,7 @@ class Evaluation:
             return None if current is None else Entry(current.version)
 
         key = operation.key
+        # All writes of a key within one request share one version.
         version = written[key].version if key in written else self._new_version(key, was_read=key in pending.read_keys)
         if isinstance(operation, Write):
             written[key] = operation.build_entry(version, self._now_ms)
@@ -508,6 +516,7 @@ class Evaluation:
         prefix_fence = self._snapshot.prefix_fences.get(key, ZERO)
         lower_bound = max(prefix_fence, ZERO if is_live else self._snapshot.purge_horizon)
 
+        # Move the clock past everything that is known about the key, so that the new timestamp is higher.
         for version in (entry.version, lower_bound):
             if version != ZERO:
                 self._clock.observe(version)

@@ -213,6 +213,8 @@ class TransactionPath:
         (batcher,) = parts
         outcomes = await batcher.many(list(waiting.values()), call.deadline_at)
 
+        # Two kinds of requests run again. A deferred request needs accepted writes that the store lacks. A repeated
+        # request has lost the reply to its commit.
         deferred: dict[int, tuple[PendingTransaction, Deferral]] = {}
         repeated: dict[int, PendingTransaction] = {}
         for (position, pending), outcome in zip(waiting.items(), outcomes, strict=True):
@@ -243,6 +245,7 @@ class TransactionPath:
         That is safe only with an idempotency key: if the commit has succeeded, the second run finds the saved result.
         A request that failed late has probably timed out, and repeating it would only add load to a slow store.
         """
+        # `digest` is empty without an idempotency key, and `in_doubt` means that the request was repeated already.
         if error.outcome == "not-applied" or not pending.digest or pending.in_doubt:
             return False
 
@@ -263,6 +266,7 @@ class TransactionPath:
                 call.finish(position, pending, copy_error(error))
             return
 
+        # Defer only once. Otherwise a key that keeps getting accepted writes could hold up a request again and again.
         for pending in waiting.values():
             pending.may_defer = False
         await self._submit(call, waiting)
@@ -278,6 +282,7 @@ class TransactionPath:
                 raise operation_error(error, index, is_batch=is_batch) from None
 
     def _check_operation(self, operation: Operation, *, is_batch: bool) -> None:
+        """Raise `RequestError` if an operation is invalid, whatever the store has."""
         if is_batch and isinstance(operation, (Write, Patch)) and operation.idempotency_key:
             raise RequestError("a transaction has one idempotency key for all operations: send Idempotency-Key")
 
@@ -289,11 +294,13 @@ class TransactionPath:
         if isinstance(operation, Patch):
             self._check_patch(operation)
         elif isinstance(operation, Check):
+            # A check tests either the key's version or existence (`condition`), or its value, but not both.
             if (operation.condition is None) == (operation.value is None):
                 raise RequestError("a check needs exactly one condition")
             self._validator.check_value(operation.value or b"")
 
     def _check_patch(self, patch: Patch) -> None:
+        """Raise `RequestError` unless a patch is valid. It needs an increment, a merge or a TTL."""
         if patch.ttl_s is not UNSET:
             check_ttl(patch.ttl_s)
         elif patch.increment is None and patch.merge is None:
@@ -323,6 +330,7 @@ class TransactionPath:
             if len(group) > 1:
                 return None
 
+        # With this error, the group has only one request here, because larger groups were split above.
         if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
             # The values are too large now, but this may be a retry of a request that succeeded when they were smaller.
             # So run the request without reading values: it gets its saved result if there is one, or else this error.
@@ -341,6 +349,8 @@ class TransactionPath:
 
     async def _reserve_and_commit(self, group: _Group) -> _GroupResults:
         """Find the cached versions of a group's keys, and run the group. This may return only the first results."""
+        # The patches of one batch share a budget for the size of their response. Refuse the leading requests whose
+        # budget is used up. The batcher puts the other requests into the next group.
         over_budget = list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group))
         if over_budget:
             # A `RequestError` would say that the request has failed for good. But this may be a retry of a request that
@@ -367,6 +377,7 @@ class TransactionPath:
         self, group: _Group, keys: Sequence[str], cached: Mapping[str, Version], leases: Leases
     ) -> _GroupResults:
         """Run a group on a snapshot of the store, and commit its writes. `cached` has the versions in the cache."""
+        # Read the values that the requests need, and the replaced values that the history may have to keep.
         value_keys = [key for pending in group if pending.refusal is None for key in pending.value_keys]
         history_keys: Collection[str] = ()
         if self._has_history:
@@ -383,6 +394,7 @@ class TransactionPath:
         )
         loop_time = asyncio.get_running_loop().time
         now_ms = self._clock.now_ms()
+        # `decide` may run in another thread, so give it a validator of its own, with the limits as they are now.
         validator = EntryValidator(self._validator.limits)
 
         def decide(builder: CommitBuilder) -> _GroupResults:
@@ -404,6 +416,7 @@ class TransactionPath:
             builder.outdated = {
                 key: version
                 for key, version in unwritten.items()
+                # An uncached key counts as `ZERO` if the group has its lease, and otherwise as up to date.
                 if cached.get(key, ZERO if key in leases.open else version) < version
             }
             return results

@@ -55,6 +55,7 @@ def increment_counter(value: bytes, amount: int) -> bytes:
         raise WrongTypeError("the value is not a JSON integer, so it cannot be incremented")
 
     digits = match[1]
+    # Do not convert a number that is too long to be in range, because `int` refuses thousands of digits.
     count = int(digits) if len(digits) <= _MAX_COUNTER_LENGTH else None
     if count is None or count not in COUNTER_RANGE:
         raise CounterOverflowError("the value is outside the range of a signed 64-bit integer")
@@ -81,6 +82,7 @@ class JsonWork:
             WrongTypeError: the value is an object that cannot be parsed.
             TooMuchWorkError: the request would exceed its limit.
         """
+        # A patch that is not an object replaces the whole value.
         if not _OBJECT_START.match(patch):
             return patch
 

@@ -119,6 +119,7 @@ def _hash(parts: tuple[object, ...]) -> bytes:
 
 
 def _describe(operation: Operation) -> tuple[object, ...]:
+    """Return the fields of an operation that go into the fingerprint of its request."""
     if isinstance(operation, Get):
         return "get", operation.key
 
@@ -159,6 +160,7 @@ def encode_result(result: TransactionResult, request: TransactionRequest, finger
 
 
 def _save_entries(entries: Sequence[Entry | None], operations: Sequence[Operation]) -> _Success:
+    """Return the entries of a result in their saved form. Values that do not fit leave only a size and a checksum."""
     saved: list[_SavedEntry | None] = []
     omitted: list[Entry] = []
     free_bytes = _MAX_VALUE_BYTES
@@ -244,6 +246,7 @@ def _load_entries(saved: _Success, operations: Sequence[Operation], read: Callab
             continue
 
         version = Version(item.version.hex())
+        # Only reads and patches return values, so for other operations None is the real result.
         is_value_omitted = item.value is None and isinstance(operation, (Get, Patch))
         if is_value_omitted:
             current = read(operation.key)

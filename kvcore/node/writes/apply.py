@@ -41,6 +41,7 @@ async def apply_all(apply: BulkCall[Mutation, ApplyResult], mutations: Sequence[
     results_by_version: dict[tuple[str, Version], ApplyResult] = {}
     remaining: Sequence[Mutation] = mutations
     while remaining:
+        # A run is a series of mutations of one key. Each call sends the newest mutation of each key's first run.
         runs, remaining = _split_first_runs(remaining)
         sent = [max(run, key=attrgetter("version")) for run in runs]
         try:
@@ -84,6 +85,7 @@ def _split_first_runs(mutations: Iterable[Mutation]) -> tuple[list[list[Mutation
         elif mutation.key not in ended_keys and not (mutation.restored or run[-1].restored):
             run.append(mutation)
         else:
+            # All later mutations of this key must wait too, so that none overtakes this mutation.
             ended_keys.add(mutation.key)
             remaining.append(mutation)
 

@@ -71,13 +71,17 @@ class Backlog:
         # These writes belong to other requests. If they fail, the current request has still changed nothing.
         with outcome_not_applied():
             stored = await self._read_path.versions(list(cached), deadline_at)
-            keys = [key for key, version in cached.items() if version > stored[key]]
+            unstored_keys = [key for key, version in cached.items() if version > stored[key]]
 
-            while keys:
-                found = await self._cache_reader.peek_first(keys)
-                entries = [(key, unwrap(entry)) for key, entry in zip(keys, found, strict=False) if entry is not None]
-                keys = keys[len(found) :]
+            # Copy the entries in portions, because `peek_first` returns only the first entries if they are large.
+            while unstored_keys:
+                found = await self._cache_reader.peek_first(unstored_keys)
+                entries = [
+                    (key, unwrap(entry)) for key, entry in zip(unstored_keys, found, strict=False) if entry is not None
+                ]
+                unstored_keys = unstored_keys[len(found) :]
 
+                # Compare again, because the cache may have changed since `cached` was read.
                 writes = [Mutation(key, entry) for key, entry in entries if entry.version > stored[key]]
                 results = await self._direct_writer.store(writes, deadline_at)
                 for write, result in zip(writes, results, strict=True):
@@ -98,4 +102,5 @@ class Backlog:
         """
         stored = await self.store(cached, deadline_at)
         lost = {key: version for key, version in expected.items() if version > stored.get(key, ZERO)}
+        # A client can also name a version that never existed, so wait for only a part of the request's time.
         await self._read_path.wait_for_versions(lost, self._deadline_s / 4)

@@ -86,6 +86,7 @@ class DirectWriter:
             if not (is_refused_for_space and has_puts_and_deletes):
                 raise
 
+            # Keep the order of `writes`: each delete gets its own result, and each put gets the error.
             deleted = iter(await self._apply_batch(apply, deletes))
             return [next(deleted) if write.entry.value is None else copy_error(error) for write in writes]
 

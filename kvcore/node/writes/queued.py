@@ -76,6 +76,7 @@ class QueuedWriter:
         if len(queued) < len(mutations):
             other_results |= await self._store_unpublished(mutations, errors, deadline_at, requesters)
 
+        # A result from the store comes first, then the error of the queue. A write with neither is accepted.
         return [
             other_results.get(mutation.entry.version) or error or WriteResult(mutation.entry.version, stored=False)
             for mutation, error in zip(mutations, errors, strict=True)
@@ -124,6 +125,7 @@ class QueuedWriter:
 
         A queue that is only full is not bypassed: it is full because the store cannot keep up.
         """
+        # The third item says that the queue may have taken the mutation, although it did not confirm it.
         failed = [
             (mutation, requester, error.outcome == "unknown")
             for mutation, requester, error in zip(mutations, requesters, errors, strict=True)
@@ -137,6 +139,7 @@ class QueuedWriter:
         )
 
         results: dict[Version, SendResult] = {}
+        # A worker may apply a mutation that did reach the queue, so its result must not claim that nothing happened.
         for (mutation, _, may_be_queued), result in zip(failed, store_results, strict=True):
             if isinstance(result, ApplyResult):
                 self._metrics.queue_fallbacks.inc()
@@ -160,6 +163,7 @@ def _result_instead_of_202(result: ApplyResult | KvcoreError, install_result: bo
 
     if result.status is ApplyStatus.REJECTED:
         return result
+    # `stopped_by` is set if a prefix fence or the purge horizon has kept the write from creating its key.
     if result.stopped_by is None:
         # Even a superseded write counts as accepted. A worker may have applied it just before the newer write came, so
         # sending it again could apply it twice. The order of such writes therefore depends on the nodes' clocks.

@@ -108,11 +108,13 @@ class WritePath:
         pending_writes = list(map(_PendingWrite, writes, itertools.count()))
         started_ms = self._clock.now_ms()
 
+        # An invalid or refused write gets its error as its result now, and so is never sent.
         for pending in pending_writes:
             write = pending.write
             try:
                 check_write(write, self._validator, self._clock)
                 if self._checks is not None:
+                    # The write has no version yet, and plugins do not see one, so `ZERO` stands in.
                     entry = write.build_entry(ZERO, started_ms)
                     proposed = ProposedWrite.from_entry(write.key, entry, caller, started_ms)
                     pending.result = self._checks.find_refusal(proposed)
@@ -123,6 +125,7 @@ class WritePath:
         deadline_at = loop.time() + self._deadline_s
         delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
 
+        # An attempt leaves a write without a result if its version was too low. It is then sent with a higher version.
         remaining = _without_result(pending_writes)
         while remaining and loop.time() < deadline_at:
             await self._attempt(remaining, ack, started_ms, deadline_at)
@@ -130,6 +133,7 @@ class WritePath:
             remaining = _without_result(attempted)
 
             if remaining:
+                # Do not let the successful writes wait for the next attempt.
                 for pending in attempted:
                     if on_early_result is not None and isinstance(pending.result, WriteResult):
                         on_early_result(pending.position, pending.result)
@@ -218,6 +222,7 @@ class WritePath:
 
             results = await send(mutations, deadline_at, requesters)
             for pending, mutation, result in zip(writes, mutations, results, strict=True):
+                # An `ApplyResult` is a reply of the store. Anything else is final: an accepted write, or an error.
                 if not isinstance(result, ApplyResult):
                     pending.result = result
                 elif result.status is _APPLIED:
@@ -250,6 +255,7 @@ class WritePath:
 
             write = pending.write
             try:
+                # Move the clock past the cached version, and past the version that has stopped the previous attempt.
                 if write.key in leases.versions:
                     self._clock.observe(leases.versions[write.key])
                 if pending.superseded_by != ZERO:
@@ -263,6 +269,7 @@ class WritePath:
             trace = write.traceparent or traceparent
             mutations.append(Mutation(write.key, entry, trace, lease_id=leases.id_of(write.key)))
 
+        # Leave out the clients of the failed writes, so that the two lists match.
         if len(mutations) < len(writes):
             requesters = [pending.write.requester or current for pending in _without_result(writes)]
         return mutations, requesters
