@@ -167,6 +167,7 @@ class Store(Protocol):
                 the call until it has found that mutation.
         """
         limits = self.limits
+        # Reject oversized mutations now. `decide` adds the results of the others during the transaction.
         results: dict[str, ApplyResult] = {}
         for mutation in mutations:
             reason = limits.size_error(mutation)

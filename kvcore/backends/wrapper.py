@@ -136,6 +136,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             media_type = stored.media_type[label.end() :]
             return Entry(stored.version, self.decode(key, stored.value, media_type), media_type, stored.expires_at_ms)
         except Exception as error:  # noqa: BLE001 - damaged data can make a decoder raise anything
+            # The core recognises an unreadable value by its label, so add a label if the value has none.
             media_type = stored.media_type if label else f"@{self.name}:{len(stored.value)} {stored.media_type}"
             return UnreadableEntry(stored.version, stored.value, media_type, stored.expires_at_ms, self._explain(error))
 
@@ -162,10 +163,12 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
         return result if data is None else SavedResult(self._result_label + data, result.ttl_s)
 
     def _decode_result(self, digest: bytes, stored: bytes) -> bytes:
+        """Reverse `_encode_result`. If the data cannot be decoded, return an `unreadable_result` with the reason."""
         try:
             if stored.startswith(self._result_label):
                 return self.decode(f"\0{digest.hex()}", stored[len(self._result_label) :], "")
 
+            # This wrapper has not encoded the result. If `inner` has marked it as unreadable, keep that reason.
             is_unreadable = stored.startswith(_RESULT_LABEL + b" ")
             if not is_unreadable:
                 self.check_unencoded()
@@ -220,10 +223,12 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
             results = {digest: self._encode_result(digest, result) for digest, result in commit.results.items()}
             return Commit(list(map(self._encode_mutation, commit.writes)), results)
 
+        # `inner` measures encoded values, so allow for their growth. `_decode_snapshot` enforces the real limit.
         max_bytes = transaction.max_bytes + self.max_growth_bytes * len(transaction.value_keys)
         await self.inner.transact(replace(transaction, max_bytes=max_bytes), decide_encoded)
 
     def _decode_snapshot(self, transaction: Transaction, snapshot: Snapshot) -> Snapshot:
+        """Decode the saved results and the values that a transaction needs. May raise `ResponseTooLargeError`."""
         entries: dict[str, Entry] = {}
         size_bytes = 0
         for key, stored in snapshot.entries.items():
@@ -233,6 +238,7 @@ class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
                 size_bytes += 0 if isinstance(entry, UnreadableEntry) else len(entry.value or b"")
                 transaction.check_size(size_bytes)
             else:
+                # The value is not needed, so `inner` may have left it out. Keep only whether this is a tombstone.
                 placeholder = None if stored.value is None else b""
                 entries[key] = self._without_label(replace(stored, value=placeholder))
 
