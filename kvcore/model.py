@@ -265,19 +265,21 @@ def evaluate_mutation(
     not change the key. `prefix_fences` are the versions of the fences that cover the key, and `purge_horizon` is the
     purge horizon of the store.
     """
-    stored = ZERO if current is None else current.version
+    stored_version = ZERO if current is None else current.version
     version = mutation.version
-    if stored > version or mutation.is_probe:
-        return ApplyResult(ApplyStatus.SUPERSEDED, stored)
+    if stored_version > version or mutation.is_probe:
+        return ApplyResult(ApplyStatus.SUPERSEDED, stored_version)
 
-    restores_earlier_write = mutation.restored and version_stamp(stored) > version_stamp(version)
+    # Versions sort by their first timestamp, but the last timestamp says when a write was made. So a restored version 5
+    # sorts above the conditional write (4, 9), although it is older and must not replace that write.
+    restores_earlier_write = mutation.restored and version_stamp(stored_version) > version_stamp(version)
     if restores_earlier_write:
-        return ApplyResult(ApplyStatus.SUPERSEDED, stored)
+        return ApplyResult(ApplyStatus.SUPERSEDED, stored_version)
 
     # The lower bounds only keep a mutation from creating a key. A key that exists now was created before the prefix
     # fence or above it. In the first case the deletion will list and delete the key, so the mutation does no harm.
-    key_is_absent = stored != version and (current is None or not current.is_live(now_ms))
-    if key_is_absent and not mutation.restored:
+    would_create_key = stored_version != version and (current is None or not current.is_live(now_ms))
+    if would_create_key and not mutation.restored:
         prefix_fence = max(prefix_fences, default=ZERO)
         if prefix_fence > version:
             return ApplyResult(ApplyStatus.SUPERSEDED, prefix_fence, stopped_by="prefix_fence")

@@ -169,6 +169,7 @@ class PluginRegistry:
                 returned = [_check_result(hook, result) for result in returned if result is not None]
 
             providers += [(plugin, item) for item in _flatten(hook, returned)]
+            # A wrapper's results replace the results so far, because it may have changed or removed some.
             results = returned if is_wrapper else results + returned
 
         # A wrapper also returns the items that it only passes on, so the first plugin that has returned an item counts.
@@ -186,6 +187,7 @@ class PluginRegistry:
             PluginError: a wrapper is broken.
         """
         names: set[str] = set()
+        # Wrap from the inside out, so that the plugin which pluggy calls first becomes the outermost wrapper.
         for plugin, wrap in reversed(self.collect("kvcore_wrap_store", resolved)):
             with self._blame(plugin, "kvcore_wrap_store"):
                 wrapper = wrap(store)
@@ -214,6 +216,7 @@ class PluginRegistry:
         conflict = self._conflicts.get((section, name))
         if conflict:
             raise PluginError(conflict)
+        # Refuse if a plugin that wraps the authenticators has failed to load, because they could then allow too much.
         if section == "auth":
             self._check_protection("kvcore_authenticators")
 
@@ -304,6 +307,7 @@ class PluginRegistry:
             logger.warning("%s", broken)
 
     def _register(self, name: str, distribution: str, source: object) -> None:
+        """Load and register a plugin, given as an entry point or an object. If that fails, list it as broken."""
         while name in self._distributions:  # two distributions can use the same name for an entry point
             name = f"{name} ({distribution})"
         self._distributions[name] = distribution
@@ -315,6 +319,7 @@ class PluginRegistry:
             self._manager.register(plugin, name)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - importing a module can raise anything
             broken = self.add_broken(name, _describe_error(error))
+            # Note the hooks with which the plugin would have protected data, so that no process runs without them.
             self._missing_protections |= dict.fromkeys(_list_protections(plugin), broken)
 
     def _list_implementers(self, hook: str) -> dict[str, bool]:
@@ -394,6 +399,8 @@ def _list_protections(plugin: object) -> Iterator[str]:
     A wrapper of `kvcore_authenticators` counts too: without it, an authenticator could allow more than is intended.
     """
     for name in dir(plugin):
+        # `@hookimpl` leaves its options in an attribute of the function. `getattr_static` runs none of the plugin's
+        # code.
         options = getattr(inspect.getattr_static(plugin, name, None), f"{hookspecs.PROJECT}_impl", None)
         options = options if isinstance(options, dict) else {}
 
@@ -436,11 +443,14 @@ def _check_result(hook: str, result: object) -> object:
         if not isinstance(result, AbstractAsyncContextManager):
             raise TypeError(f"expected an async context manager, got {type(result).__name__}")
     elif not callable(result) or _is_async(result):
+        # All remaining hooks, such as `kvcore_check_write`, return a function.
         raise TypeError(f"expected a function that is not async, got {type(result).__name__}")
     return result
 
 
 def _check_item(hook: str, item: Any) -> None:
+    """Raise an exception if an item in a hook's list has the wrong type, no name, or an unknown capability."""
+    # A controller is given as a class. All other items are instances.
     if hook == "kvcore_routes" and isinstance(item, type) and issubclass(item, resolve_name("litestar:Controller")):
         return
 
