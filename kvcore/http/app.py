@@ -99,17 +99,18 @@ def build_routes(plugins: PluginRegistry, resolved: ResolvedSettings) -> Litesta
         return _get_core_litestar()
 
     with suppress(Exception):  # building is slow, so look for the faulty plugin only if there is one
-        return _build_with_plugins([route for provided in routes.values() for route in provided])
+        return _build_with_plugins([route for plugin_routes in routes.values() for route in plugin_routes])
 
+    # Add the plugins one by one, and keep each plugin with which the application can still be built.
     app = _get_core_litestar()
     accepted: list[ControllerRouterHandler] = []
-    for plugin, provided in routes.items():
+    for plugin, plugin_routes in routes.items():
         try:
-            app = _build_with_plugins([*accepted, *provided])
+            app = _build_with_plugins([*accepted, *plugin_routes])
         except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
             plugins.add_broken(plugin, f"its routes are left out: {type(error).__name__}: {error}")
         else:
-            accepted += provided
+            accepted += plugin_routes
     return app
 
 
@@ -188,6 +189,7 @@ def _build_with_plugins(plugin_handlers: Sequence[ControllerRouterHandler]) -> L
     rules = get_args(AccessRule)
 
     for path, handlers in app.route_handler_method_map.items():
+        # If a path of kvcore has other methods than it has without plugins, a plugin has added a handler there.
         is_reserved = path in core_routes or path.startswith(RAW_PREFIX)
         if is_reserved and handlers.keys() != core_routes.get(path, {}).keys():
             raise PluginError(f"the path {path} belongs to kvcore")

@@ -77,6 +77,7 @@ class RequestAuthorizer:
         if b"host" not in headers or has_repeated_header:
             _check_host_count(scope)
 
+        # A node without tokens has a `PageGuard`, and every request that passes the guard may do everything.
         if isinstance(self._checker, PageGuard):
             self._checker.check(scope["method"], scope["path"], headers)
             grant = UNRESTRICTED
@@ -87,6 +88,7 @@ class RequestAuthorizer:
         return grant
 
     async def _authenticate(self, authenticator: Authenticator, scope: HTTPScope) -> Grant:
+        """Return what the token of a request allows, if that satisfies the access rule of the route."""
         rule = self._find_rule(scope["method"], scope["path"])
         if rule == "open":
             return ANONYMOUS
@@ -107,6 +109,7 @@ class RequestAuthorizer:
             hint = "send it as `Authorization: Bearer …`, or as the password of Basic authentication"
             raise _build_refusal(scope, f"this needs a valid token: {hint}")
 
+        # The empty prefix stands for all keys. With the rule "token", the handler checks each key itself.
         if rule == "admin":
             grant.check("admin", "")
         elif rule == "all-keys":

@@ -93,11 +93,12 @@ class Body(Generic[T]):
         The request first waits for its turn, and holds the turn until the block ends: see `kvcore.http.turns`.
         """
         claim = get_claim()
+        # Batches have their own reserve in the memory budget, so that their bodies do not block single writes.
         claim.is_batch = True
         body = await self._read(self._limits.batch_bytes, "limits.batch_bytes")
 
-        # A batch with a small body needs memory only during its turn. It takes that memory from the other reserve, or
-        # it would wait for the batches that wait for its turn.
+        # Only a large ("rationed") body stays in that reserve. A batch with a small body needs memory only during its
+        # turn. In the reserve of the batches, it would wait for memory that is held by the batches behind it.
         claim.is_batch = claim.is_rationed
 
         async with self._turns.batch(body):

@@ -112,13 +112,15 @@ class PageGuard:
         return name in self._hosts or _is_address(name)
 
     def _allows_page(self, method: str, path: str, headers: Mapping[bytes, bytes]) -> bool:
+        """Return True if the page that has caused a browser's request may use this method and path."""
         site, origin, referer = get_page_headers(headers)
         if origin is None and referer is not None:
             origin = b"/".join(referer.split(b"/", 3)[:3])  # `https://host/path` becomes `https://host`
 
         if site in _OWN_SITES or origin in self._origins:
             return True
-        # Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost.
+        # Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost. Elsewhere, a page of the node is recognized
+        # by an origin that matches `Host`.
         if site is None and origin in _build_origins(headers.get(b"host", b"").lower()):
             return True
 

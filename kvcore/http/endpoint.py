@@ -72,10 +72,11 @@ def endpoint(
 
     def decorate(function: Handler) -> HTTPRouteHandler:
         types = get_type_hints(function)
-        result = get_args(types["return"])[0] if isinstance(types["return"], UnionType) else types["return"]
+        # The first return type describes the body: `Health` for `-> Health | Response`.
+        result_type = get_args(types["return"])[0] if isinstance(types["return"], UnionType) else types["return"]
         operation = describe_operation(
             operation_id,
-            responses or {200: result},
+            responses or {200: result_type},
             path=types.get("path", NoQuery),
             query=types.get("query", NoQuery),
             headers=headers,
@@ -127,6 +128,7 @@ def _wrap(function: Handler, path: str, types: Mapping[str, Any], cache_control:
             arguments["data"] = await Body(request, body_type).parse()
 
         result = await function(self, **arguments)
+        # A response is an ASGI application, and so it is callable. Any other result is a Struct.
         return cast("ASGIApp", result) if callable(result) else json_response(result, cache_control)
 
     # Litestar takes the description of the route from these. `functools.wraps` would also show it the parameters.

@@ -66,6 +66,7 @@ def parse_read_headers(headers: RawHeaders) -> ReadHeaders:
         if name == b"cache-control":
             from_store = from_store or _is_no_cache(value)
         elif name == b"if-none-match":
+            # Repeated headers form one list, separated by commas.
             etags = f"{etags},{value.decode('latin-1')}" if etags else value.decode("latin-1").strip()
         elif name in _WRITE_ONLY_HEADERS:
             raise InvalidRequestError(f"this read cannot have {name.decode().title()}")
@@ -99,7 +100,8 @@ def if_match_holds(etags: str, version: Version, headers: RawHeaders) -> bool:
     if not wants_part:
         return _names_version(etags, version)
 
-    # A client with a changed ETag may have compressed bytes, and must not join them with a part of the plain value.
+    # A range needs the exact ETag, not `W/"…"` or `"…-gzip"`. A client with such an ETag may have compressed bytes, and
+    # must not join them with a part of the plain value. The first count includes the weak ETags.
     strong_etags = etags.count(f'"{version}"') - etags.count(f'W/"{version}"')
     return etags == "*" or strong_etags > 0
 
@@ -180,27 +182,29 @@ def parse_write_headers(headers: RawHeaders) -> WriteHeaders:
 
 
 def _parse_condition(values: Mapping[bytes, bytes]) -> Condition | None:
-    match = values.get(b"if-match")
-    none_match = values.get(b"if-none-match")
+    """Return the condition of a write, or None if it has none. `values` has the headers by name."""
+    if_match = values.get(b"if-match")
+    if_none_match = values.get(b"if-none-match")
     if b"if-modified-since" in values or b"if-unmodified-since" in values:
         raise InvalidRequestError("a write cannot have a condition on a time: use If-Match with an ETag")
-    if match is not None and none_match is not None:
+    if if_match is not None and if_none_match is not None:
         raise InvalidRequestError("a write can have either If-Match or If-None-Match")
 
-    if none_match is not None:
-        if none_match != b"*":
+    if if_none_match is not None:
+        if if_none_match != b"*":
             raise InvalidRequestError("If-None-Match of a write must be *: create the key, do not replace it")
         return ABSENT
 
-    if match is None:
+    if if_match is None:
         return None
-    if match == b"*":
+    if if_match == b"*":
         return PRESENT
 
     # RFC 9110 lets no weak ETag match here, because a weak ETag may stand for several values. A version never does, so
     # accepting it is safe, and a client behind a proxy that compresses can send back the ETag that it has received.
-    etag = _ETAG(match)
+    etag = _ETAG(if_match)
     version = Version(etag[1].decode()) if etag else ZERO
+    # No key has the version ZERO, so it is refused like an ETag that cannot be parsed.
     if version != ZERO:
         return Condition(version)
     raise InvalidRequestError("If-Match must be an ETag of this service (a version in quotes), or *")

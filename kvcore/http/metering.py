@@ -29,6 +29,7 @@ def meter_receive(claim: MemoryClaim, scope: Any, receive: Receive) -> Receive:
 
     async def receive_body() -> Any:
         nonlocal has_started, claimed_bytes, needed_bytes
+        # Before the first read, claim the memory for the whole length that the client has declared.
         if not has_started:
             has_started = True
             claimed_bytes = _BODY_COPIES * (_content_length(scope["headers"]) or 0)
@@ -39,6 +40,7 @@ def meter_receive(claim: MemoryClaim, scope: Any, receive: Receive) -> Receive:
 
         growth_bytes = needed_bytes - claimed_bytes
         if growth_bytes > 0:  # the body is chunked, so its length is not known
+            # While a large body goes on, claim ahead, so that not every chunk has to wait for memory.
             if event.get("more_body") and needed_bytes > SMALL_BYTES:
                 growth_bytes = max(_MIN_GROWTH_BYTES, needed_bytes)
             claimed_bytes += growth_bytes
@@ -54,6 +56,7 @@ def meter_send(claim: MemoryClaim, scope: Any, send: Send) -> Send:
     If the response does not fit when it begins, the client gets 503 instead. If a later part does not fit, the
     connection is closed.
     """
+    # `is_dropped`: the response did not fit, so all that the handler still sends is discarded.
     is_stream = is_dropped = False
 
     async def send_metered(message: Any) -> None:
@@ -64,6 +67,7 @@ def meter_send(claim: MemoryClaim, scope: Any, send: Send) -> Send:
         if message["type"] == "http.response.start":
             length = _content_length(message.get("headers", ()))
             is_stream = length is None
+            # Count the declared length in advance, while a 503 can still replace the response.
             error = _count_response(claim, min(length or 0, _MAX_AHEAD_BYTES))
             if error:
                 is_dropped = True
@@ -74,6 +78,7 @@ def meter_send(claim: MemoryClaim, scope: Any, send: Send) -> Send:
             await send(message)
             return
 
+        # This is a part of the body. The status has been sent, so only a closed connection can show a failure.
         error = _count_response(claim, len(message.get("body", b"")))
         if error:
             is_dropped = True

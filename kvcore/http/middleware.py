@@ -77,7 +77,8 @@ class Middleware:
         sender = _Sender(server_scope, send, request_id, self.cors.get_headers(scope))
 
         requester = scope.get(REQUESTER)
-        # A plugin's background task may write after the response. Its client cannot abandon that write any more.
+        # Writes ask the requester whether their client has left. Once the response has begun (`sender.status` is set),
+        # there is no requester, so that a plugin's background task can still write after its client has left.
         requester_token = CURRENT_REQUESTER.set(lambda: None if sender.status else requester)
 
         waited_s = 0.0
@@ -131,6 +132,7 @@ class Middleware:
 
         span = None
         if self._tracer is not None:
+            # If the fast path has decided on sampling before it passed the request on, that decision holds.
             is_sampled = scope[SAMPLED] if SAMPLED in scope else should_sample(self._tracer, traceparent)
             if is_sampled:
                 method = scope["method"]
@@ -196,6 +198,8 @@ class Middleware:
             response_task.cancel()
 
         started_at = time.perf_counter()
+        # The caller has counted this request as in progress. Undo that while the request waits, so that idle watchers
+        # do not use up `limits.concurrent_requests`.
         self.monitor.in_progress -= 1
         try:
             async with asyncio.TaskGroup() as tasks:

@@ -32,6 +32,7 @@ class _DisconnectWatcher:
 
     async def receive(self) -> Any:
         """Return the next event. Begin to watch when the body is complete."""
+        # Once the watcher runs, it takes all events from the server, and passes them on through the queue.
         if self._task is not None:
             event = await self._events.get()
             if isinstance(event, Exception):
@@ -70,8 +71,10 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
     # the query in `raw_path`.
     target = scope.get("raw_path") or quote(scope["path"]).encode()
     full_path, _, _ = target.partition(b"?")
+    # If kvcore is mounted at `/store`, the path `/store/kv/a` gives `/store` and `/kv/a`.
     prefix, raw_path = _split_path(scope, full_path)
 
+    # A write must learn when its client leaves, so that the node can drop it.
     watcher = _DisconnectWatcher(receive)
     if scope["method"] not in ("GET", "HEAD"):
         receive = watcher.receive
@@ -115,20 +118,23 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
 
 def _split_path(scope: Any, full_path: bytes) -> tuple[str, bytes | None]:
     """Return the path that kvcore is mounted at, and the rest of `full_path`, or None if it is not below."""
+    # The mount point is the root path of the server, followed by one of the paths of an outer Litestar route.
     root_path = scope.get("root_path", "").rstrip("/")
     mount_paths = [""]
     handler = scope.get("route_handler")
     if handler:  # an outer Litestar application has routed the request
         routers = handler.ownership_layers[:-1]  # the last layer is the handler itself
         router_path = "".join(router.path.rstrip("/") for router in routers)
+        # In reverse order, `/a/b` is tried before `/a`.
         mount_paths = [router_path + path.rstrip("/") for path in sorted(handler.paths, reverse=True)]
 
+    # Compare segment by segment, so that only the prefix is decoded, and the rest keeps its percent-encoding.
     segments = full_path.split(b"/")
     for mount_path in mount_paths:
         for prefix in (root_path + mount_path, mount_path):  # not every server includes the root path
-            names = prefix.split("/")
-            leading, rest = segments[: len(names)], segments[len(names) :]
-            if list(map(unquote, leading)) == names:
+            prefix_segments = prefix.split("/")
+            leading, rest = segments[: len(prefix_segments)], segments[len(prefix_segments) :]
+            if list(map(unquote, leading)) == prefix_segments:
                 return root_path + mount_path, b"/".join((b"", *rest))
     return "", None
 

@@ -98,6 +98,7 @@ def describe_operation(
         content = (_BYTES if body is bytes else {"schema": _schema(body)}) | {"example": EXAMPLE_BODIES[operation_id]}
         parts["requestBody"] = {"required": True, "content": {media_type: content}}
 
+    # Litestar calls `to_schema` of this class. `openapi_config` reads `types` to define the schemas that it refers to.
     @dataclass
     class DescribedOperation(Operation):
         types: ClassVar = [_unwrap(type_) for type_ in (body, *responses.values()) if type_ not in (None, bytes, str)]
@@ -144,12 +145,14 @@ def _components(types: Iterable[Any]) -> Components:
     for schema in schemas.values():
         if "description" in schema:
             schema["description"] = inspect.cleandoc(schema["description"])
+        # Only the types of requests forbid unknown members.
         if schema.get("additionalProperties") is False:
             _complete_request_schema(schema)
 
     @dataclass
     class DescribedComponents(Components):
         def to_schema(self) -> Schema:
+            # Add our schemas to those that Litestar has made, and sort all of them by name.
             parts = super().to_schema()
             return parts | {"schemas": dict(sorted((parts.get("schemas", {}) | schemas).items()))}
 
@@ -168,6 +171,7 @@ def _complete_request_schema(schema: Schema) -> None:
 
 
 def _parameters(type_: type[msgspec.Struct], location: str) -> list[Schema]:
+    """Describe each field of a Struct as an OpenAPI parameter. `location` is "path", "query" or "header"."""
     _, components = msgspec.json.schema_components([type_])
     schema = _adapt_for_generators(components[type_.__name__])
     return [

@@ -28,6 +28,7 @@ def select_range(headers: RawHeaders, version: Version, size: int) -> range | No
     if any(name == b"if-range" and value.strip() != etag for name, value in headers):
         return None
 
+    # `bytes=2-5` gives 2 and 5, and includes both. Slicing `positions` cuts a range off at the end of the value.
     first, last = (int(digits) if digits else None for digits in match.groups())
     positions = range(size)
     if first is None:  # `bytes=-8` asks for the last 8 bytes

@@ -51,6 +51,9 @@ class RateLimit:
         if caller not in self._full_at:
             self._evict_buckets(now)
 
+        # Each call moves `full_at` one interval further. The bucket is empty if `full_at` is further ahead than a burst
+        # allows. With 10 calls per second and a burst of 3, three calls move it 0.3 s ahead. The tolerance is 0.2 s, so
+        # the fourth call must wait 0.1 s.
         full_at = max(now, self._full_at.get(caller, now))
         wait_s = full_at - now - self._burst_tolerance_s
         if wait_s > _EPSILON_S:
@@ -163,6 +166,8 @@ class ClientAddressResolver:
         client = scope["client"]
         caller, is_trusted = self._classify_cached(client[0] if client else "")
         if is_trusted:
+            # Each proxy appends the address of its client. So go back from the end to the first address that is not a
+            # trusted proxy. Any earlier address could be forged.
             forwarded_for = b",".join(value for name, value in scope["headers"] if name == b"x-forwarded-for")
             last_hops = forwarded_for.rsplit(b",", _MAX_HOPS)[-_MAX_HOPS:]
             for hop in reversed(last_hops):
@@ -197,4 +202,5 @@ def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
         address = ip_address(text.partition("%")[0])
     except ValueError:
         return None
+    # `::ffff:192.0.2.1` is the same client as `192.0.2.1`.
     return getattr(address, "ipv4_mapped", None) or address

@@ -102,6 +102,7 @@ def _describe_query_error(
     if unknown:
         accepted = ", ".join(fields) or "none"
         message = f"the query parameter {_quote_truncated(unknown)} is unknown; this endpoint accepts {accepted}"
+        # A likely mistake is to put a member of the body into the query.
         if unknown in PutData.__struct_fields__:
             return f"{message}; to write with /kv, send {unknown} in the body, in data"
         return f"{message}; send {unknown} in the body" if unknown in ("atomic", "increment", "merge") else message
@@ -116,6 +117,7 @@ def _describe_requirement(schema: type[msgspec.Struct], name: str) -> str:
     """Return what a query parameter must be."""
     _, components = msgspec.json.schema_components([schema])
     parameter = components[schema.__name__]["properties"][name]
+    # An optional parameter has the schema `anyOf: [its type, null]`. Take its type.
     type_schema = next((option for option in parameter.get("anyOf", ()) if option != {"type": "null"}), parameter)
     choices = [choice for choice in type_schema.get("enum", ()) if choice is not None]
 
@@ -211,6 +213,7 @@ def parse_put(body: bytes) -> PutData:
         InvalidRequestError: the body is invalid.
     """
     data = _decode(body, _PUT_DECODER, MAX_DEPTH).data
+    # The decoder accepts repeated members. If the envelope of a long body has no room for one, check only the value.
     if len(body) >= _SMALL_BODY_BYTES and not _may_repeat_member(body, data):
         check_content(bytes(data.value), body)  # the decoder has checked the rest
     else:
@@ -266,18 +269,19 @@ def decode_many(body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> 
     Raises:
         InvalidRequestError: the body is invalid, or has too many operations or entries.
     """
-    name = decoder.type.__struct_fields__[0]
+    list_name = decoder.type.__struct_fields__[0]
+    # Building a huge list would block other requests, so count its items first. Each item has at least one brace.
     if body.count(b"{") > _MAX_UNCOUNTED_OBJECTS:
-        _check_count(_count_items(body, name), name, limits)
+        _check_count(_count_items(body, list_name), list_name, limits)
 
     document = _decode(body, decoder, _MAX_BATCH_DEPTH)
-    _check_count(len(getattr(document, name)), name, limits)
+    _check_count(len(getattr(document, list_name)), list_name, limits)
 
     if len(body) <= limits.max_value_bytes:
         check_content(body)
     else:  # check it in parts, so that the thread never blocks the event loop for longer than one value takes
         members: dict[str, Any] = _BATCH_PARTS_DECODER.decode(body)
-        check_parts(body, members[name], limits.max_value_bytes, len(members))
+        check_parts(body, members[list_name], limits.max_value_bytes, len(members))
     return document
 
 
@@ -331,6 +335,7 @@ def convert_many(name: str, items: Sequence[Any], convert: Callable[[Any], T], *
                     raise InvalidRequestError("a request can have each key only once, except in increments")
             converted.append(convert(item))
         except InvalidRequestError as error:
+            # All earlier items have been converted, so their number is the position of this item.
             raise error.with_message(f"in the body: {error} - at `$.{name}[{len(converted)}]`") from None
     return converted
 

@@ -93,6 +93,7 @@ class RouteTable:
         return handler not in self._own_handlers
 
     def _search(self, path: str) -> dict[str, BaseRouteHandler]:
+        """Return the handlers of a path by method. An ASGI handler takes every method, and is under `_ANY_METHOD`."""
         # The router cannot list the methods of a path. But if it refuses a method, its error names all the others.
         try:
             return {_ANY_METHOD: self._get_handler(path, _ANY_METHOD)}

@@ -133,6 +133,7 @@ class Turns:
         if keys <= FEW_KEYS:
             return nullcontext()
 
+        # Reads do not wait behind writes. `"value` matches both `"value"` and `"value_base64"`.
         has_writes = any(word in body for word in (b'"value', b'"delete"', b'"patch"'))
         is_short = keys <= _SHORT_KEYS
         return self._take(self._batches[is_short, has_writes], keys, _WAIT_S if is_short else _LONG_WAIT_S)
@@ -150,6 +151,7 @@ class Turns:
             semaphore.release(units)
 
     async def _wait(self, semaphore: WeightedSemaphore, units: int, wait_s: float) -> None:
+        """Acquire the units within `wait_s`, or raise OverloadedError."""
         if self._waiters >= self._max_waiters:
             raise self._refuse()
 

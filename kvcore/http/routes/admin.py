@@ -134,6 +134,7 @@ class MaintenanceController(_AdminController):
         if (query.key is None) == (query.prefix is None):
             raise InvalidRequestError("there must be either key or prefix")
 
+        # The cursor has a digest of these parameters, so it cannot continue the erasure of another key or prefix.
         options = msgspec.json.encode((query.key, query.prefix))
         async with turns.deletion():
             with _audit_log(grant, "erase history") as audit:

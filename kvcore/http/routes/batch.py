@@ -164,8 +164,9 @@ class BatchRunner(msgspec.Struct, frozen=True):
 
     async def run_independently(self, operations: Sequence[Operation], headers: RawHeaders) -> Response:
         """Run a batch that is not atomic, with one call to the service for each kind of operation."""
+        # Sort the allowed operations by kind. Each is kept under its position in the batch, where its result belongs.
         results: list[Entry | WriteResult | KvcoreError | None] = [None] * len(operations)
-        keys: dict[int, str] = {}
+        read_keys: dict[int, str] = {}
         writes: dict[int, Write] = {}
         patches: dict[int, Patch] = {}
 
@@ -178,15 +179,17 @@ class BatchRunner(msgspec.Struct, frozen=True):
             if type(operation) is Write:
                 writes[index] = operation
             elif isinstance(operation, Get):
-                keys[index] = operation.key
+                read_keys[index] = operation.key
             elif isinstance(operation, Patch):
                 patches[index] = operation
 
         calls: list[Awaitable[Sequence[Any]]] = []
         caller = self.grant.name
         max_bytes = self.limits.page_bytes
-        if keys:
-            calls.append(self.service.read([*keys.values()], from_store=bypasses_cache(headers), max_bytes=max_bytes))
+        if read_keys:
+            calls.append(
+                self.service.read([*read_keys.values()], from_store=bypasses_cache(headers), max_bytes=max_bytes)
+            )
         if writes:
             calls.append(self.service.write([*writes.values()], ack=self.ack, caller=caller))
         if patches:
@@ -194,7 +197,8 @@ class BatchRunner(msgspec.Struct, frozen=True):
 
         # Most batches have only one kind of operation. A single call needs no task of its own.
         returned = await calls[0] if len(calls) == 1 else chain.from_iterable(await asyncio.gather(*calls))
-        for index, result in zip([*keys, *writes, *patches], returned, strict=True):
+        # The results come in the order of the calls: reads, writes, patches.
+        for index, result in zip([*read_keys, *writes, *patches], returned, strict=True):
             results[index] = result.entry if type(result) is ReadResult else result
 
         refusal = _refuse_without_memory(results)
@@ -208,6 +212,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
             self.grant.check("write", operation.key)
 
     def _respond(self, operations: Sequence[Operation], results: Sequence[BatchResult]) -> Response:
+        """Count the operations in the metrics, by kind and status, and return the response with their results."""
         counts: dict[tuple[str, int], int] = {}  # creating a Counter would take longer than counting a small batch
         for operation, result in zip(operations, results, strict=True):
             is_delete = isinstance(operation, Write) and operation.value is None
@@ -237,6 +242,7 @@ def _refuse_without_memory(results: Collection[object]) -> Response | None:
 
 
 def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:
+    """Return what the response says about one operation. A `result` of None means that the key does not exist."""
     key = operation.key
     if type(operation) is Write and type(result) is WriteResult:
         status = write_status(operation, result)
@@ -252,6 +258,7 @@ def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreErro
     if isinstance(operation, Write):  # in a transaction
         return _build_result(operation, WriteResult(entry.version, stored=True))
 
+    # What remains is a read or a patch. Both return the value.
     members = embed_entry(entry)
     # A client's parser drops the white space around a JSON value, so the client could not work out the stored size.
     if isinstance(operation, Get) and entry.value and entry.media_type == JSON and entry.value.strip() != entry.value:
@@ -286,7 +293,9 @@ def parse_batch(body: bytes, limits: LimitSettings, idempotency_key: bytes = b""
 
 
 def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
-    # An `isinstance` that fails takes five times as long for a Struct, and a batch has up to thousands of operations.
+    """Convert an operation from its JSON form to the form that the service takes, or raise InvalidRequestError."""
+    # This uses `type(…) is`, because an `isinstance` that fails takes five times as long for a Struct, and a batch has
+    # up to thousands of operations.
     if type(operation) is GetOperation:
         return Get(operation.key)
 

@@ -161,6 +161,7 @@ class _WatchResponse:
         self._claim = get_claim()
         self._authorized_at = asyncio.get_running_loop().time()
 
+        # A reconnecting EventSource repeats its first URL, so its `Last-Event-ID` takes precedence over `after`.
         after = last_event_id(scope) or query.after or NOW
         self._position: Position | None = None
         self._is_listing = after == BEGINNING
@@ -176,8 +177,10 @@ class _WatchResponse:
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Send a page, or a stream. The last event of a stream is a problem that says why it ends."""
+        # The problem to end with. If the block below neither returns nor raises, the node is stopping.
         response = _DRAINING
-        # Watchers share the reads of the feed, and only a few run at once. So only the finished pages are counted.
+        # Do not count the reads of the feed in this request's memory: watchers share them, and only a few run at once.
+        # `_hold_next_page` counts each finished page instead.
         CURRENT_CLAIM.set(None)
 
         try:
@@ -212,6 +215,7 @@ class _WatchResponse:
             page = await self._hold_next_page(0 if is_behind else _HEARTBEAT_S)
             parts = [events for _, events in page.blocks]
 
+            # A heartbeat tells the client its cursor and whether it has caught up, and keeps a quiet stream alive.
             has_just_caught_up = is_behind and not page.more
             if not self._has_started or not page.blocks or has_just_caught_up:
                 parts.append(format_event(_encode(Heartbeat(page.cursor, page.more)), page.cursor, b"heartbeat"))
@@ -229,6 +233,7 @@ class _WatchResponse:
             await _send_body(send, b"", more=True)
 
     async def _send_parts(self, send: Send, parts: Sequence[bytes], *, more: bool) -> None:
+        """Send the parts of a page, in pieces if the page is long. `more`: the response goes on after this page."""
         remaining = sum(map(len, parts))
         if remaining <= _PIECE_BYTES:
             await _send_body(send, b"".join(parts), more=more)
@@ -236,6 +241,7 @@ class _WatchResponse:
 
         pieces = _split_into_pieces(parts)
         while remaining:
+            # The semaphore limits how many pieces all watchers together send in one iteration of the event loop.
             await self._fan_out.pieces.acquire()
             self._fan_out.pieces.release()  # before the piece is sent, because a slow client must not keep a turn
 
@@ -251,14 +257,16 @@ class _WatchResponse:
         """
         page = await (self._next_listing_page() if self._is_listing else self._next_change_page(wait_s))
 
-        count = self._claim.share(data for _, data in page.blocks)
-        if count < len(page.blocks):
-            if not count:
+        fitting_count = self._claim.share(data for _, data in page.blocks)
+        if fitting_count < len(page.blocks):
+            if not fitting_count:
                 raise self._claim.budget.refuse()
-            cursor, _ = page.blocks[count - 1]
+            # Go back to the end of the last block that fits, so that the next page begins with the other blocks.
+            cursor, _ = page.blocks[fitting_count - 1]
             self._seek(cursor)
-            page = _Page(page.blocks[:count], cursor, more=True)
+            page = _Page(page.blocks[:fitting_count], cursor, more=True)
 
+        # A watcher can outlast its token, which may expire or be revoked.
         now_s = asyncio.get_running_loop().time()
         if now_s - self._authorized_at >= _REAUTHORIZE_INTERVAL_S:
             grant = await self._authorizer.authorize(self._scope)
@@ -267,6 +275,7 @@ class _WatchResponse:
         return page
 
     async def _next_change_page(self, wait_s: float) -> _Page:
+        """Return the next page of the change log, encoded for this watcher. Wait up to `wait_s` for a change."""
         page = await self._feed.read(self._position, self._query.prefix, limit=self._limit, wait_s=wait_s)
         self._position = page.position
 
@@ -290,8 +299,8 @@ class _WatchResponse:
         position = (await self._feed.read(self._position, prefix, limit=1)).position
         self._position = self._position or position
 
-        # Each watcher was authorized for its prefix, and the prefix is a part of the identity. So a watcher never gets
-        # keys that only the token of another watcher may read.
+        # Watchers that need the same page share one listing: the first to get the lock reads the page for all. The
+        # identity includes the prefix, so a watcher never gets keys that only the token of another watcher may read.
         identity = (prefix, self._position, self._last_listed_key, self._limit, self._query.values, self._is_stream)
         listings = self._fan_out.listings
         scans = self._fan_out.scans
@@ -315,6 +324,7 @@ class _WatchResponse:
         return shared.page
 
     async def _list_page(self) -> _Page:
+        """Read and encode the next page of existing keys. It always has `more`, because the change log follows."""
         prefix = self._query.prefix
         start = f"{self._position}{_LISTING_SEPARATOR}"
         scan_page, entries = await self._read_listing()
@@ -325,6 +335,8 @@ class _WatchResponse:
             if entry is not None
         ]
 
+        # If only the first entries fit into the page, continue after the last of them. At the end of the listing,
+        # `last_key` is None, and the cursor is only the position in the change log.
         last_key = scan_page.after if len(entries) == len(keys) else keys[len(entries) - 1]
         cursor = str(self._position) if last_key is None else start + encode_cursor(prefix, last_key)
         return _Page(self._join_into_blocks(changes), cursor, more=True)
@@ -359,6 +371,8 @@ class _WatchResponse:
         return blocks
 
     def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
+        """Return the cursor, and the change as an event or as JSON."""
+        # The third argument of `Change` is `deleted`. The size, the media type and the expiry follow.
         if entry.value is None:
             change = Change(key, entry.version, True, None, None, None, cursor)
         elif error := find_unreadable(key, entry):  # an error instead would stop all watchers at this key

@@ -109,9 +109,11 @@ class HistoryController(Controller):
 
         The token sees the deletions whose prefix it may read. A page can be empty. Continue until `cursor` is null.
         """
+        # This only refuses headers that a read must not have.
         parse_read_headers(request.scope["headers"])
         grant.check_scope("read")
 
+        # A page has the deletions that are older than `before`. The service returns the same bound for the next page.
         before = None if query.cursor is None else decode_cursor("", query.cursor)
         async with turns.listing(query.limit):
             found, before = await service.deletions.list(before, query.limit)
@@ -137,6 +139,7 @@ class HistoryController(Controller):
 
         async with turns.listing(keys=1):
             record = await service.deletions.get(path.id)
+        # Either scope is enough, so check the prefix with a scope that the token has.
         grant.check("read" if "read" in grant.scopes else "write", record.prefix)
         return Data(_build_deletion(Version(path.id), record, grant))
 
@@ -158,6 +161,7 @@ class HistoryController(Controller):
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
 
         async with turns.deletion():
+            # An earlier page may have restored keys. An error must then not say that nothing was changed.
             follows_applied_page = after is not None and not data.dry_run
             with outcome_unknown_if(follows_applied_page):
                 record = await service.deletions.get(data.id)

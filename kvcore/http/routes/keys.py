@@ -120,7 +120,9 @@ async def _list_range(service: KeyValueService, query: ListQuery, limits: LimitS
 async def _list_folder(
     service: KeyValueService, query: ListQuery, delimiters: Sequence[str], limits: LimitSettings
 ) -> KeyPage:
+    """Return a page of the keys and folders that are directly below the prefix."""
     key_range = KeyRange(query.start, query.end, query.reverse)
+    # Here a cursor holds a bound of the range that remains to be listed: its start, or its end in reverse order.
     bound = _parse_position(query)
     if bound is not None:
         key_range = key_range.within(end=bound) if query.reverse else key_range.within(start=bound)
@@ -146,6 +148,7 @@ def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanP
 
     The sizes of the values count only if `with_values` is true.
     """
+    # Measuring the whole page at once spares the loop if everything fits.
     value_bytes = sum(metadata.size_bytes for metadata in page.items) if with_values else 0
     if len(_encode([metadata.key for metadata in page.items])) + value_bytes <= max_bytes:
         return page
@@ -251,6 +254,7 @@ def decode_cursor(prefix: str, cursor: str, options: bytes = b"") -> str:
     except ValueError:
         raise InvalidRequestError(_WRONG_CURSOR) from None
 
+    # Encoding the position again checks the digest of the prefix and the options. No key has a NUL.
     if "\0" in position or encode_cursor(prefix, position, options) != cursor:
         raise InvalidRequestError(_WRONG_CURSOR)
     return position

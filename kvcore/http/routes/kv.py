@@ -317,6 +317,7 @@ async def _read(
     *,
     is_raw: bool,
 ) -> Response:
+    """Read a key, and apply If-Match, If-None-Match and Range, in this order."""
     if_match, headers = split_if_match(scope["headers"])
     conditions = parse_read_headers(headers)
     _authorize(scope, "read", key)
@@ -339,8 +340,8 @@ async def _read(
     if conditions.has_version(entry.version):
         return build_read_response(result, is_raw, now_s, not_modified=True)
 
-    has_ranges = is_raw and IS_HEAD not in scope  # HEAD ignores Range (RFC 9110, section 14.2)
-    part = select_range(headers, entry.version, len(entry.value)) if has_ranges else None
+    supports_range = is_raw and IS_HEAD not in scope  # HEAD ignores Range (RFC 9110, section 14.2)
+    part = select_range(headers, entry.version, len(entry.value)) if supports_range else None
     return build_read_response(result, is_raw, now_s, part=part)
 
 
@@ -374,6 +375,7 @@ def build_read_response(
         detail = f"the value has the media type {entry.media_type}, not {JSON}: read it at /raw?key=…"
         return problem("not-json", detail, headers)
     headers += b"content-type: application/json\r\ncontent-length: %d\r\n" % (len(entry.value) + _ENVELOPE_BYTES)
+    # The value is sent as `{"data":{"value":…}}`, without being parsed.
     return Response(200, headers, entry.value, _BEFORE_VALUE, _AFTER_VALUE)
 
 

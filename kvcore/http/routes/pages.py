@@ -115,8 +115,10 @@ def _console_handlers() -> list[HTTPRouteHandler]:
     """Return the handlers of the page and of its files."""
     files = {file.name: file.read_bytes() for file in (_STATIC / "console").iterdir()}
     digest = _digest(files)
+    # The URL of each file contains the digest of all files, so browsers can cache the files forever.
     page = files.pop(_PAGE).replace(b"/VERSION/", b"/%s/" % digest.encode())
 
+    # The editor is not part of that digest, because some nodes lack it. So browsers must revalidate the editor.
     editor = _EDITOR.read_bytes() if _EDITOR.is_file() else _NO_EDITOR
     editor_digest = _digest({_EDITOR.name: editor})
 

@@ -135,6 +135,7 @@ class LimitedConnection(UvicornProtocol):
             return
 
         responses = self._get_responses()
+        # Earlier responses still hold memory only if the transport has not sent all of them.
         earlier_bytes = responses.size_bytes if self.transport.get_write_buffer_size() else 0
         self.transport.writelines(parts)
 
@@ -168,12 +169,14 @@ class LimitedConnection(UvicornProtocol):
             return
 
         responses = self._get_responses()
+        # The claim only grows here, because the transport frees a response only when all of it is sent.
         missing_bytes = max(unread_bytes, held_bytes) - responses.size_bytes
         if missing_bytes <= 0:
             return
 
         responses.add(missing_bytes)
         memory = self.manager.memory
+        # `others_bytes` includes the input of this connection, which must not count as the memory of others.
         if responses.others_bytes - self.input_bytes >= memory.max_bytes:
             memory.count_limit_hit()
             self.abort()
@@ -203,6 +206,7 @@ class LimitedConnection(UvicornProtocol):
         unread_bytes = self.transport.get_write_buffer_size()
         self._count_unread(unread_bytes)
 
+        # In both of these cases a new wait begins. A client that has read only a part gains time in proportion.
         node_wrote_more = unread_bytes > previous_bytes
         client_caught_up = previous_bytes > 0 and unread_bytes == 0
         if node_wrote_more or client_caught_up:

@@ -69,6 +69,7 @@ class HttpProtocol(LimitedConnection):
         self._count_input()
 
         if self.input_bytes > TINY_BYTES and not self.may_keep_input(self.input_bytes):
+            # Drop the requests that wait behind the first. If there are none, refuse the request that is arriving.
             if len(self._pipeline) > 1:
                 self.manager.memory.count_limit_hit()
                 self._drop_requests(keep=1)
@@ -81,6 +82,7 @@ class HttpProtocol(LimitedConnection):
         The cost of input depends on its form. One read from the socket has up to 256,000 bytes, which can be 42,000
         chunks, and uvloop makes up to 32 such reads in a row. So one client could hold the event loop for a second.
         """
+        # A "step" measures parsing work, such as one chunk. Input with too many steps continues in smaller slices.
         start = slices = 0
         max_steps = self._count_steps() + _MAX_STEPS
         while start < len(data):
@@ -141,6 +143,7 @@ class HttpProtocol(LimitedConnection):
             return
 
         request = pipeline[0]
+        # The application reads a body while it arrives. The fast path takes a request only when it is complete.
         if type(request) is not FastRequest:
             pipeline.is_serving = True
             self.start_request(request)
@@ -154,6 +157,7 @@ class HttpProtocol(LimitedConnection):
             self._forget_orphan()
             return
 
+        # A tiny response is not counted in the memory budget now. If it stays unread, `check` counts it.
         if len(parts) > 1 or len(parts[0]) > TINY_BYTES:
             self.write_counted(*parts)
         else:
@@ -193,6 +197,8 @@ class HttpProtocol(LimitedConnection):
         if limit is not None:
             self.manager.metrics.count_limit_hit(limit)
 
+        # A request exists only once its head is complete. If a body is arriving and the reader has no request, that
+        # request has had its whole response already.
         refused = reader.request if reader.part == "body" else None
         has_response = reader.part == "body" and (refused is None or refused.response_started)
         # A DELETE does not wait for its body. It may have been applied, so it must not get a refusal.
@@ -279,6 +285,7 @@ class HttpProtocol(LimitedConnection):
         self.requester.is_gone = True
 
         complete_requests = [request for request in self._pipeline if not request.more_body]
+        # With no response to send, let the transport close. Otherwise close after the last complete request.
         if self._is_half_closed or not complete_requests:
             return False
         if self._pipeline.is_watching():
@@ -289,6 +296,7 @@ class HttpProtocol(LimitedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Free all that the connection holds. A request that is being served goes on without its client."""
+        # Look at the request first, because the base class marks it as disconnected and stops counting its memory.
         request = self._pipeline[0] if self._pipeline.is_serving else None
         is_running = request is not None and not (request.disconnected or request.response_started)
         super().connection_lost(exc)

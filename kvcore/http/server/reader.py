@@ -170,6 +170,7 @@ class RequestReader:
         if fast_path is not None and parser.get_http_version() == "1.1":
             fast_request = fast_path.match_request(connection, method, self.url, self.headers, keep_alive)
 
+        # Estimate the memory of the parsed head, which is far more than its size on the wire.
         head_bytes = (
             _REQUEST_BYTES + _TARGET_COPIES * len(self.url) + self._header_bytes + _HEADER_BYTES * self._header_count
         )
@@ -185,6 +186,7 @@ class RequestReader:
             self.request = fast_request
             self._pipeline.append(fast_request)
 
+        # The body gets a timeout of its own, and its trailer is counted from zero.
         self.part = "body"
         self._header_count = self._header_bytes = 0
         connection.waiting_since = connection.loop.time()

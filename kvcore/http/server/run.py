@@ -81,6 +81,7 @@ def _run(coroutine: Coroutine[Any, Any, None]) -> None:
             _exit_within(_CLOSE_TIMEOUT_S)
             loop.call_soon_threadsafe(task.cancel)
 
+        # `Runner.run` needs a coroutine, but `cancel_start` needs a task that it can cancel.
         async def wait() -> None:
             await task
 
@@ -133,6 +134,7 @@ async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> No
 
 
 async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
+    """Run a worker, and serve its health and metrics, until a signal stops the worker or it crashes."""
     settings = resolved.settings.worker
     tls = load_tls(resolved.settings.http)  # clients send tokens to the port of a worker too
 
@@ -267,6 +269,7 @@ class NodeServer(InstanceServer):
         ignore_new_connections(listener)
         await asyncio.sleep(0.01)  # handshakes that have begun can finish
 
+        # `accept` raises BlockingIOError when no further connection waits.
         accepted = []
         with suppress(BlockingIOError):
             while True:

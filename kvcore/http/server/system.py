@@ -153,6 +153,7 @@ def ignore_new_connections(listener: socket.socket) -> None:
             (0x06, 0, 0, 0),  # drop the packet
             (0x06, 0, 0, 0xFFFF_FFFF),  # keep the packet
         )
+        # The kernel takes a `struct sock_fprog`: the number of instructions, and their address in memory.
         program = array("B", b"".join(struct.pack("HBBI", *instruction) for instruction in instructions))
         address, _ = program.buffer_info()
 

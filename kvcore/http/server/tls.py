@@ -62,6 +62,7 @@ def _create_context(cert_file: str, key_file: str | None, client_ca_file: str | 
     context.options |= ssl.OP_NO_RENEGOTIATION  # only the first handshake is counted in the memory budget
     context.set_alpn_protocols(["http/1.1"])
 
+    # The settings that an error names: those of the file that is being loaded.
     setting_names = "http.tls_cert_file, http.tls_key_file"
     try:
         load_certificate(context, cert_file, key_file)
@@ -96,6 +97,7 @@ class HttpsProtocol(HttpProtocol):
             self._receive_in_slices(data)
             return
 
+        # These are the first bytes. If they are not TLS, the base class refuses them in plain HTTP.
         if self._tls is None:
             if not data.startswith(_HANDSHAKE_RECORD):
                 super().refuse(_PLAIN_HTTP)
@@ -219,6 +221,7 @@ class _TlsTransport(asyncio.Transport):
         self.writelines((data,))
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview[Any]]) -> None:
+        """Encrypt the data, and pass all its records to the socket in one write."""
         if self._ssl is None:
             return
 

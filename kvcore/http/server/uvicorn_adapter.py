@@ -281,10 +281,12 @@ class _ResponseTransport:
         self._head: bytes | None = None  # None until uvicorn writes the head, and empty once the head is sent
 
     def write(self, data: bytes) -> None:
+        """Take the next output of uvicorn: first the head, and then the parts of the body."""
         if self._head is None:
             self._write_head(data)
             return
 
+        # For HTTP/1.0, take the data out of its chunk, which is `<size in hex>\r\n<data>\r\n`.
         if self._strips_chunks:
             hex_size, _, rest = data.partition(b"\r\n")
             chunk_bytes = int(hex_size or b"0", 16)
@@ -295,6 +297,7 @@ class _ResponseTransport:
         self._head = b""
 
     def _write_head(self, head: bytes) -> None:
+        """Send a head at once, or hold it back until `write` can send it together with the body."""
         # uvicorn always streams in chunks, but HTTP/1.0 has no chunks. There, a stream ends with the connection.
         is_stream = _CHUNKED in head
         if self._is_http_10 and is_stream:
@@ -308,5 +311,5 @@ class _ResponseTransport:
             self._transport.write(head)
         elif self._has_body and not head.startswith(b"HTTP/1.1 100 "):
             self._head = head
-        else:
+        else:  # no body follows a response to HEAD, or `100 Continue`
             self._transport.write(head)

@@ -75,6 +75,8 @@ class FastPath:
                 del self._open_groups[group.key]
                 middleware.monitor.in_progress += len(requests)
 
+            # Each limit responds to the requests that it refuses, and returns the others. All requests of a group have
+            # the same credentials, so one authorization covers them.
             if middleware.limiter.may_refuse(middleware.monitor.active_requests):
                 requests = group.apply_request_limits(requests)
                 if not requests:

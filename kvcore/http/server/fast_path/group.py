@@ -68,6 +68,7 @@ class RequestGroup:
     def apply_request_limits(self, requests: list[FastRequest]) -> list[FastRequest]:
         """Refuse the requests that exceed the concurrency limit or the rate of their address. Return the others."""
         limiter = self._middleware.limiter
+        # The monitor already counts the whole group. Take the group out, and admit its requests one by one.
         other_requests = self._middleware.monitor.active_requests - len(requests)
 
         allowed: list[FastRequest] = []
@@ -126,7 +127,7 @@ class RequestGroup:
         elif isinstance(error, Exception):
             with request_context(request):
                 response = internal_error(request.key, error)
-        else:
+        else:  # the task was cancelled, because the node stops
             response = shutdown_response()
         self.send([(request, response)])
 

@@ -188,6 +188,7 @@ class RequestMatcher:
         if b"content-length" in headers and not self._is_small_body(method, headers[b"content-length"]):
             return None
 
+        # For example, `/raw?key=a&ttl=60` gives `/raw?key=`, `a` and `ttl=60`.
         form, raw_key, query = match.groups(b"")
 
         # These defaults hold unless a header or a parameter says otherwise.
@@ -198,6 +199,7 @@ class RequestMatcher:
         may_wait = from_store = False
 
         try:
+            # Most requests have no header that needs a closer look, and skip this block.
             if not _SPECIAL_HEADERS[method].isdisjoint(headers):
                 unsupported_headers = _UNSUPPORTED_READ_HEADERS if method == b"GET" else _STREAMING_HEADERS
                 if not unsupported_headers.isdisjoint(headers):
@@ -216,8 +218,9 @@ class RequestMatcher:
             elif query:
                 ack, put_query = _parse_write_query(method, form, query)
         except KvcoreError:
-            return None
+            return None  # the handler reports the mistake
 
+        # Requests with equal group keys can be authorized and served together.
         group_key = GroupKey(
             method,
             form,

@@ -53,6 +53,7 @@ async def serve_reads(group: RequestGroup, requests: list[FastRequest], grant: G
     elif pending:
         keys = [request.key for request in pending]
         with group.claim_for(pending) as claim:
+            # The results arrive in parts: first those from the cache, and then those from the store.
             async for results in reads.iter_reads(keys, from_store=from_store, inline=True):
                 claim.release()  # each connection counts the response that its client has not read
                 pending = _send_ready(group, pending, [results.get(request.key) for request in pending])
@@ -90,6 +91,7 @@ def _send_ready(
             headers = request.read_headers
             not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
 
+            # A large value is "rationed": it is sent only if the memory budget has room for it.
             size_bytes = 0 if entry is None or not_modified else len(entry.value or b"")
             is_rationed = size_bytes > SMALL_BYTES
             if is_rationed and not group.claim_for([request]).fits(size_bytes):

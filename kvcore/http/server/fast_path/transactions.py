@@ -112,6 +112,7 @@ async def _transact(
         responses = []
         for position, result in results:
             request = requests[position]
+            # The final results include those that were reported early, and have been sent already.
             if request.response_started:
                 continue
 

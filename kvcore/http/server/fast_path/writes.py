@@ -28,6 +28,7 @@ _NO_PARAMETERS: Final = RawPutQuery()
 async def serve_writes(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> None:
     """Pass all writes to the service in one call. If some take longer, the others get their responses first."""
     writes = _build_writes(group, requests, grant)
+    # The invalid requests have their responses. Without them, `requests[i]` belongs to `writes[i]`.
     if len(writes) < len(requests):
         requests = filter_pending(requests)
 
