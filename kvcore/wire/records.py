@@ -55,6 +55,7 @@ def encode_model(model: Any) -> msgspec.Raw:
     Raises:
         ValueError: the model cannot be written, or would lose a secret.
     """
+    # `by_alias` applies to nested models too. So write aliases only if each of these models can read them back.
     classes = set(_list_classes(model))
     by_alias = all(_reads_own_aliases(class_) for class_ in classes if is_model_class(class_))
     text = model.model_dump_json(by_alias=by_alias, round_trip=True)
@@ -108,6 +109,7 @@ def decode_value(data: bytes, type_: Any) -> Any:
 
 
 def _build_decoder(type_: Any) -> Callable[[bytes], Any]:
+    """Return a function that decodes JSON as a type: with Pydantic for a model, and otherwise with msgspec."""
     if is_model_class(type_):
         return partial(_validate, type_.model_validate_json)
 

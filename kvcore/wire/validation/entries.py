@@ -86,7 +86,8 @@ class EntryValidator:
 
     def invalid_keys(self, keys: Sequence[str]) -> dict[str, RequestError]:
         """Return the keys that `check_key` refuses, with their errors."""
-        text = "".join(keys)  # the rules of `check_key`, for all keys at once
+        # Test all keys at once, which is faster. Keys in ASCII are valid unless one has a NUL, is empty or is too long.
+        text = "".join(keys)
         if (
             text.isascii()
             and "\0" not in text
@@ -137,6 +138,7 @@ class EntryValidator:
             raise RequestError("a restored entry must have a value and a version")
         self.check_value(entry.value)
 
+        # The version of a conditional write has two timestamps. Neither may be in the future.
         latest_ms = max(version_ms(entry.version), version_ms(version_base(entry.version)))
         if latest_ms > now_ms:
             # Other nodes would not know of this version, and their next writes would get lower versions.
@@ -184,6 +186,7 @@ def parse_embedded_value(embedded: EmbeddedValue, media_type: str | None) -> tup
             media_type = parse_media_type(media_type.encode())
         except InvalidRequestError:
             raise InvalidRequestError("media_type must be a valid media type of at most 255 bytes") from None
+    # The two tests are equal if the request has both members, or neither.
     if isinstance(embedded.json_value, Raw) == isinstance(embedded.binary_value, bytes):
         raise InvalidRequestError("there must be either value or value_base64")
 

@@ -41,6 +41,7 @@ def describe_json_error(body: bytes, error: Exception) -> str:
     """Return what is wrong with a document, given the decoder's error."""
     if not body.strip():
         return "it is empty"
+    # In UTF-16 and UTF-32, one of the first two bytes of an ASCII character is zero.
     if body.startswith(_BYTE_ORDER_MARKS) or b"\0" in body[:2]:
         is_utf_8 = body.startswith(_BYTE_ORDER_MARKS[0])
         return "it begins with a byte order mark: remove it" if is_utf_8 else "it is in UTF-16 or UTF-32: send UTF-8"
@@ -55,6 +56,7 @@ def describe_json_error(body: bytes, error: Exception) -> str:
         position = _format_position(body, surrogate.start())
         return f"{position} is a lone surrogate, {surrogate[0].decode()}: {_SURROGATE_HINT}"
 
+    # msgspec's messages look like "JSON is malformed: invalid character (byte 12)".
     match = _ERROR_OFFSET.match(str(error))
     if not match:
         is_truncated = "truncated" in str(error)
@@ -112,6 +114,8 @@ def describe_duplicate_member(body: bytes) -> str:
             [(name, _)] = names.most_common(1)
             duplicates.append(name)
 
+    # The standard library shows its hook all members, also repeated ones. For a long body it is too slow, so the
+    # message then names no member.
     if len(body) <= _MAX_REPARSE_BYTES:
         text = body.decode(errors="replace")
         json.loads(text, object_pairs_hook=collect_duplicates, parse_int=str, parse_float=str, strict=False)

@@ -137,6 +137,7 @@ def check_depth(body: bytes, max_depth: int) -> None:
     Raises:
         InvalidRequestError: the document has more levels.
     """
+    # A document cannot have more levels than opening brackets, so most documents need no further check.
     opening_brackets = _count_up_to(body, b"[", max_depth + 1) + _count_up_to(body, b"{", max_depth + 1)
     if opening_brackets <= max_depth:
         return
@@ -151,11 +152,13 @@ def check_depth(body: bytes, max_depth: int) -> None:
 def _check_depth_at_once(body: bytes, max_depth: int) -> None:
     """Check the depth. Remove the innermost brackets while that is faster than counting, then count the rest."""
     brackets = _extract_brackets(body, _BRACES_TO_BRACKETS)
+    # Each pass removes the innermost level: `[[][]]` becomes `[]`. Stop when a pass removes a quarter or less.
     removed_levels = 0
     while len(reduced := brackets.replace(b"[]", b"")) < len(brackets) * 0.75:
         brackets = reduced
         removed_levels += 1
 
+    # With 1 for `[` and -1 for `]`, the running sum is the depth at each bracket.
     deltas = memoryview(brackets.translate(_BRACKETS_TO_DELTAS)).cast("b")
     if removed_levels + max(accumulate(deltas), default=0) > max_depth:
         raise _too_deep(max_depth)
@@ -183,6 +186,7 @@ def check_content(body: bytes, full_body: bytes = b"") -> None:
 
 
 def _check_content_at_once(body: bytes, full_body: bytes) -> None:
+    """Do the checks of `check_content` without splitting the document."""
     if not body.isascii():
         try:
             body.decode()
@@ -191,13 +195,15 @@ def _check_content_at_once(body: bytes, full_body: bytes) -> None:
     if body.startswith(b'"'):
         return  # a string has no members and no numbers
 
+    # Every digit becomes 0, so that a substring search finds numbers by their shape: `1E+308` becomes `0e-000`.
     normalized = body.translate(_NORMALIZE_NUMBERS)
     # Numbers near the limits of a double have an exponent of three digits.
     has_large_exponent = normalized.find(b"e000") >= 0 or normalized.find(b"e-000") >= 0
     has_many_digits = normalized.find(_LONG_DIGIT_RUN) >= 0  # also for digits in a string
     if not (has_large_exponent or has_many_digits) and _count_up_to(body, b":", 2) < 2:
-        return  # nothing can be wrong
+        return  # no number can overflow, and a repeated member needs two colons
 
+    # Decode the document and encode it again. Decoding fails if a float overflows.
     try:
         encoded = call_without_gc(len(body), _reencode, body, _decode_extreme_floats if has_large_exponent else _decode)
     except (msgspec.DecodeError, ValueError):
@@ -211,23 +217,27 @@ def _check_content_at_once(body: bytes, full_body: bytes) -> None:
 
 
 def _check_content_in_pieces(body: bytes, full_body: bytes) -> None:
-    """Check each piece, and compare the names of the objects that span several."""
-    names: list[set[str]] = []  # for each level that is open
+    """Check a large document piece by piece. Also find a member that an object repeats in a later piece."""
+    # For each array or object that is still open, outermost first: the names of its members so far. `piece.before` and
+    # `piece.after` have the opening brackets of these levels, at the start and at the end of a piece.
+    names_by_level: list[set[str]] = []
     for piece in _split(body, MAX_DEPTH + 1):
         _check_content_at_once(piece.document, full_body)
+        # If only arrays cross the borders of this piece, there are no names to compare or to remember.
         if b"{" not in piece.before + piece.after:
-            names = [set() for _ in piece.after]
+            names_by_level = [set() for _ in piece.after]
             continue
 
-        # The objects that began in earlier pieces must not get a name again.
+        # The objects that began in earlier pieces must not get a name again. They lie along the first children.
         document = call_without_gc(len(piece.document), _decode_names, piece.document)
-        for earlier, members in zip(names, _list_edge(document, len(piece.before), iter), strict=True):
+        for earlier, members in zip(names_by_level, _list_edge(document, len(piece.before), iter), strict=True):
             if not earlier.isdisjoint(members):
                 raise invalid_json(describe_duplicate_member(body))
 
-        # Remember the names of the objects that continue in the next piece.
-        names[piece.shared :] = [set() for _ in piece.after[piece.shared :]]
-        for earlier, members in zip(names, _list_edge(document, len(piece.after), reversed), strict=True):
+        # Remember the names of the objects that continue in the next piece. They lie along the last children. The first
+        # `piece.shared` levels have stayed open and keep their names, and the deeper levels are new.
+        names_by_level[piece.shared :] = [set() for _ in piece.after[piece.shared :]]
+        for earlier, members in zip(names_by_level, _list_edge(document, len(piece.after), reversed), strict=True):
             earlier.update(members)
             earlier.discard(_CONTINUED)
 
@@ -246,9 +256,11 @@ def _split(body: bytes, max_depth: int) -> Iterator[_Piece]:
     Raises:
         InvalidRequestError: a piece has so many levels that it would take long to match its brackets.
     """
+    # Each piece ends at a comma, and gets the brackets that make it a document. For example, `[[1,2],3]` cut at its
+    # first comma gives `[[1]]` and `[[2],3]`.
     masked = _mask_escapes(body)
     start = 0
-    before = b""
+    open_before = b""
     while start < len(body):
         end = _find_comma(masked, start, start + _PIECE_BYTES)
 
@@ -264,17 +276,17 @@ def _split(body: bytes, max_depth: int) -> Iterator[_Piece]:
 
         opened = brackets.lstrip(b"]}")
         closed_count = len(brackets) - len(opened)
-        shared = len(before) - closed_count
-        after = before[:shared] + opened
+        shared_levels = len(open_before) - closed_count
+        open_after = open_before[:shared_levels] + opened
 
         # Each open object, except on the innermost level, needs a name for the member that continues here.
-        outer, innermost = before[:-1], before[-1:]
+        outer, innermost = open_before[:-1], open_before[-1:]
         opening = outer.replace(b"{", b'{"%s":' % _CONTINUED.encode()) + innermost
-        closing = after[::-1].translate(_CLOSING)
-        yield _Piece(b"".join((opening, body[start:end], closing)), before, after, shared)
+        closing = open_after[::-1].translate(_CLOSING)
+        yield _Piece(b"".join((opening, body[start:end], closing)), open_before, open_after, shared_levels)
 
         start = end + 1
-        before = after
+        open_before = open_after
 
 
 def _find_comma(masked: bytes, start: int, position: int) -> int:
