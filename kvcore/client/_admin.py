@@ -220,6 +220,7 @@ class AdminOperations:
                 raise unexpected_response_error(response)
 
             results = [_parse_restore_result(item, response) for item in items]
+            # Raising this error makes the retrier repeat the whole request, which is safe for the other entries too.
             for result in results:
                 if isinstance(result, UnavailableError):
                     raise result.after(may_have_applied=any(map(_may_be_restored, results)))
@@ -230,6 +231,7 @@ class AdminOperations:
 
         puts = [Put(entry.key, None) for entry in wire_entries]  # these only tell the tracker which keys are written
         results = yield from self._tracker.track(puts, self._retrier.run(call, attempts))
+        # If an earlier attempt may have been applied, the error of an entry must not say that nothing was changed.
         return [cover_attempts(result, is_write=True, may_have_applied=attempts.may_have_applied) for result in results]
 
     def post(self, path: str, body: object, type_: type[T]) -> Steps[T]:
@@ -248,6 +250,7 @@ class AdminOperations:
         while chunk := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
             call = _build_post(f"/dead-letters/{action}", {"ids": chunk}, json_parser(Data[dict[str, int]]))
             counts = yield from self._retrier.run_part(call, is_first=is_first)
+            # The response has a single count, whose name depends on the action.
             count += sum(counts.data.values())
             is_first = False
 

@@ -42,6 +42,7 @@ class AiohttpTransport:
         Raises:
             UnavailableError: there is no response. `outcome` says whether the request may have been sent.
         """
+        # The first request opens the session. After `close`, the generator yields none.
         self._session = self._session or await anext(self._lifetime, None)
         if self._session is None:
             raise RuntimeError("the client is closed")
@@ -66,6 +67,7 @@ class AiohttpTransport:
                     **self._options,
                 )
                 async with response:
+                    # The head has arrived. From now on, `sock_read` limits each wait, and the timer only the total.
                     timer.reschedule(deadline_at)
                     return ReceivedResponse(response.status, response.headers, await response.read(), self._endpoint)
         except (aiohttp.ClientError, OSError) as error:
@@ -109,6 +111,7 @@ async def _open_session(endpoint: Endpoint) -> AsyncGenerator[aiohttp.ClientSess
         try:
             return await handler(request)
         except (Exception, asyncio.CancelledError) as error:
+            # Reset the connection of the failed attempt, so that the node drops a write that it has not applied yet.
             transport, sock = connector.in_use.get(request, (None, None))
             if transport and sock and sock.fileno() >= 0:
                 reset_connection(sock.fileno())

@@ -188,6 +188,7 @@ def build_patch(patch: Patch) -> dict[str, Any]:
 
 
 def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.Operation:
+    """Return an operation in the form that `POST /batch` takes."""
     members: dict[str, Any] = {"key": key, "if_match": to_optional_str("if_match", operation.if_match)}
     if not isinstance(operation, (Delete, Expire)) and operation.if_absent:
         members["if_none_match"] = "*"
@@ -249,6 +250,7 @@ def parse_results(
         raise unexpected_response_error(response)
 
     return [
+        # The node sends `size` only for a JSON value with white space around it.
         ResponseTooLargeError() if exact_values and item.size else _parse_result(operation, item)
         for operation, item in zip(operations, items, strict=True)
     ]
@@ -268,6 +270,7 @@ def value_gone_error(version: str) -> ValueGoneError:
 
 
 def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
+    """Convert the node's result for one operation. An error is returned, not raised."""
     if isinstance(operation, Check):
         return None
 
@@ -280,6 +283,7 @@ def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
     version = item.version or ""
     if item.value_gone:
         return value_gone_error(version)
+    # Puts, deletes and patches have a `detail`. A patch returns its new value, as a read does.
     if item.detail and not isinstance(operation, Patch):
         return Written(key=item.key, version=version, stored=item.detail == "stored", created=item.status == 201)
     return item.to_value(item.media_type or "", version, item.expires_at or None)

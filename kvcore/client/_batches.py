@@ -74,14 +74,18 @@ class BatchSender(msgspec.Struct):
                     [item.operation for item in chunk], steps, from_store=self.from_store
                 )
             except ValueTooLargeError as error:
+                # The node has refused the whole request for its size. Halve the chunk until it fits or has one
+                # operation.
                 if is_single_operation:
                     raise
                 if len(chunk) == 1:
                     results.append(error)
                 else:  # the node has lower limits
                     middle = len(chunk) // 2
+                    # `extendleft` reverses the order, so the first half is sent next.
                     chunks.extendleft((chunk[middle:], chunk[:middle]))
             except KvcoreError as error:
+                # Once earlier chunks have results, raising would lose them. So the error becomes a result too.
                 if not results:
                     raise
                 results += [item.cover(error) for item in chunk]
@@ -93,6 +97,8 @@ class BatchSender(msgspec.Struct):
 
     def _run_chunk(self, chunk: list[_Item]) -> Steps[list[Result]]:
         """Send a chunk, retry its failed operations, and repeat alone each read whose result is not usable."""
+        # `_send` retries a request that fails as a whole. `rounds` limits how often the operations that have failed
+        # inside a response are sent again. `window` ends both before the store may forget their idempotency keys.
         window = RetryWindow()
         call = self._build_call(chunk, window)
         rounds = self.retrier.begin(call)
@@ -103,13 +109,16 @@ class BatchSender(msgspec.Struct):
                 window.open()
 
             try:
+                # Pause before the next round. `next_delay_s` raises the error if no tries or no time are left.
                 yield rounds.next_delay_s(UnavailableError("some operations failed", outcome="not-applied"))
                 yield from self._send(failed, self._build_call(failed, window))
             except KvcoreError as error:
+                # Give up. Each operation keeps the error from its last response.
                 for item in failed:
                     item.may_have_applied |= error.outcome == "unknown"
                 break
 
+        # A read in a batch may lack the exact bytes, or be older than a version that the session has seen.
         for item in chunk:
             key = item.operation.key
             if isinstance(item.operation, Get) and needs_single_read(item.result, self.tracker.get_newest_version(key)):

@@ -140,6 +140,7 @@ class _BaseClient(Generic[Pool]):
     def _build_near_cache(
         self, prefixes: Iterable[str], max_bytes: int | None, clock: Callable[[], float]
     ) -> NearCache | None:
+        """Return the near cache for the arguments `cache_prefixes` and `cache_max_bytes`, or None without prefixes."""
         if isinstance(prefixes, str | bytes) or not isinstance(prefixes, Iterable):
             raise TypeError(f"cache_prefixes must be a list, such as ['config/'], not {type(prefixes).__name__}")
 
@@ -151,7 +152,8 @@ class _BaseClient(Generic[Pool]):
         if not prefixes:
             return None
 
-        # A fill gets one attempt. If that fails, the near cache makes an ordinary read, which has all its retries.
+        # A fill, which reads missing keys from the store, gets one attempt. If that fails, the near cache makes an
+        # ordinary read, which has all its retries.
         timeout_s = min(self._retries.try_timeout_s, self._retries.deadline_s / 2, MAX_ATTEMPT_S)
         once = self._retrier.with_retries(replace(self._retries, tries=1, deadline_s=timeout_s))
         return NearCache(
@@ -222,6 +224,7 @@ def _sync_method_with_hits(operation: Callable[Concatenate[Any, P], Steps[T]]) -
 
     @wraps(get)
     def method(self: Any, /, key: Any, **options: Any) -> Any:
+        # Options and sessions can ask for a newer version than the near cache has, so they take the ordinary way.
         if self._near_cache and not options and not self._is_session:
             entry = self._near_cache.find(key)
             if entry:
@@ -239,6 +242,7 @@ def _async_method_with_hits(
 
     @wraps(get)
     async def method(self: Any, /, key: Any, **options: Any) -> Any:
+        # Options and sessions can ask for a newer version than the near cache has, so they take the ordinary way.
         if self._near_cache and not options and not self._is_session:
             entry = self._near_cache.find(key)
             if entry:
@@ -532,6 +536,7 @@ class Client(_BaseClient[Connections]):
             step = next(steps)
             while True:
                 try:
+                    # A step is a request to send (`Attempt`), a future to wait for, or a pause in seconds.
                     reply = self._connections.get().send(step) if isinstance(step, Attempt) else self._pause(step)
                 except KvcoreError as error:
                     step = steps.throw(error)
@@ -740,6 +745,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
             step = next(steps)
             while True:
                 try:
+                    # A step is a request to send (`Attempt`), a future to wait for, or a pause in seconds.
                     reply = await (
                         self._connections.get().send(step) if isinstance(step, Attempt) else self._pause(step)
                     )

@@ -65,6 +65,7 @@ class AsyncConnections:
         loop = asyncio.get_running_loop()
         dispatcher = dispatchers.get(loop)
         if dispatcher is None:
+            # Forget the loops that have ended, or each `asyncio.run` would leave a dispatcher behind.
             for closed_loop in [other for other in list(dispatchers) if other.is_closed()]:
                 dispatchers.pop(closed_loop, None)
             dispatcher = dispatchers[loop] = self._create_dispatcher()

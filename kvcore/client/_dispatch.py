@@ -85,6 +85,7 @@ class Dispatcher:
         Raises:
             KvcoreError: there is no response, or the operation has failed in its batch.
         """
+        # A long poll bypasses the queue, because it does not count towards `max_connections`.
         if attempt.call.is_long_poll:
             return self.transport.send(attempt.call, attempt.timeout_s, attempt.deadline_s)
 
@@ -99,11 +100,13 @@ class Dispatcher:
                 self._queue.add(waiter)
                 self._start_requests()
 
+            # The lock of the future is released when the future gets its result.
             is_woken = future.done() or future.lock.acquire(timeout=attempt.deadline_s)
             if not is_woken:
                 with self._lock:
                     _expire(waiter, self._endpoint)
 
+            # `_SEND` tells this thread to send the request for its group. Any other result is its reply or its error.
             return unwrap(self._send_group(waiter) if future.result is _SEND else future.result)
         finally:
             self._leave(thread)
@@ -114,6 +117,7 @@ class Dispatcher:
         if group is None or len(group.waiters) == 1:
             return self.transport.send(sender.attempt.call, *sender.get_limits(monotonic()))
 
+        # The batch and its reply are None if one of the calls is invalid. Each call is then told to go alone.
         reply: ReceivedResponse | KvcoreError | None
         try:
             batch = group.build_batch()
@@ -140,14 +144,17 @@ class Dispatcher:
             waiter = self._waiters.get(thread)
             if waiter is None:
                 return
+            # A future that is done tells the queue and the sender to skip this waiter.
             if not waiter.future.done():
                 waiter.future.set_result(self._endpoint.response_error(_INTERRUPTED))
 
-            # A group has no sender if an exception from a signal handler has interrupted `_start_requests`.
+            # The request ends when its sender leaves, so wake the threads that still wait for it. The same applies if
+            # the group has no sender, because an exception from a signal handler has interrupted `_start_requests`.
             if waiter.group and (waiter.future.result is _SEND or not waiter.group.has_sender):
                 _fail(waiter.group, self._endpoint)
                 self._queue.release(waiter.group)
             elif waiter.group and not waiter.group.has_reply:
+                # The request goes on for the other threads, and may still apply this thread's write.
                 self._queue.abandon(waiter, waiter.group)
 
             self._start_requests()
@@ -187,6 +194,7 @@ class AsyncDispatcher:
 
     async def send(self, attempt: Attempt) -> object:
         """Return the reply to an attempt. See `Dispatcher.send`."""
+        # A long poll bypasses the queue, because it does not count towards `max_connections`.
         if attempt.call.is_long_poll:
             return await self.transport.send(attempt.call, attempt.timeout_s, attempt.deadline_s)
 
@@ -197,6 +205,7 @@ class AsyncDispatcher:
             self._schedule_start()
 
         try:
+            # `_SEND` means that the call was not joined with others, so this task sends the request itself.
             reply = await waiter.future
             if reply is _SEND:
                 return await self.transport.send(attempt.call, *waiter.get_limits(monotonic()))
@@ -208,6 +217,8 @@ class AsyncDispatcher:
             group = waiter.group
             if group:
                 waiter.group = None  # a cycle would keep the value until the garbage collector runs
+                # The last caller to leave ends the request. If a caller leaves before the reply, the request goes on
+                # for the others, and may still apply that caller's write.
                 group.remaining -= 1
                 if not group.remaining:
                     self._end_request(group)
@@ -219,14 +230,15 @@ class AsyncDispatcher:
         self._is_start_scheduled = True
 
     def _start_requests(self) -> None:
+        """Start all requests that the limits allow, and make sure that each new call ends by its deadline."""
         self._is_start_scheduled = False
         while group := self._queue.take():
             if len(group.waiters) == 1:
                 group.waiters[0].future.set_result(_SEND)
             else:  # in a task of its own, so that cancelling one caller does not affect the others
-                last = max(group.waiters, key=_get_deadline)
-                group.deadline_at = last.deadline_at
-                group.task = self._loop.create_task(self._send_batch(group, last), name="kvcore-batch")
+                latest_waiter = max(group.waiters, key=_get_deadline)
+                group.deadline_at = latest_waiter.deadline_at
+                group.task = self._loop.create_task(self._send_batch(group, latest_waiter), name="kvcore-batch")
                 group.task.add_done_callback(partial(self._fail_remaining, group))
 
         new_waiters, self._new_waiters = self._new_waiters, []
@@ -234,8 +246,9 @@ class AsyncDispatcher:
             # A timer would take a third of the CPU time of a joined call. Most calls need none, because their request
             # times out no later than they do.
             needs_timer = (
-                waiter.group is None
+                waiter.group is None  # the call still waits for a connection
                 or waiter.attempt.deadline_s <= waiter.attempt.timeout_s
+                # The batch runs until the later deadline of another call.
                 or waiter.deadline_at + _DEADLINE_TOLERANCE_S < waiter.group.deadline_at
             )
             if needs_timer and not waiter.future.done():

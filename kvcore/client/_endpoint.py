@@ -237,6 +237,7 @@ def _get_proxy(url: Url) -> Url | None:
     if not text or is_loopback(url.host) or _bypasses_proxy(url, proxies.get("no", "")):
         return None
 
+    # The name of the variable that the proxy comes from, for the error message.
     variable = f"{url.scheme if url.scheme in proxies else 'all'}_proxy".upper()
     proxy = Url.parse(text if "://" in text else f"http://{text}")
     if proxy is None:

@@ -95,6 +95,7 @@ class LockState:
 
         while True:
             try:
+                # The first try assumes that the lock is free. Later tries wait until its key is gone.
                 is_free = is_first or (yield from self._wait_until_free(deadline_at))
                 if is_free:
                     is_acquired = yield from self._try_acquire(deadline_at)
@@ -104,6 +105,7 @@ class LockState:
             except UnavailableError as error:
                 if is_first or self._clock() >= deadline_at:  # a wrong URL must not look like a busy lock
                     raise
+                # The failed try may have created the key. Delete that key, and pause before the next try.
                 yield from self.release()
                 outages += 1
                 yield min(backoff_s(self._retries, outages, error.retry_after_s), self._time_left_s(deadline_at))
@@ -113,9 +115,11 @@ class LockState:
                 raise LockTimeoutError(f"the lock {self.name!r} was not acquired within {self._timeout_s:g} s")
 
     def _try_acquire(self, deadline_at: float) -> Steps[bool]:
+        """Try once to create the key of the lock. Return True if this holder now has the lock."""
         # Each try has its own id, so a delayed release of an earlier try cannot delete this lock.
         self.holder = uuid4().hex
         self.fencing_token = ""
+        # Set this before the request, so that `release` cleans up even if the request is interrupted.
         self._may_own_key = True
 
         first_sent_at = self._clock()
@@ -127,6 +131,7 @@ class LockState:
                 return False
             raise
 
+        # Set the times at which the lock must be renewed, and at which it counts as lost.
         self._extend(first_sent_at)
         if self.renewal_delay_s() > 0:
             return True
@@ -140,13 +145,14 @@ class LockState:
         return False
 
     def _renew_late_lock(self) -> Steps[bool]:
-        """Return True if the store confirms that the key is still this holder's, and renews it in time."""
+        """Renew a lock that took long to acquire. Return True if this holder has the lock, with time left."""
         sent_at = self._clock()
         try:
             yield from self._send_renewal(self._ttl_s * _RENEW_AFTER)
         except ConditionFailedError:
             return False
         except UnavailableError:
+            # The time from the creation of the key may not be used up yet.
             return bool(self.remaining_s())
 
         self._extend(sent_at)
@@ -172,10 +178,11 @@ class LockState:
             if value.expires_at is None:
                 self._warn_of_lasting_key()
 
-            delay_s = backoff_s(self._retries, polls + 1, 0)
+            # Read the key again when it changes or expires. Without the feed, read it after a pause that grows.
+            poll_delay_s = backoff_s(self._retries, polls + 1, 0)
             expires_in_s = value.expires_at.timestamp() - time.time() if value.expires_at else math.inf
             if expires_in_s <= 0:  # our clock is ahead of the node's
-                expires_in_s = delay_s
+                expires_in_s = poll_delay_s
                 polls += 1
 
             wake_at = min(self._clock() + expires_in_s, deadline_at)
@@ -183,7 +190,7 @@ class LockState:
                 cursor = yield from self._wait_for_change(cursor, wake_at)
             if not cursor:  # the feed is not available, or has just failed, so poll the key
                 polls += 1
-                yield min(delay_s, self._time_left_s(wake_at))
+                yield min(poll_delay_s, self._time_left_s(wake_at))
 
         return False
 
@@ -212,6 +219,7 @@ class LockState:
 
         Return the next cursor, or None if the feed did not respond.
         """
+        # Only a limited number of locks may wait on the feed. With None, the caller polls the key instead.
         if not self._watch_permits.acquire(blocking=False):
             return None
 
@@ -224,6 +232,7 @@ class LockState:
                 page = call.parse(response)
 
                 cursor = page.cursor
+                # The feed also reports other keys that begin with the name of the lock.
                 if any(change.key == self.name for change in page.changes):
                     break
         except KvcoreError:
@@ -263,6 +272,7 @@ class LockState:
         try:
             yield from self._send_renewal(timeout_s)
         except UnavailableError:
+            # The lock is not lost yet, so try again soon.
             self._renew_at = self._clock() + min(self._ttl_s / 20, self._retries.max_delay_s)
         except ConditionFailedError:
             self.lose("its key has expired, or was changed")
@@ -295,6 +305,7 @@ class LockState:
             return
         self._may_own_key = False
 
+        # Without a fencing token, no response has confirmed that the key was created.
         if not self.fencing_token:
             # The request that creates the key may still be on its way, and could arrive after the delete below. So
             # repeat that request first: once the store knows its idempotency key, the late original has no effect.
@@ -305,6 +316,7 @@ class LockState:
         try:
             yield from self._operations_until(self._lost_at).transaction([self.check(), Delete(self.name)])
         except KvcoreError as error:
+            # A failed check after the block shows that the holder has lost the lock without noticing.
             if isinstance(error, ConditionFailedError) and self._is_stopped:
                 self.loss_reason = self.loss_reason or "its key has expired, or was changed"
 

@@ -47,6 +47,7 @@ def describe(value: object) -> object:
 
 
 def _describe_content(value: Any) -> object:
+    """Return the content of a value as lists and scalars. Sets and mappings are sorted, except an `OrderedDict`."""
     if isinstance(value, Mapping):
         # For the query `tag=a&tag=b`, the `items` of Django, Flask, Starlette and HTTPX have only one of the values.
         get_list = getattr(type(value), "getlist", None) or getattr(type(value), "get_list", None)
@@ -67,6 +68,7 @@ def _describe_content(value: Any) -> object:
 
 
 def _describe_scalar(value: Any) -> object:
+    """Return JSON data that identifies a value without members, or raise TypeError if its type is unknown."""
     if isinstance(value, Enum):
         return value.name or describe(value.value)  # a combination of flags may have no name
     if isinstance(value, bytes | bytearray):
@@ -79,6 +81,7 @@ def _describe_scalar(value: Any) -> object:
 
     is_pydantic_url = hasattr(type(value), "unicode_string")
     if isinstance(value, _TYPES_WITH_EXACT_TEXT) or is_pydantic_url:
+        # A subclass of `str` may override `__str__`, so take its characters directly.
         return str.__str__(value) if isinstance(value, str) else str(value)
     raise TypeError(f"an object of the class {type(value).__name__} cannot be part of a key")
 

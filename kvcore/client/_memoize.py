@@ -119,7 +119,9 @@ class _Breaker:
         self._retry_at: float | None = None
 
     def run(self, steps: Steps[T]) -> Steps[T]:
+        """Return the result of `steps`. Shortly after a failure, raise UnavailableError without running them."""
         started_at = self._clock()
+        # `_retry_at` is None while kvcore works.
         retry_at = self._retry_at
         if retry_at is not None:
             if started_at < retry_at:
@@ -130,6 +132,7 @@ class _Breaker:
             result = yield from steps
         except UnavailableError as error:
             was_working = self._retry_at is None
+            # The longer the failure has delayed this caller, the longer the following calls bypass kvcore.
             lost_s = min(self._clock() - started_at, _TIMEOUT_S)
             self._retry_at = self._clock() + max(lost_s * _BYPASS_FACTOR, _MIN_BYPASS_S)
             if was_working:
@@ -181,6 +184,8 @@ class Memoizer:
         name = get_full_name(function) + (f"-{digest(contents)}" if contents else "")
 
         if objects:
+            # The name does not tell two such objects apart. So they must be the very objects that were captured under
+            # this name before. The list is cached by name, and is empty the first time.
             earlier_objects = self._get_captured_objects(name)
             if not all(map(operator.is_, earlier_objects, objects)):
                 raise TypeError(f"another function is memoized as {function.__qualname__}: pass a unique `name`")
@@ -262,6 +267,7 @@ class Memo:
     def _check_receiver(self, args: tuple[Any, ...]) -> None:
         """Refuse `shop.price.invalidate("tea")`, which could take "tea" for `self` and silently delete nothing."""
         receiver_name = next(iter(self._signature.parameters), "")
+        # `Shop.price` gives the class name `Shop`. A nested function gives `outer.<locals>`, which is no class.
         class_name = getattr(self._function, "__qualname__", "").rpartition(".")[0]
         is_method = receiver_name in ("self", "cls") and class_name and not class_name.endswith("<locals>")
         if not (is_method and args):
@@ -287,6 +293,7 @@ class Memo:
                 flights.pop(key, None)
 
     def _build_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key for the arguments of a call. `f(1)` and `f(x=1)` have the same key."""
         try:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError as error:
@@ -305,6 +312,7 @@ class Memo:
 
     @cached_property  # at the first call, because the annotation may name a class that is defined later
     def _result_type(self) -> Any:
+        """The return type of the function, or `Any` if its annotation is missing or cannot be resolved."""
         annotation = self._signature.return_annotation
         if annotation is inspect.Signature.empty:
             return Any
@@ -394,11 +402,14 @@ class _MemoCall:
             return (yield from self._lead_or_wait())
 
         result = _MISSING if value is None else self._memo.decode(value.data)
+        # On a miss, the callers in this process share a "flight": its leader runs the function, and the others wait.
         if result is _MISSING:
             result = yield from self._lead_or_wait()
         if self._flight is None:  # only the leader of a flight takes a lease
             return result
 
+        # The lease is a placeholder in the key. An invalidation deletes it, which keeps an outdated result from being
+        # saved. If the key exists already, `_take_lease` returns its value instead.
         try:
             value = yield from self._memoizer.writes.run(self._take_lease())
         except KvcoreError as error:
@@ -416,13 +427,16 @@ class _MemoCall:
         own_flight.set_running_or_notify_cancel()  # so that no waiter can cancel it
 
         flight_is_older = True
+        # `setdefault` makes this call the leader, unless the key has a flight already.
         while (flight := self._memoizer.flights.get().setdefault(self._key, own_flight)) is not own_flight:
+            # A function that calls itself with the same arguments must not wait for itself.
             if flight in _own_flights.get():
                 return _MISSING
             while not flight.done():
                 yield Wait(flight, MAX_ATTEMPT_S)
 
-            # If the flight began before this call, another process may have invalidated the key in between.
+            # Start again if the leader was cancelled, which leaves no outcome. Also start again if the key may have
+            # been invalidated after the flight began, but before this call did. Only the first flight can be that old.
             outcome = flight.result()
             if outcome is None or (outcome.may_be_invalidated and flight_is_older):
                 flight_is_older = False
@@ -452,6 +466,7 @@ class _MemoCall:
         data, result = self._memo.encode(result)
 
         has_lost_lease = False
+        # The write succeeds only if the key still has the lease, so it cannot undo an invalidation.
         if data is not None and self._lease_version is not None:
             write = self._operations.put(
                 self._key,
@@ -468,5 +483,6 @@ class _MemoCall:
             except KvcoreError as error:
                 self._memo.warn(error)
 
+        # The callers that wait for this run get the outcome when the context ends.
         self._outcome = _Outcome(data or b"", may_be_invalidated=has_lost_lease)
         return result

@@ -145,12 +145,14 @@ class NearCache:
         self._reads += 1
         if self._reads >= _MAX_READS_AT_ONCE:
             self._reads = 0
-            yield 0.0
+            yield 0.0  # a pause of no length lets other tasks run, which a loop of hits would starve
 
+        # Entries are served only while a follower polls the change feed of their prefix.
         for feed in dict.fromkeys(map(memory.get_feed, keys)):
             yield from self._ensure_follower(memory, feed)
 
         values = yield from self._find_or_fill(memory, keys)
+        # Ask the node for the remaining keys. No result may be older than what this client has last seen of its key.
         last_seen = {key: memory.get_last_seen(key) for key in keys if key not in values}
 
         if len(last_seen) > 1:  # try one batch first: it has no `min_version`, but its values are usually new enough
@@ -162,6 +164,7 @@ class NearCache:
                     if is_usable:
                         values[key] = value
 
+        # Read the rest one by one. `_ask_node` returns nothing if its read must be repeated.
         for key in last_seen:
             while key not in values:
                 values |= yield from self._ask_node(memory, key, wait_s)
@@ -173,21 +176,23 @@ class NearCache:
         A fill never reads the node's cache. That cache may have a stale value, or a queued write that the store will
         reject. The change feed would report neither, so the wrong value would stay.
         """
-        own = Fill()
-        own.result.set_running_or_notify_cancel()  # so that no waiter can cancel it
+        # A fill is a read from the store. This call's own fill gets the missing keys that no other caller is reading.
+        own_fill = Fill()
+        own_fill.result.set_running_or_notify_cancel()  # so that no waiter can cancel it
         stored: dict[str, Value | None] = {}
 
         try:
             with memory.lock:  # so that no fill ends between the lookup and `begin_fills`
                 values = {key: entry.value for key in keys if (entry := memory.find(key))}
                 memory.misses += len(keys) - len(values)
-                fills = memory.begin_fills((key for key in keys if key not in values), own)
+                fills_by_key = memory.begin_fills((key for key in keys if key not in values), own_fill)
             with suppress(KvcoreError):  # the caller asks the node, which reports the error or serves its cache
-                stored = yield from self._read_store(list(own.last_seen))
+                stored = yield from self._read_store(list(own_fill.last_seen))
         finally:
-            memory.end_fill(own, stored)
+            memory.end_fill(own_fill, stored)
 
-        for key, fill in fills.items():
+        # Collect the values from all fills. If another caller's fill hangs, leave the remaining keys out.
+        for key, fill in fills_by_key.items():
             if not fill.result.done():
                 yield Wait(fill.result, self._fill_timeout_s)
                 if not fill.result.done():
@@ -195,7 +200,7 @@ class NearCache:
 
             result = fill.result.result()
             # Another caller's fill may have read the value before this call began, and it may have expired since.
-            if key in result and (fill is own or time.time() < get_expiry_unix_s(result[key])):
+            if key in result and (fill is own_fill or time.time() < get_expiry_unix_s(result[key])):
                 values[key] = result[key]
         return values
 
@@ -210,6 +215,7 @@ class NearCache:
     def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[dict[str, Value | None]]:
         """Read a key from the node, no older than its last seen state. Return {} if the read must be repeated."""
         seen = memory.get_last_seen(key)
+        # Waiting helps only for a write that may still be queued.
         wait_s = 0 if seen.is_stored else wait_s
 
         try:
@@ -218,6 +224,7 @@ class NearCache:
                 value = yield from self._confirm(key, value, seen, wait_s)
         except VersionNotReachedError:
             # The version may never come: the store has rejected the write, or was restored from a backup.
+            # So forget that version. If it had been stored, repeat the read without it.
             memory.replace_last_seen(key, seen)
             if not seen.is_stored:
                 raise
@@ -228,6 +235,7 @@ class NearCache:
 
     def _confirm(self, key: str, value: Value, seen: LastSeen, wait_s: float) -> Steps[Value | None]:
         """Check a value for a key that was last seen missing, because the node's cache may have lost the delete."""
+        # Another version may be from before or after the delete. The store tells whether the key exists now.
         if value.version != seen.version:
             with suppress(UnavailableError):  # if the store is down, trust the value: it may be an accepted write
                 stored = yield from self._operations.get(key, from_store=True)
@@ -296,9 +304,10 @@ class NearCache:
             now = feed.read_at = self._clock()
             needs_follower = feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S
             if needs_follower and not self.is_closed:
+                # The future tells readers when the first poll has ended. It also identifies the new follower.
                 first_poll: Future[None] = Future()
                 feed.follower = feed.first_poll = first_poll
-                first_poll.set_running_or_notify_cancel()
+                first_poll.set_running_or_notify_cancel()  # so that no waiter can cancel it
                 feed.started_at = feed.polled_at = now
                 with suppress(RuntimeError):  # no thread can start, for example at exit; reads then go to the node
                     self._start(self._follow(memory, feed, first_poll))
@@ -317,6 +326,7 @@ class NearCache:
             if not is_own_process:
                 return
 
+            # Unless another follower has taken over, nobody will see further changes. So drop the entries.
             with memory.lock:
                 if feed.follower is first_poll:
                     memory.reset(feed)
@@ -328,14 +338,15 @@ class NearCache:
     def _poll_while_needed(self, memory: NearMemory, feed: PrefixFeed, first_poll: Future[None]) -> Steps[bool]:
         """Run the polls of a follower, and pause after failures. Return False if a fork has ended the polls."""
         failures = 0
-        wait_s = 0
+        wait_s = 0  # how long the node may hold a poll: not at all until the follower has caught up
         has_warned = False
 
+        # `first_poll` identifies this follower. Stop if another has taken over, or nobody reads the prefix any more.
         while feed.follower is first_poll and self._clock() - feed.read_at < MAX_AGE_S:
             if self._memory.get() is not memory:  # this is a greenlet that a forked process has inherited
                 return False
 
-            delay_s = 0.0
+            pause_s = 0.0
             try:
                 page = yield from self._poll(memory, feed, first_poll, wait_s, reconnect=failures > 0)
                 failures = 0
@@ -344,30 +355,33 @@ class NearCache:
             except UnavailableError as error:
                 failures += 1
                 wait_s = 0
-                delay_s = backoff_s(_POLL, failures, error.retry_after_s)
+                pause_s = backoff_s(_POLL, failures, error.retry_after_s)
                 if not has_warned and not feed.is_fresh():
                     self._warn(feed, error)
                     has_warned = True
             except KvcoreError as error:
                 wait_s = 0
+                # After a gap in the feed, start again from "now" at once. Any other error is a refusal, and gets a
+                # pause.
                 is_gap = isinstance(error, CursorExpiredError) and feed.cursor != NOW
                 memory.reset(feed)  # after a refusal too: the token may no longer read these keys
                 if not is_gap:
-                    delay_s = _REFUSED_DELAY_S
+                    pause_s = _REFUSED_DELAY_S
                     if not has_warned:
                         self._warn(feed, error)
                         has_warned = True
 
             if not first_poll.done():
                 first_poll.set_result(None)
-            if delay_s:
-                yield delay_s
+            if pause_s:
+                yield pause_s
 
         return True
 
     def _poll(
         self, memory: NearMemory, feed: PrefixFeed, follower: object, wait_s: int, *, reconnect: bool
     ) -> Steps[ChangePage]:
+        """Request one page of the feed, apply its changes to the near cache, and return the page."""
         sent_at = self._clock()
         sent_at_unix_s = time.time()
         cursor = feed.cursor
@@ -381,6 +395,7 @@ class NearCache:
         page = call.parse(response)
 
         with memory.lock:
+            # Ignore the page if the follower was replaced, or the feed was reset, while the poll was on its way.
             if feed.follower is follower and feed.cursor == cursor:
                 memory.apply_page(feed, page, sent_at, sent_at_unix_s)
         return page

@@ -51,6 +51,8 @@ class LastSeen(msgspec.Struct, frozen=True):
     def admits(self, value: Value | None, *, from_store: bool) -> bool:
         """Return True if the result of a read is not older than this state."""
         if value is None:
+            # A miss has no version. After the client has seen a value, a miss is known to be newer only if it comes
+            # from the store, and the store had that value too.
             return self.is_missing or not self.version or (from_store and self.is_stored)
         if not self.is_missing:
             return value.version >= self.version
@@ -158,11 +160,14 @@ class NearMemory:
         admitted = {}
         try:
             with self.lock:
+                # A change of a key removes the key from `_fills`. Its value may then still go to the readers that wait
+                # for this fill, but must not stay in memory.
                 unchanged_keys = {key for key in fill.last_seen if self._fills.get(key) is fill}
                 for key in unchanged_keys:
                     del self._fills[key]
 
                 for key, value in values.items():
+                    # Leave out a value that is older than what the client had seen when the fill began.
                     seen = fill.last_seen[key]
                     if not seen.admits(value, from_store=True):
                         continue
@@ -176,6 +181,7 @@ class NearMemory:
             fill.result.set_result(admitted)
 
     def _keep(self, key: str, value: Value | None) -> None:
+        """Add an entry, and evict others until it fits."""
         size_bytes = _measure(key) + (len(value.data) if value else 0)
         if size_bytes > self._max_bytes:
             return
@@ -254,6 +260,7 @@ class NearMemory:
                 return self._record_miss(key, seen, from_store=from_store)
 
             if value.version == seen.version:
+                # The version is the same, so only the flags can change: the key exists, and may now be known as stored.
                 if seen.is_missing:
                     self.invalidate(key)
                 self.replace_last_seen(key, seen, LastSeen(value.version, is_stored=from_store or seen.is_stored))
@@ -262,6 +269,7 @@ class NearMemory:
             return True
 
     def _record_miss(self, key: str, seen: LastSeen, *, from_store: bool) -> bool:
+        """Note that a read has found no key. `seen` is from before the read. Return False if it must be repeated."""
         current = self.get_last_seen(key)
         if current.is_missing:
             return True
@@ -301,10 +309,12 @@ class NearMemory:
                 self._apply_change(change)
 
     def _apply_change(self, change: Change | ListedKey) -> None:
+        """Drop the entry that a change makes outdated, and advance the last seen state of its key."""
         key = change.key
         is_deleted = isinstance(change, Change) and change.deleted
         seen = self.get_last_seen(key)
         entry = self.entries.get(key)
+        # Keep no state for a key that this client does not use.
         if entry is None and seen is _NEVER_SEEN and key not in self._fills:
             return
 

@@ -140,6 +140,7 @@ class Operations:
             VersionNotReachedError: the key did not reach `min_version` in time.
         """
         key = to_key(key)
+        # This only prepares the request. It is not sent if the near cache has a value that is new enough.
         steps = self._retrier.run(self._build_get_call(key, min_version, wait_s, if_none_match, from_store))
         steps = self._tracker.track((Get(key),), steps, from_store=from_store)
 
@@ -159,6 +160,8 @@ class Operations:
         return self._tracker.track([Get(key)], steps, from_store=from_store)
 
     def _head(self, key: str, min_version: str | None, wait_s: float, from_store: bool) -> Steps[ListedKey | None]:
+        """Try HEAD once. If that does not return the metadata, read the key with GET, within the same retry limits."""
+
         def parse(response: ReceivedResponse) -> ListedKey | None:
             if response.status == 429 or response.status >= 500:
                 raise UnavailableError(f"responded with {response.status}", retry_after_s=parse_retry_after(response))
@@ -171,25 +174,25 @@ class Operations:
             media_type = response.headers.get("content-type", "application/octet-stream")
             return ListedKey(key, version, int(size), media_type, parse_expiry(response))
 
-        get = self._build_get_call(key, min_version, wait_s, None, from_store)
-        headers = {**get.headers, "Accept-Encoding": "identity"}  # a compressed response has another size
-        call = Call(method="HEAD", target=get.target, headers=headers, parse=parse, wait_s=get.wait_s)
+        get_call = self._build_get_call(key, min_version, wait_s, None, from_store)
+        headers = {**get_call.headers, "Accept-Encoding": "identity"}  # a compressed response has another size
+        head_call = Call(method="HEAD", target=get_call.target, headers=headers, parse=parse, wait_s=get_call.wait_s)
 
-        attempts = self._retrier.begin(call)
+        attempts = self._retrier.begin(head_call)
         metadata = None
         try:
             yield from self._retrier.check_url(attempts)
-            response = yield attempts.next_attempt(call)
-            metadata = call.parse(response)
+            response = yield attempts.next_attempt(head_call)
+            metadata = head_call.parse(response)
         except UnavailableError as error:
-            yield attempts.next_delay_s(error)
+            yield attempts.next_delay_s(error)  # a pause before the GET; this raises if no retry is allowed
         if metadata is not None:
             return metadata
 
         # A response to HEAD has no body that could tell a missing key from another problem, so ask again with GET.
         remaining_s = max(wait_s - attempts.elapsed_s(), 0.0)
-        get = self._build_get_call(key, min_version, remaining_s, None, from_store)
-        value = yield from self._retrier.run(get, attempts)
+        get_call = self._build_get_call(key, min_version, remaining_s, None, from_store)
+        value = yield from self._retrier.run(get_call, attempts)
         if value is None:
             return None
         return ListedKey(key, value.version, len(value.data), value.media_type, value.expires_at)
@@ -229,8 +232,10 @@ class Operations:
         if if_absent and if_match is not None:
             raise RequestError("a write can have either if_match or if_absent")
 
-        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=if_absent or if_match is not None)
-        operation = Put(key, body, media_type, ttl_s, if_match, if_absent, effective_key, expires_at)
+        resolved_idempotency_key = _resolve_idempotency_key(
+            idempotency_key, is_needed=if_absent or if_match is not None
+        )
+        operation = Put(key, body, media_type, ttl_s, if_match, if_absent, resolved_idempotency_key, expires_at)
 
         expiry_text = expires_at.isoformat() if expires_at else None
         target = f"/raw{build_query(key=key, ttl=ttl_s, expires_at=expiry_text, ack=ack)}"
@@ -395,6 +400,7 @@ class Operations:
 
         def parse(response: ReceivedResponse) -> list[Written | Value | None]:
             results = parse_results(operation_list, response)
+            # The transaction has committed, so the error carries the results of all its operations.
             for result in results:
                 if isinstance(result, ValueGoneError):
                     raise copy_error(result, results=results)
@@ -476,8 +482,10 @@ class Operations:
         while True:
             query = build_query(prefix=prefix, limit=1000, cursor=cursor, ack=ack, undo=None if undo else "false")
             # Without an idempotency key, a retry of the first request would start a second deletion, with another id.
-            key = generate_idempotency_key() if undo and cursor is None else None
-            call = _build_write("DELETE", f"/keys{query}", json_parser(DeletedPage), None, key, needs_key=False)
+            idempotency_key = generate_idempotency_key() if undo and cursor is None else None
+            call = _build_write(
+                "DELETE", f"/keys{query}", json_parser(DeletedPage), None, idempotency_key, needs_key=False
+            )
 
             try:
                 page = yield from self._retrier.run_part(call, is_first=cursor is None)
@@ -690,6 +698,7 @@ class Operations:
 
         values = yield from near.read(covered, wait_s)
         for key, value in list(values.items()):
+            # The value must be as new as the caller asks for, and as the session has seen. Versions sort as strings.
             if needs_single_read(value, max(min_version, self._tracker.get_newest_version(key))):
                 del values[key]
             elif value is not None:
@@ -722,22 +731,24 @@ class Operations:
     def _build_get_call(
         self, key: str, min_version: str | None, wait_s: float, if_none_match: Value | str | None, from_store: bool
     ) -> Call[Any]:
+        """Return the request that reads a key, no older than `min_version` and than what the session has seen."""
         # The key is in the query, because proxies change paths: they merge slashes and resolve dots.
         target = f"/raw?key={percent_encode('key', key)}"
 
-        newest = self._tracker.get_newest_version(key)
+        required_version = self._tracker.get_newest_version(key)
         if min_version is not None:
-            newest = max(to_str("min_version", min_version), newest)
-        if newest:
+            required_version = max(to_str("min_version", min_version), required_version)
+        if required_version:
             # Only make the number finite, because `round` refuses infinity. The node checks the range.
             wait_s = min(max(to_float("wait_s", wait_s), -1.0), _LONGEST_SENT_WAIT_S)
-            target += f"&min_version={percent_encode('min_version', newest)}&wait={round(wait_s * 1000)}"
+            target += f"&min_version={percent_encode('min_version', required_version)}&wait={round(wait_s * 1000)}"
         else:
             wait_s = 0.0
 
         headers = _NO_CACHE if from_store else {}
+        # Only a read without If-None-Match can be joined with other calls into a batch.
         if if_none_match is None:
-            join = Join(Get(key), "read", None, bool(from_store), newest)
+            join = Join(Get(key), "read", None, bool(from_store), required_version)
             return Call(method="GET", target=target, headers=headers, parse=_parse_value, wait_s=wait_s, join=join)
 
         version = if_none_match.version if isinstance(if_none_match, Value) else to_str("if_none_match", if_none_match)
@@ -758,6 +769,7 @@ class Operations:
             if_absent = operation.if_absent
 
         is_conditional = if_absent or operation.if_match is not None
+        # `join` describes the same write as an operation, so that it can share a batch with concurrent calls.
         join = Join(operation, "conditional" if is_conditional else "write", to_optional_str("ack", ack))
         call = _build_write(
             method,
@@ -774,17 +786,21 @@ class Operations:
         return self._tracker.track((operation,), self._retrier.run(call))
 
     def _patch(self, patch: Patch, idempotency_key: str | bool) -> Steps[Value]:
-        key = _resolve_idempotency_key(idempotency_key, is_needed=True)
+        """Send an increment, a merge or a new expiry, and return the new value."""
+        resolved_idempotency_key = _resolve_idempotency_key(idempotency_key, is_needed=True)
         members = build_patch(patch)
         body = encode_json(patch.key, {"data": {"key": patch.key, **members}})
 
-        patch = replace(patch, idempotency_key=key)
+        # The call may share a batch with others. It is then sent as this operation, and not as `body`.
+        patch = replace(patch, idempotency_key=resolved_idempotency_key)
         if isinstance(patch, Merge):  # keep the encoded patch, because the caller may change its object meanwhile
             patch = replace(patch, patch=members["merge"])
 
         if_absent = not isinstance(patch, Expire) and patch.if_absent
         join = Join(patch, "conditional")
-        call = _build_write("PATCH", "/kv", _parse_patched_value, body, key, patch.if_match, if_absent, join=join)
+        call = _build_write(
+            "PATCH", "/kv", _parse_patched_value, body, resolved_idempotency_key, patch.if_match, if_absent, join=join
+        )
         return self._tracker.track((patch,), self._retrier.run(call))
 
 

@@ -97,6 +97,7 @@ class Group(msgspec.Struct, eq=False):
             return [copy_error(reply) for _ in self.waiters]
 
         # A refused batch has changed nothing. The cause may be one call or a limit on batches, so send each call alone.
+        # Any other response, such as 401 or 503, concerns all calls, and each of them parses it as its own.
         is_refused = reply is None or (400 <= reply.status < 500 and reply.status not in _SHARED_REFUSALS)
         return [SEND_ALONE if is_refused else reply] * len(self.waiters)
 
@@ -132,10 +133,13 @@ class RequestQueue:
 
     def add(self, waiter: Waiter) -> None:
         """Let a call wait for `take`."""
+        # Hold a write back while an abandoned write may still overwrite it. `release` adds it again.
         if self._abandoned_keys and self._could_be_undone(waiter.attempt):
             self._held.append(waiter)
             return
 
+        # Calls that can share a batch wait in the same queue. Of the other calls, the urgent ones have a queue of their
+        # own, and the rest wait under the key None.
         join = waiter.attempt.call.join
         queue_key: Hashable = None
         if join is not None:
@@ -154,12 +158,14 @@ class RequestQueue:
             return None
 
         for queue_key in list(self._waiting):
+            # The key None has the calls that cannot be joined. Only `max_requests` limits those.
             if queue_key is None or not self._is_full(queue_key):
                 waiters = self._waiting.pop(queue_key)
                 group = self._take_group(queue_key, waiters)
                 if waiters:  # the remaining calls of this kind go behind the other kinds
                     self._waiting[queue_key] = waiters
 
+                # The group is empty if all callers of this kind have left.
                 if group.waiters:
                     self._active.add(group)
                     return group
@@ -207,9 +213,9 @@ class RequestQueue:
         """Remove as many calls from the front of `waiters` as can share one request, and return them as a group."""
         group = Group(queue_key)
         first_by_key: dict[str, object] = {}
-        count = size = 0
+        operation_count = size_bytes = 0
 
-        while waiters and count < self._max_operations and size < _MAX_BYTES:
+        while waiters and operation_count < self._max_operations and size_bytes < _MAX_BYTES:
             waiter = waiters[0]
             call = waiter.attempt.call
             if waiter.future.done():  # the caller has left
@@ -218,15 +224,16 @@ class RequestQueue:
 
             if call.join is not None:
                 operation = call.join.operation
+                # A further read of a key takes none of these branches, because it shares the operation of the first.
                 first = first_by_key.get(operation.key)
                 if first is None:
                     first_by_key[operation.key] = operation
-                    count += 1
+                    operation_count += 1
                 elif isinstance(first, Increment) and isinstance(operation, Increment):
-                    count += 1
+                    operation_count += 1
                 elif call.is_write:  # in a batch, only increments can share a key
                     break
-                size += len(operation.key) + len(call.body or b"")
+                size_bytes += len(operation.key) + len(call.body or b"")
             elif group.waiters:  # a call that cannot be joined is sent alone
                 break
 

@@ -209,6 +209,7 @@ class RetryState:
         now = self._clock()
         remaining_s = self._deadline_at - now
 
+        # The window is the time in which the store is sure to remember the idempotency key of an earlier attempt.
         window = self._call.window
         if window is not None:
             window_s = window.remaining_s(now)
@@ -221,6 +222,7 @@ class RetryState:
         if call.body is not None and len(call.body) > LARGE_VALUE_BYTES:
             timeout_s += len(call.body) / _NODE_BYTES_PER_S
 
+        # Sockets need times that are positive and finite, and no single wait may outlast the deadline.
         are_limits_in_range = timeout_s < remaining_s < MAX_ATTEMPT_S
         if not are_limits_in_range:
             remaining_s = min(max(remaining_s, 0.001), MAX_ATTEMPT_S)
@@ -233,6 +235,7 @@ class RetryState:
         Raises:
             UnavailableError: there must not be another attempt. `outcome` covers all attempts.
         """
+        # If any attempt of a write may have been applied, the outcome stays "unknown" for all later attempts.
         error = cover_attempts(error, is_write=self._call.is_write, may_have_applied=self.may_have_applied)
         self.may_have_applied = error.outcome == "unknown"
         window = self._call.window
@@ -261,6 +264,7 @@ def cover_attempts(result: T, *, is_write: bool, may_have_applied: bool) -> T | 
     """
     if not isinstance(result, KvcoreError):
         return result
+    # A read changes nothing, whatever has happened to its request.
     if not is_write:
         return result.with_outcome("not-applied") if result.outcome == "unknown" else result
 
@@ -270,6 +274,7 @@ def cover_attempts(result: T, *, is_write: bool, may_have_applied: bool) -> T | 
     if isinstance(result, UnavailableError):
         return result.with_outcome("unknown")
 
+    # A refusal such as 401 would tell the caller that nothing was changed, which may not hold for the earlier attempt.
     unknown = UnavailableError(f"an attempt failed, and its retry was refused: {result}", outcome="unknown")
     unknown.__cause__ = result
     return unknown
@@ -313,6 +318,8 @@ class Retrier:
                 if self._url_check is not None:
                     yield from self.check_url(attempts)
 
+                # The client sends each attempt that is yielded. If it has joined the call with others into a batch, the
+                # reply is the parsed result, or `SEND_ALONE` if the call needs a request of its own.
                 reply = yield attempts.next_attempt(call)
                 if reply is SEND_ALONE:
                     reply = yield attempts.next_attempt(msgspec.structs.replace(call, join=None))
@@ -320,10 +327,11 @@ class Retrier:
             except UnavailableError as error:
                 delay_s = attempts.next_delay_s(error)
             except KvcoreError as error:
+                # A refusal is not retried. But it must not hide that an earlier attempt may have been applied.
                 covered = cover_attempts(error, is_write=call.is_write, may_have_applied=attempts.may_have_applied)
                 raise covered from covered.__cause__
 
-            yield delay_s
+            yield delay_s  # the client pauses for this time
 
     def run_part(self, call: Call[T], *, is_first: bool) -> Steps[T]:
         """Return the result of one of the requests that make up a call.
@@ -346,6 +354,7 @@ class Retrier:
             response = yield attempts.next_attempt(check)
             check.parse(response)
         except UnavailableError as error:
+            # Only the check has failed. The call itself has not been sent.
             raise error.with_outcome("not-applied") from None
         self._url_check = None
 

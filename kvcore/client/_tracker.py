@@ -59,6 +59,8 @@ class Tracker:
         return steps
 
     def _run_and_record(self, operations: Sequence[Operation], steps: Steps[T], from_store: bool) -> Steps[T]:
+        """Run the steps. However they end, report a result for each operation to the session and the near cache."""
+        # After a cancellation or another error than those below, these results stay None, which invalidates the keys.
         results: Sequence[object] = [None] * len(operations)
         try:
             returned = yield from steps

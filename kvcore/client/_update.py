@@ -95,12 +95,15 @@ class Updater:
         with ExitStack() as stack:
             while True:
                 started_at = self._clock()
+                # A round reads the key, calls the function, and writes the result if the key has not changed meanwhile.
                 result = yield from update.run_round(operations)
                 if not isinstance(result, ConditionFailedError):
                     return result
 
                 conflicts += 1
                 remaining_s = min(deadline_at - self._clock(), MAX_ATTEMPT_S)
+                # At the first conflict, line up behind this process's other updates of the key. `stack` keeps the place
+                # in the line until this update ends.
                 previous_turn = stack.enter_context(self._take_turn(key)) if conflicts == 1 else None
                 if remaining_s <= 0:
                     raise result.with_message(
@@ -108,6 +111,7 @@ class Updater:
                         " try again, or use increment, merge or a lock"
                     )
 
+                # Wait for the update ahead in the line, or else pause for a random time.
                 if previous_turn is not None:
                     yield Wait(previous_turn, remaining_s)
                 else:

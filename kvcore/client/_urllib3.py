@@ -78,6 +78,7 @@ class Urllib3Transport:
             raise
 
         self._idle.append(connection)
+        # If the transport was closed during the request, closing it again closes this connection too.
         if self._is_closed:
             self.close()
         return response
@@ -88,6 +89,7 @@ class Urllib3Transport:
         _close_all(self._idle)
 
     def _send_request(self, connection: _Connection, call: Call[object], limit_next_wait: Callable[[], None]) -> None:
+        """Write a request. `limit_next_wait` sets the timeout of the socket, or raises TimeoutError at the deadline."""
         body = call.body or b""
         connection.putrequest(call.method, self._prefix + call.target, skip_host=True, skip_accept_encoding=True)
         for name, text in {**self._headers, **call.headers}.items():
@@ -96,6 +98,7 @@ class Urllib3Transport:
             connection.putheader("Content-Length", str(len(body)))
         connection.endheaders()
 
+        # The connection has only collected the head, so that a small body can leave in the same packet.
         head = connection.take_output()
         chunks: list[bytes | memoryview] = [head + body] if len(body) <= CHUNK_BYTES else [head, *split_upload(body)]
         try:
@@ -118,6 +121,7 @@ class Urllib3Transport:
 
         headers = {name.lower(): text for name, text in response.getheaders()}
         body = content.getvalue()
+        # urllib3 is used here only to decompress the body.
         if body and "content-encoding" in headers:
             body = urllib3.HTTPResponse(io.BytesIO(body), {"content-encoding": headers["content-encoding"]}).data
         return ReceivedResponse(response.status, headers, body, self._endpoint)
@@ -189,6 +193,7 @@ class _ContextFromBeforeGevent:
 
 
 def _build_connection(endpoint: Endpoint) -> HTTPConnection:
+    """Return a connection to the node or its proxy, which is not open yet."""
     node = endpoint.base
     proxy = endpoint.proxy
     peer = proxy or node
@@ -198,11 +203,13 @@ def _build_connection(endpoint: Endpoint) -> HTTPConnection:
 
     if not isinstance(context, ssl.SSLContext):  # gevent has replaced the class
         context = _ContextFromBeforeGevent(context)
+    # None lets urllib3 check the host name as usual, and False turns that check off.
     assert_hostname: Any = None if context.check_hostname else False
     options = {"ssl_context": context, "assert_hostname": assert_hostname}
     if proxy is None or endpoint.is_forwarded:
         return HTTPSConnection(peer.host, peer.port, **options)
 
+    # HTTPS through a proxy needs a tunnel (CONNECT). `False` is `use_forwarding_for_https`.
     config = ProxyConfig(context, False, assert_hostname, None)
     connection = HTTPSConnection(peer.host, peer.port, proxy=parse_url(proxy.origin), proxy_config=config, **options)
     connection.set_tunnel(parse_url(node.origin).host or "", node.port, proxy.proxy_headers(), proxy.scheme)

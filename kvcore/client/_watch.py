@@ -72,6 +72,7 @@ class Watch:
 
             try:
                 timeout_s = min(self._retries.try_timeout_s + wait_s, MAX_ATTEMPT_S)
+                # The client sends an `Attempt` that is yielded, and pauses for a number of seconds that is yielded.
                 response = yield Attempt(replace(call, headers=headers), timeout_s)
                 page = self._parse(call, response)
             except UnavailableError as error:
