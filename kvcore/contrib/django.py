@@ -73,7 +73,8 @@ class KvcoreCache(BaseCache):
 
         options["cache_prefixes"] = map_prefixes(options.get("cache_prefixes", ()), to_key_prefixes)
 
-        # `functools.cache` would refuse a dict as "unhashable", before the client can say what to pass.
+        # Caches with the same options share a client. But `functools.cache` would refuse a dict as "unhashable", before
+        # the client can say what to pass. So such options go to the function without its cache, `__wrapped__`.
         is_hashable = all(isinstance(argument, Hashable) for argument in options.values())
         get_client = _get_shared_client if is_hashable else _get_shared_client.__wrapped__
         self._client = get_client(location, **options)
@@ -144,6 +145,8 @@ class KvcoreCache(BaseCache):
             except ValueTooLargeError as error:  # a single value that exceeds the limit of a whole batch
                 results = [error]
 
+        # A key whose write has failed must not keep its old value. So all failed keys are deleted in either case: by
+        # `_delete_on_error` before an error is raised, or at the end if the values were only too large.
         errors = {key: result for key, result in zip(data, results, strict=True) if isinstance(result, KvcoreError)}
         for failure in errors.values():
             if not isinstance(failure, ValueTooLargeError):
@@ -164,6 +167,7 @@ class KvcoreCache(BaseCache):
         full_key = self._build_key(key, version)
         ttl_s = self.get_backend_timeout(timeout)
         data, media_type = _encode(value)
+        # The value would expire at once, so only report whether it could have been added.
         if ttl_s == 0:
             return self._client.get(full_key) is None
 
@@ -180,6 +184,7 @@ class KvcoreCache(BaseCache):
             return self.delete(key, version)
 
         try:
+            # This error means that the expiry was set, and only the value is missing from the response.
             with suppress(ValueGoneError):
                 self._client.expire(self._build_key(key, version), ttl_s)
         except KeyNotFoundError:
@@ -334,6 +339,7 @@ class SessionStore(SessionBase):
         return self._client.get(self._prefix + escape(session_key)) if session_key else None
 
     def _write(self, session_key: str, data: bytes, *, must_create: bool) -> None:
+        """Create or replace a session. If the session has expired already, delete it instead of replacing it."""
         full_key = self._prefix + escape(session_key)
         ttl_s = to_ttl_s(self.get_expiry_age())
 

@@ -60,6 +60,7 @@ class KvcoreStore(NamespacedStore):
             return [in_this_namespace, in_child_namespace]
 
         prefixes = map_prefixes(cache_prefixes, to_key_prefixes)
+        # The client is created on demand and then kept, so that the store can get a new one after it was closed.
         create = partial(AsyncClient, url, token=token, retries=retries, ssl_context=ssl_context)
         self._get_client = cache(partial(create, cache_prefixes=prefixes, cache_max_bytes=cache_max_bytes))
         self._get_client()  # report an invalid URL when the application starts
@@ -83,6 +84,7 @@ class KvcoreStore(NamespacedStore):
             ValueTooLargeError: the value exceeds `limits.max_value_bytes`.
         """
         ttl_s = to_ttl_s(expires_in) if expires_in else None
+        # A negative duration gives 0: the value has expired already.
         if ttl_s == 0:
             await self.delete(key)
             return
@@ -103,7 +105,7 @@ class KvcoreStore(NamespacedStore):
             return None
 
         if renew_for and value.expires_at is not None:
-            # A later write, renewal or delete decides the expiry.
+            # If the key has changed since the read, that later write, renewal or delete decides the expiry.
             with suppress(ConditionFailedError, ValueGoneError):
                 await self._renew(full_key, value.version, to_ttl_s(renew_for))
         return value.data
