@@ -31,7 +31,7 @@ PAGES: Final = (
     "SECURITY.md",
     "docs/**/*.md",
     "deploy/*/README.md",
-    "plugins/*/README.md",
+    "plugins/**/README.md",
 )
 ASSETS: Final = (".css", ".png", ".svg")
 
