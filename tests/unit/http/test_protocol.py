@@ -151,10 +151,11 @@ async def test_a_large_request_counts_while_it_runs_without_its_client() -> None
 async def test_pipelined_requests_count_with_their_real_memory(header_count: int) -> None:
     """Parsed, a short header takes 20 times its bytes."""
     harness = ProtocolHarness(paused=True)
-    payload = (GET[:-2] + b"".join(b"h%d:xy\r\n" % n for n in range(header_count)) + b"\r\n") * 90
+    request = GET[:-2] + b"".join(b"h%d:xy\r\n" % n for n in range(header_count)) + b"\r\n"
     protocol, _ = harness.connect()
     tracemalloc.start()
-    protocol.data_received(payload)
+    for _ in range(90):  # in one piece, most requests would be parsed only in later iterations of the event loop
+        protocol.data_received(request)
     allocated_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert allocated_bytes <= harness.memory.used_bytes < 2 * allocated_bytes
