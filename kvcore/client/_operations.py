@@ -656,7 +656,11 @@ class Operations:
         return self._retrier.run(Call(method="GET", target="/health", parse=parse))
 
     def is_ready(self) -> Steps[bool]:
-        """Return False if the node is starting or stopping."""
+        """Return False if the node is starting or stopping.
+
+        Raises:
+            UnavailableError: the node does not respond, or is not ready because of its store. The message says why.
+        """
 
         def parse(response: ReceivedResponse) -> bool:
             if has_problem(response, "draining"):
