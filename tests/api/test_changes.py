@@ -102,6 +102,7 @@ def test_watchers_leave_a_stopping_node_and_resume_after_a_restart(tmp_path: Pat
         assert next(events)["key"] == "late"
 
 
+@pytest.mark.slow
 def test_plain_sockets_can_watch() -> None:
     """A client that half-closes gets its page. A stream in HTTP/1.0, as proxies ask for it, has no chunks."""
     with running_node({"profile": "memory"}) as node:

@@ -83,6 +83,7 @@ def test_a_draining_node_serves_until_a_second_signal() -> None:
         assert "Traceback" not in "".join(node.lines)
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_loses_no_request() -> None:
     """Every request on an established connection gets a response, even one that waits; new connections are refused."""
     responses: list[httpx.Response] = []

@@ -41,6 +41,7 @@ def connect(node: NodeProcess, stack: ExitStack) -> socket:
     return stack.enter_context(create_connection(("127.0.0.1", node.port), timeout=60))
 
 
+@pytest.mark.slow
 def test_a_request_that_stops_arriving_is_refused(limited_node: NodeProcess) -> None:
     """It gets 408 and counted, and its connection is closed."""
     received = exchange(limited_node, b"GET /health/live HTTP/1.1\r\nHost: ")

@@ -40,6 +40,7 @@ def check(endpoint: Endpoint, folder: Path, *options: str) -> None:
     assert result.returncode == 0, result.stdout[-20_000:] + result.stderr[-2000:]
 
 
+@pytest.mark.slow
 def test_responses_are_as_described(embedded: Endpoint, tmp_path: Path) -> None:
     """Each operation responds to its examples and a few random requests as the schema says."""
     check(embedded, tmp_path, "--phases", "examples,fuzzing", "--max-examples", "1")

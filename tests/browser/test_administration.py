@@ -23,6 +23,7 @@ def get_row(console: Console, key: str) -> Locator:
     return table.get_by_role("row").filter(has=console.page.get_by_role("rowheader", name=key, exact=True))
 
 
+@pytest.mark.slow
 def test_dead_letters_are_shown_replayed_and_discarded(
     open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
 ) -> None:
@@ -62,6 +63,7 @@ def test_a_node_without_a_queue_has_no_dead_letters(open_console: ConsoleFactory
         expect(console.alert).to_have_count(0)
 
 
+@pytest.mark.slow
 def test_settings_are_grouped_and_readable(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """Each setting has its value with a unit, and its source. The filter searches names and descriptions."""
     console = open_console(node.url, "settings")

@@ -12,6 +12,7 @@ from tests.support.cluster_views import RATES
 from tests.support.poison_node import PoisonNode
 
 
+@pytest.mark.slow
 def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """The table of changes keeps it, and the last state stays when the node does not respond."""
     states = [("master", "up"), ("replica", "up")]

@@ -37,6 +37,7 @@ def open_history(console: Console, key: str) -> Locator:
     return console.page.get_by_role("dialog", name="History of")
 
 
+@pytest.mark.slow
 def test_a_version_is_compared_and_restored_with_the_keyboard(console: Console, client: Client, key: str) -> None:
     """Only the members that differ are marked."""
     key = f"config/{key}"

@@ -192,6 +192,7 @@ def test_copying(open_console: ConsoleFactory, node: PoisonNode, client: Client,
     assert subprocess.run(command, shell=True, capture_output=True, text=True, check=True).stdout == '{"n":1}'  # noqa: S602 - it is for a shell
 
 
+@pytest.mark.slow
 def test_rare_actions_are_in_a_menu(console: Console, client: Client, key: str) -> None:
     """The pane has three buttons. The menu works with the keyboard, and gives the focus back."""
     client.put(key, 1)

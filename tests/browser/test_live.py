@@ -61,6 +61,7 @@ def test_tiers_that_a_node_lacks_are_not_shown(open_console: ConsoleFactory, tmp
         expect(links).to_have_text(["Keys", "Deletions", "Cluster", "Live", "Health", "Settings"])
 
 
+@pytest.mark.slow
 def test_a_queue_without_workers_raises_an_alarm(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """Without a worker, accepted writes do not reach the store."""
 

@@ -44,6 +44,7 @@ def execute(page: Page, operation_id: str) -> Response:
     return response.value
 
 
+@pytest.mark.slow
 def test_a_first_key_lasts(page: Page, node: PoisonNode, client: Client) -> None:
     """The example of `GET /kv` reads what the example of `PUT /kv` has written, and that key does not expire."""
     page.goto(f"{node.url}/docs")

@@ -63,6 +63,7 @@ def test_a_valid_token_is_needed(auth_console: Console) -> None:
     expect(auth_console.item("a")).to_be_visible()
 
 
+@pytest.mark.slow
 def test_a_token_for_some_prefixes_opens_on_them(auth_console: Console) -> None:
     """Each prefix has a link and live updates. Nothing is forbidden until the user asks for another prefix."""
     console, page = auth_console, auth_console.page

@@ -209,6 +209,7 @@ def test_a_configuration_is_accepted(block: str, tmp_path: Path) -> None:
     resolve(load_plugins(), file=file, environment={})
 
 
+@pytest.mark.slow
 def test_the_commands_for_certificates_work(tmp_path: Path) -> None:
     """The commands of tls.md make an authority and certificates that it has signed, with private keys."""
     require_tool("openssl")

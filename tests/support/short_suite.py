@@ -16,6 +16,9 @@ _SLOW_CONFORMANCE_TESTS: Final = {
     "test_lists_as_a_dictionary_would_after_any_history",
     "test_agrees_with_the_pure_function_on_any_history",
     "test_a_token_that_is_almost_right_is_refused",
+    "test_takes_a_value_of_the_limit[apply]",
+    "test_takes_a_value_of_the_limit[transact]",
+    "test_lists_each_stable_key_once[apply]",
     # These are about reading, so one way to write is enough.
     "test_a_get_sees_what_was_written_before_it[transact]",
     "test_lists_each_stable_key_once[transact]",

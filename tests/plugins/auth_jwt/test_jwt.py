@@ -152,7 +152,13 @@ def forge(key: Key, header: Mapping[str, Any], claims: Mapping[str, Any] | bytes
     return f"{signed}.{encode_segment(signature)}"
 
 
-@pytest.mark.parametrize("algorithm", get_args(Algorithm))
+@pytest.mark.parametrize(
+    "algorithm",  # an RSA key takes long to create
+    [
+        pytest.param(name, marks=pytest.mark.slow) if name.endswith(("384", "512")) else name
+        for name in get_args(Algorithm)
+    ],
+)
 async def test_accepts_only_the_allowed_algorithms(provider: Provider, make_key: MakeKey, algorithm: str) -> None:
     """Each algorithm works when the settings allow it, and its keys are ignored when they do not."""
     signer = make_key("key", algorithm)

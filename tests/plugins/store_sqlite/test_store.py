@@ -118,6 +118,7 @@ async def test_a_large_value_is_freed_when_it_is_replaced(store: SqliteStore, da
             assert count_large_values(database) == (value is not None and len(value) == 1000)
 
 
+@pytest.mark.slow
 async def test_large_neighbours_do_not_slow_a_key_down(store: SqliteStore, database: DatabaseFile) -> None:
     """Reading and writing a small entry touches a few pages, whatever lies beside it."""
     keys = [f"{number:03}" for number in range(300)]

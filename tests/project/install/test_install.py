@@ -52,10 +52,11 @@ def checkout(tmp_path: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel, built from the source distribution."""
+def wheel(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Path:
+    """The wheel. The long run builds it from the source distribution."""
     folder = tmp_path_factory.mktemp("dist")
-    run("uv", "build", "--no-build-isolation", f"--python={sys.executable}", f"--out-dir={folder}", cwd=ROOT)
+    options = () if pytestconfig.getoption("--slow") else ("--wheel",)
+    run("uv", "build", *options, "--no-build-isolation", f"--python={sys.executable}", f"--out-dir={folder}", cwd=ROOT)
     return next(folder.glob("*.whl"))
 
 

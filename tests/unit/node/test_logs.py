@@ -265,6 +265,7 @@ def test_a_closed_pipe_is_no_error(pipe: Pipe) -> None:
     pipe.write("to nobody")
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_start_says_why_in_json() -> None:
     """Where the log is JSON, the final error of the process is JSON too."""
     settings = ["--port=0", "--profile=memory", "--set", "log.format=json", "--set", "auth.mode=tokens"]
