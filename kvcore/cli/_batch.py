@@ -205,10 +205,11 @@ def _result_to_dict(operation: Operation, result: Result) -> dict[str, Any]:
     if result is None:
         return members | {"detail": "passed" if isinstance(operation, Check) else "the key does not exist"}
 
-    # The operation has failed. The advice depends on whether repeating it is safe, which a patch or a conditional write
-    # is only with an idempotency key.
+    # The operation has failed. The advice depends on whether repeating it is safe. A patch or a conditional write is
+    # safe to repeat only with an idempotency key.
     is_conditional = getattr(operation, "if_match", None) is not None or getattr(operation, "if_absent", False)
-    is_idempotent = not (is_conditional or is_patch) or getattr(operation, "idempotency_key", None)
+    needs_idempotency_key = is_conditional or is_patch
+    is_idempotent = not needs_idempotency_key or getattr(operation, "idempotency_key", None)
     members["error"] = format_error(result, unknown_outcome_hint=RETRY_HINT if is_idempotent else READ_FIRST_HINT)
     if isinstance(result, UnavailableError):
         members["outcome"] = result.outcome

@@ -111,7 +111,10 @@ def export_file(
 def _export(
     client: Client, progress: _Progress, write: Callable[[bytes], object], on_progress: ProgressCallback
 ) -> ExportSummary:
-    """Pass each page after `progress.cursor` to `write`, which may save `progress`: it already includes that page."""
+    """Pass each page after `progress.cursor` to `write`.
+
+    `progress` is updated before each call, so that `write` can save the page and the progress together.
+    """
     started_at = time.monotonic()
     summary = progress.summary
     limit = _PAGE_KEYS

@@ -238,7 +238,8 @@ class Lifespan(Collector):
             except _FAILURES as error:
                 if _is_own_cancellation(error):
                     raise
-                delay_s = min(2 * delay_s, _MAX_RESTART_DELAY_S) if task in self._failures else 1.0
+                has_failed_recently = task in self._failures  # `_report` adds the task, and a recovery removes it
+                delay_s = min(2 * delay_s, _MAX_RESTART_DELAY_S) if has_failed_recently else 1.0
                 self._report(task, "a task", error)
             else:
                 self._failures.pop(task, None)

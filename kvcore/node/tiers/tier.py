@@ -281,7 +281,9 @@ class _Timeouts:
                 return await call(*args, **kwargs)
             except asyncio.CancelledError as error:
                 # `_cancel_late` removes the deadline and cancels once. Any other cancellation is not a timeout.
-                if task in deadlines or task.cancelling() > cancellations + 1:
+                has_timed_out = task not in deadlines
+                has_other_cancellation = task.cancelling() > cancellations + 1
+                if has_other_cancellation or not has_timed_out:
                     raise
                 raise TimeoutError from error
             finally:

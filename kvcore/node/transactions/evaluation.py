@@ -248,10 +248,11 @@ class Evaluation:
         # Suppose that a renewal begins at second 9, its key expires at 10, and a deletion by prefix runs at 11. The
         # deletion does not list the expired key, so it writes no tombstone. If the renewal reaches the store at 12, it
         # still sees a live key, because `now_ms` is 9. So an expired key below a prefix fence counts as deleted.
+        # The test uses `builder.now_ms`, the time when the store has locked the keys: 12 in this example.
         for key, fence in snapshot.prefix_fences.items():
             entry = self._entries.get(key)
             if entry and entry.version < fence and not entry.is_live(builder.now_ms):
-                self._entries[key] = Entry(entry.version)
+                self._entries[key] = Entry(entry.version)  # a tombstone
 
         self._cached = cached
         self._clock = builder.clock

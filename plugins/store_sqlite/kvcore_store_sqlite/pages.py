@@ -183,7 +183,9 @@ class Pages:
             elif count <= len(leaves) and all(1 < leaf <= self._count for leaf in leaves[:count]):
                 free.update(leaves[:count])
 
-        return free if all(number < start for number in destroyed - free) else None
+        destroyed -= free  # a free page may contain anything
+        may_lack_trunk = any(number >= start for number in destroyed)
+        return None if may_lack_trunk else free
 
 
 def _find_cells(page: bytes, header_bytes: int) -> list[int]:
