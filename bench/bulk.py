@@ -108,7 +108,7 @@ def _run_cases(system: _BulkSystem) -> Iterator[tuple[str, dict[str, float]]]:
     # These cases report no time, because most of etcd's time would be the starts of etcdctl.
     for case, work in (
         ("batch put", lambda: sum(map(system.put_page, pages))),
-        ("listing", lambda: sum(map(system.list_page, pages))),
+        ("listing with values", lambda: sum(map(system.list_page, pages))),
         ("deletion by prefix", lambda: system.delete_prefix(_PREFIX)),
     ):
         cpu_us, _ = _measure(system, work, key_count)
