@@ -164,6 +164,8 @@ def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             connection.connect(("127.0.0.1", node.port))
             connection.sendall(request)
+            if kind == "beginning":  # watchers that begin together would share their pages, and never fill the budget
+                connection.recv(1, socket.MSG_PEEK)
         refusals = 'kvcore_http_limited_total{limit="buffered-bytes"}'
         wait_until(lambda: metric(client, refusals) > 0, timeout_s=30, what="the budget is full")
         assert memory().rss - before_bytes < 100e6
