@@ -150,7 +150,7 @@ def _measure(system: System, work: Callable[[], int], key_count: int) -> tuple[f
 
 
 def _settle(system: System) -> None:
-    time.sleep(_DEFERRED_WORK_S)
+    time.sleep(_DEFERRED_WORK_S)  # no request shows when that work has begun
     wait_until_idle(system)
 
 

@@ -67,7 +67,7 @@ def _serve(folder: Path) -> None:
     with subprocess.Popen([*_ZENSICAL, "serve"], cwd=folder) as server, suppress(KeyboardInterrupt):
         try:
             while server.poll() is None:
-                time.sleep(1)
+                time.sleep(1)  # between two checks for changed pages
                 _write_project(folder)
             sys.exit(server.returncode)
         finally:

@@ -111,7 +111,7 @@ def assert_quiet_key_hits(clients: list[httpx.Client], duration_s: float) -> Non
     end_at = time.monotonic() + duration_s
     while time.monotonic() < end_at:
         assert {read(client, "quiet") for client in clients} == {(1, "hit")}
-        time.sleep(0.1)
+        time.sleep(0.1)  # sets the pace of the loop
 
 
 @pytest.fixture(scope="module")
