@@ -26,6 +26,7 @@ END
     ;;
 "" | tests | tests/) set -- run-parallel --parallel "$parallel" ;;
 all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow -m "not nightly" ;;
+"-m matrix") set -- run-parallel --parallel "$parallel" -m matrix ;;
 tests/* | ./tests/* | examples* | "-- tests/"* | "-- examples"*)
     [ "$1" != -- ] || shift
     path=${1#./}
