@@ -105,7 +105,7 @@ class Urllib3Transport:
             for chunk in chunks:
                 limit_next_wait()
                 connection.sock.sendall(chunk)
-        except (BrokenPipeError, ConnectionResetError):
+        except (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
             pass  # A node refuses a body that is too large without reading it. Its response can still be read.
 
     def _read_response(self, connection: _Connection, limit_next_wait: Callable[[], None]) -> ReceivedResponse:
@@ -119,8 +119,13 @@ class Urllib3Transport:
         if response.length:
             raise ConnectionError(f"the connection was closed {response.length:,} bytes before the end of the response")
 
-        headers = {name.lower(): text for name, text in response.getheaders()}
+        # `http.client` takes the end of the connection for the end of the head. A response that is cut off before its
+        # Content-Length would then look like an empty value.
         body = content.getvalue()
+        if not body and response.status == 200 and response.length is None and not response.chunked:
+            raise ConnectionError("the connection was closed before the body of the response")
+
+        headers = {name.lower(): text for name, text in response.getheaders()}
         # urllib3 is used here only to decompress the body.
         if body and "content-encoding" in headers:
             body = urllib3.HTTPResponse(io.BytesIO(body), {"content-encoding": headers["content-encoding"]}).data

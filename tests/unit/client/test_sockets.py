@@ -232,6 +232,8 @@ def test_a_request_has_its_headers_and_a_response_can_be_compressed(connect: Con
         (b"Connection: close\r\n\r\nabc", True),
         (b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n", False),
         (b"Content-Length: 3\r\n\r\nab", False),
+        (b"Content-Ty", False),
+        (b"", False),
         (b"Content-Encoding: gzip\r\nContent-Length: 3\r\n\r\nabc", False),
     ],
 )
@@ -247,6 +249,25 @@ def test_a_value_is_complete_or_an_error(connect: Connect, serve: Serve, rest: b
         assert client.get("k").data == b"abc"
     else:
         get_error(lambda: client.get("k"))
+
+
+def test_a_refusal_arrives_during_an_upload_over_tls(serve: Serve) -> None:
+    """A proxy may respond and close the connection without reading the body."""
+    authority = trustme.CA()
+    server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    authority.issue_cert(HOST).configure_cert(server_context)
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    authority.configure_trust(client_context)
+
+    def script(connection: socket.socket) -> None:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # the close discards what is still unsent
+        with server_context.wrap_socket(connection, server_side=True) as secure, secure.makefile("rb") as file:
+            read_head(file)
+            secure.sendall(b"HTTP/1.1 413 Content Too Large\r\ncontent-length: 0\r\n\r\n")
+
+    client = Client(f"https://{HOST}:{serve(script)}", ssl_context=client_context, retries=Retries(tries=1))
+    with client, pytest.raises(RequestError):
+        client.put("k", bytes(20 << 20))
 
 
 def test_a_small_write_leaves_in_one_packet(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
