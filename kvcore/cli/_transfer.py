@@ -329,5 +329,5 @@ def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
         f"read {summary.read:,} entries in {summary.seconds:,.1f} s:"
         f" {summary.written:,} {'valid' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB),"
         f" {skipped.expired:,} expired,{older} {summary.failed:,} failed"
-        + "".join(f"; {count:,} {feature} were dropped" for feature, count in summary.dropped.items())
+        + "".join(f"; dropped {feature}: {count:,}" for feature, count in summary.dropped.items())
     )

@@ -68,6 +68,9 @@ class ConsulEntry(msgspec.Struct, frozen=True):
 
 _ETCD_MEMBERS: Final = frozenset(("key", "create_revision", "mod_revision", "version"))
 _CONSUL_MEMBERS: Final = frozenset(("key", "flags", "value"))
+_ALL_CONSUL_MEMBERS: Final = _CONSUL_MEMBERS.union(
+    ("createindex", "modifyindex", "lockindex", "session", "namespace", "partition")
+)
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = json_decoder(ExportLine).decode
 
@@ -132,8 +135,10 @@ def _parse_etcd_or_consul(entry: Any, media_type: str) -> Item | None:
         etcd = convert(members, EtcdEntry)
         return Item(etcd.key.decode(), etcd.value, media_type, dropped=("leases",) if int(etcd.lease) else ())
 
+    # Other programs have `flags` too, as memcached does. Decoding their values from base64 would change them.
+    has_consul_members = _CONSUL_MEMBERS <= members.keys() <= _ALL_CONSUL_MEMBERS
     has_consul_types = type(members.get("flags")) is int and isinstance(members.get("value"), str | None)
-    if members.keys() >= _CONSUL_MEMBERS and has_consul_types:
+    if has_consul_members and has_consul_types:
         consul = convert(members, ConsulEntry)
         return Item(consul.key, consul.value or b"", media_type, dropped=("flags",) if consul.flags else ())
     return None

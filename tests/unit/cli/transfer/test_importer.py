@@ -171,6 +171,12 @@ def test_other_members_are_dropped_and_counted(node: MemoryNode, run: ImportRunn
     assert run(line("a", **dict.fromkeys("abcdefghijklm"))).dropped["other members"] == 3
 
 
+def test_an_object_with_flags_is_not_always_from_consul(node: MemoryNode, run: ImportRunner) -> None:
+    """Its value stays text, even if it is valid base64."""
+    run(b'{"key":"a","value":"abcd","flags":0,"id":1}')
+    assert node.entries["a"].data == b'"abcd"'
+
+
 def test_versions_can_be_kept(node: MemoryNode, run: ImportRunner) -> None:
     """A newer version on the node stays, and a line without a version fails."""
     node.put("newer", b"0", version=NEW)
