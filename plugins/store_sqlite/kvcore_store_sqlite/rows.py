@@ -1,8 +1,8 @@
 """Reads and writes entries as rows.
 
-To compare a key, SQLite reads the whole row if it is larger than about 1,000 bytes. So a few long keys or large values
+To compare a key, SQLite reads the whole row if it is larger than about 1,000 bytes. So a few long keys or values
 would slow down every search. Keys of more than 400 bytes are therefore in the table `kvcore_long_entries`, others in
-`kvcore_entries`, and values of more than 256 bytes in `kvcore_large_values`.
+`kvcore_entries`. A value of more than 256 bytes is *external*: it is in the table `kvcore_external_values`.
 """
 
 from __future__ import annotations
@@ -94,8 +94,8 @@ def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
     """Write mutations of different keys without comparing versions. The caller has already decided that they win."""
     values: defaultdict[str, list[_Row]] = defaultdict(list)  # by table
     tombstones: defaultdict[str, list[_Row]] = defaultdict(list)
-    large_values: list[_Row] = []
-    large_id = 0
+    external_values: list[_Row] = []
+    external_id = 0
 
     for mutation in mutations:
         key = mutation.key
@@ -109,13 +109,13 @@ def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
 
         size_bytes = len(value)
         value_id = None
-        # A large value goes to a separate table, and the row of its key has only its id.
+        # An external value goes to a separate table, and the row of its key has only its id.
         if size_bytes > _SMALL_VALUE_BYTES:
-            # Only the first large value needs a query for its id. The others count up from there.
-            large_id = large_id + 1 if large_values else connection.execute(statement("next_large")).get
-            large_values.append((large_id, value))
+            # Only the first external value needs a query for its id. The others count up from there.
+            external_id = external_id + 1 if external_values else connection.execute(statement("next_external")).get
+            external_values.append((external_id, value))
             value = None
-            value_id = large_id
+            value_id = external_id
 
         row = key, version, media_type, expires_at_ms, checksum, value_checksum, size_bytes, value_id, value
         values[_table(key)].append(row)
@@ -124,8 +124,8 @@ def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
         _insert(connection, "put_tombstone", table, rows)
     for table, rows in values.items():
         _insert(connection, "put", table, rows)
-    if large_values:  # last, so that they reuse the pages of the values that they replace
-        connection.executemany(statement("large"), large_values)
+    if external_values:  # last, so that they reuse the pages of the values that they replace
+        connection.executemany(statement("put_external"), external_values)
 
 
 def _insert(connection: apsw.Connection, name: str, table: str, rows: Sequence[_Row]) -> None:

@@ -26,11 +26,12 @@ from kvcore_store_sqlite.damage import describe_key
 from kvcore_store_sqlite.open_files import is_backup
 from kvcore_store_sqlite.pages import Pages, Record
 from kvcore_store_sqlite.schema import format_series_id, migrate_schema
-from kvcore_store_sqlite.sql import statement
+from kvcore_store_sqlite.sql import migrations, statement
 
 __all__ = ("Salvage",)
 
 _TIMESTAMP: Final = re.compile(rb"[0-9a-f]{24}")
+_RELEASE: Final = re.compile(rb"\d+\.\d+\.\d+")
 _UNDO_VALUES: Final = re.compile(re.escape(RESERVED_PREFIX.encode()) + rb"p[0-9a-f]{48}v")
 """The name of a row with up to 1,000 deleted values: see `kvcore.node.commits.history_rows`."""
 
@@ -58,7 +59,7 @@ class Salvage:
         self._damaged_undo_rows: list[Mutation] = []
 
     def write(self, target: Path) -> None:
-        """Create the new database. Raise `SettingsError` if no key can be saved."""
+        """Create the new database. Raise `SettingsError` if no key can be saved, or if the schema is newer."""
         wal = Path(f"{self._source}-wal")
         # A backup is never in WAL mode, so a -wal file beside it belongs to another database.
         has_wal = wal.exists() and not is_backup(self._file)
@@ -71,13 +72,15 @@ class Salvage:
 
             # After page 1, an empty database consists of its schema and its root pages, and root pages never move.
             roots = range(2, self._new.pragma("page_count") + 1)
+            self._refuse_newer_schema(roots[:1])
+
             # If the trees are incomplete, also search the pages that damage has cut off from their roots.
             read = self._pages.read_trees if self._are_trees_complete(roots) else self._pages.read_used_pages
 
             with self._new:
                 self._new.execute(statement("salvage_prepare"))
                 self._new.execute(statement("new_backup_series"))
-                # Entries come second, because they need the positions of the large values.
+                # Entries come second, because they need the positions of the external values.
                 for save in (self._save_other, self._save_entry):
                     for record in read(roots):
                         save(record)
@@ -86,22 +89,40 @@ class Salvage:
                 for row in self._damaged_undo_rows:  # last, so that they are listed among the losses
                     rows.write(self._new, [row])
 
+    def _refuse_newer_schema(self, migrations_root: range) -> None:
+        """Raise `SettingsError` if the database has more migrations than this version knows.
+
+        A node may use such a database after a downgrade. But the patterns here would not match a row with a new column,
+        so its key would be lost. The rows are counted because a flipped bit can change a migration's number.
+        """
+        numbers = set()
+        for record in self._pages.read_trees(migrations_root):
+            match record.columns:
+                case [None, bytes(oldest_version), *_] if _RELEASE.match(oldest_version):
+                    numbers.add(record.row_id)
+
+        if len(numbers) > len(migrations()):
+            raise SettingsError(
+                f"a newer version of kvcore has migrated {self._source}, so nothing was changed. Run this command with"
+                " that version, because this version could lose intact keys"
+            )
+
     def _are_trees_complete(self, roots: range) -> bool:
-        """Return True if the entries below the roots match the index for listings and the large values.
+        """Return True if the entries below the roots match the index for listings and the external values.
 
         If page 40 is both in a tree and in the list of free pages, either of them may be damaged, and trusting the
         wrong side brings back deleted keys. The list has no second copy, but the trees can be compared with each other.
         """
         difference = 0  # a sum of hashes, because the names may be too large for memory
-        # An entry adds its name and the id of its large value. The index and the large values subtract them again.
-        for record in self._pages.read_trees(roots[1:]):  # without the migrations, which look like large values
+        # An entry adds its name and the id of its external value. The index and that value subtract them again.
+        for record in self._pages.read_trees(roots[1:]):  # without the migrations, which look like external values
             match record.row_id, record.columns:
-                case None, [bytes(name), _, _, _, int(), large_id, _, _, _, _]:  # an entry with a value
-                    difference += hash(name) + (0 if large_id is None else hash(repr(large_id)))
+                case None, [bytes(name), _, _, _, int(), external_id, _, _, _, _]:  # an entry with a value
+                    difference += hash(name) + (0 if external_id is None else hash(repr(external_id)))
                 case None, [bytes(name)]:  # a name in the index for listings
                     difference -= hash(name)
-                case int(large_id), [None, bytes()]:  # a large value
-                    difference -= hash(repr(large_id))
+                case int(external_id), [None, bytes()]:  # an external value
+                    difference -= hash(repr(external_id))
         return difference == 0 and not self._pages.unreadable
 
     def _save_other(self, record: Record) -> None:
@@ -110,8 +131,8 @@ class Salvage:
         match record.row_id, record.columns:
             case None, [bytes(name)]:  # a name in the index for listings
                 execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
-            case int(large_id), [None, bytes()]:  # a large value
-                execute("INSERT INTO large_positions VALUES (?, ?)", (large_id, record.position))
+            case int(external_id), [None, bytes()]:  # an external value
+                execute("INSERT INTO external_positions VALUES (?, ?)", (external_id, record.position))
             # The saved result of an idempotency key.
             case int(), [bytes(digest), int(expires_at), int(checksum), bytes(result)] if checksum == crc32(result):
                 with suppress(apsw.ConstraintError):
@@ -132,12 +153,12 @@ class Salvage:
         columns: list[Any] = record.columns
         if len(columns) != 10 or not all(isinstance(column, bytes) for column in columns[:3]):
             return  # this record is not an entry
-        key, version, media_type, expires_at_ms, size_bytes, large_id, _, checksum, value_checksum, inline = columns
+        key, version, media_type, expires_at_ms, size_bytes, external_id, _, checksum, value_checksum, inline = columns
 
-        # A flipped bit can give two large values the same id. The checksum then chooses the right value.
+        # A flipped bit can give two external values the same id. The checksum then chooses the right value.
         candidates = [inline]
-        if large_id is not None:
-            positions = self._new.execute("SELECT position FROM large_positions WHERE id = ?", (large_id,))
+        if external_id is not None:
+            positions = self._new.execute("SELECT position FROM external_positions WHERE id = ?", (external_id,))
             candidates += [self._pages.read_record(position).columns[1] for (position,) in positions]
 
         for value in candidates:

@@ -84,10 +84,14 @@ def describe_changes(client: Client, cursor: str) -> list[str]:
     return [change.version for change in page.changes]
 
 
-def hash_migrations() -> dict[str, str]:
-    """Return the SHA-256 of each migration as its database receives it, with placeholders such as `{text}` filled."""
+def read_migrations() -> dict[str, str]:
+    """Return each migration as its database receives it, with placeholders such as `{text}` filled."""
     scripts = {f"SQLite {number:04}": script for number, script in sql.migrations().items()}
     for server in (Server("PostgreSQL", ()), Server("CockroachDB", ())):
         scripts |= {f"{server.kind} {name}": script for name, script in schema.migrations(server).items()}
+    return scripts
 
-    return {name: sha256(script.encode()).hexdigest() for name, script in scripts.items()}
+
+def hash_migrations() -> dict[str, str]:
+    """Return the SHA-256 of each migration."""
+    return {name: sha256(script.encode()).hexdigest() for name, script in read_migrations().items()}

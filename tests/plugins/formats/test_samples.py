@@ -20,6 +20,7 @@ import pytest
 
 import kvcore
 from deploy.servers import Database
+from kvcore.backends.migrations import read_oldest_version
 from kvcore.cli.transfer.entries import parse_item
 from kvcore.client import Client, EntryToRestore, RestoreOutcome
 from kvcore.errors import UnreadableValueError
@@ -36,8 +37,10 @@ from tests.plugins.formats.samples import (
     describe_keys,
     describe_value,
     hash_migrations,
+    read_migrations,
     run_kvctl,
 )
+from tests.plugins.store_sqlite.damage import zero_page
 
 RELEASES = sorted(folder.name for folder in SAMPLES.glob("[0-9]*"))
 
@@ -158,6 +161,14 @@ def test_released_migrations_are_unchanged(release: Path) -> None:
         assert current[name] == digest, f"the released migration {name} was edited: add a new migration instead"
 
 
+def test_later_migrations_name_their_oldest_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If that line is missing or mistyped, nodes of the previous release refuse the schema during an upgrade."""
+    monkeypatch.setattr(kvcore, "__version__", "")  # what a script without the line gets
+
+    for name, script in read_migrations().items():
+        assert " 0001" in name or read_oldest_version(script), f"{name} needs a line `-- oldest version: X.Y.Z`"
+
+
 def test_uses_the_sqlite_database(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
     """A node starts on the file as it is, and a watcher continues from its old cursor."""
     path = _unpack(release / "sqlite.db.gz", tmp_path)
@@ -175,6 +186,19 @@ def test_restores_the_sqlite_backup(release: Path, open_node: OpenNode, tmp_path
     """The backup passes its check, and has everything that the database had."""
     path = tmp_path / "restored.db"
     run_kvctl("sqlite", "restore", _unpack(release / "sqlite-backup.db.gz", tmp_path), "--path", path)
+
+    with open_node(_sqlite_store(path), plugins=_encryption(release)) as url, Client(url) as client:
+        _check_database(client, _read_json(release / "sqlite.json"))
+
+
+def test_repairs_the_sqlite_database(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
+    """A migration does not rewrite rows, so a repair must recognise the rows of every release."""
+    path = _unpack(release / "sqlite.db.gz", tmp_path)
+    with open_node(_sqlite_store(path), plugins=_encryption(release)):
+        pass  # the node migrates the file
+
+    zero_page(path, b"SQLite format")
+    run_kvctl("sqlite", "repair", "--path", path)
 
     with open_node(_sqlite_store(path), plugins=_encryption(release)) as url, Client(url) as client:
         _check_database(client, _read_json(release / "sqlite.json"))

@@ -50,7 +50,7 @@ SUBSTITUTIONS = {
     "SET default_transaction_use_follower_reads = off": "SELECT",
     "SHOW ZONE CONFIGURATION FROM TABLE kvcore_entries": "SELECT 'RANGE default', 'gc.ttlseconds = 14400'",
 }
-MIGRATIONS = ["0001_initial", "0001_partitions"]
+MIGRATIONS = list(schema.migrations(Server("CockroachDB", ())))
 WAITING = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 FAILING_COMMAND = """
 CREATE SEQUENCE public.attempts; -- a sequence keeps its value after a rollback

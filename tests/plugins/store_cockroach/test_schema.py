@@ -47,11 +47,14 @@ def test_keys_sort_by_their_bytes() -> None:
 @pytest.mark.slow
 async def test_a_waiting_store_works_after_concurrent_migrations(empty_db: CockroachSettings) -> None:
     """A store without a schema names the command to run; of several runs at once, one applies each migration."""
+    async with await connect(empty_db, empty_db.hosts[0]) as connection:
+        server = connection.server
+
     async with open_store(empty_db) as store:
         await assert_unavailable(store, "kvctl store migrate")
         runs = await asyncio.gather(*(migrate(empty_db) for _ in range(6)))
         names = [name for run in runs for name in run]
-        assert len(names) == len(set(names)) == 2
+        assert sorted(names) == list(migrations(server))
         assert list(await migrate(empty_db)) == []
         assert [result.status for result in await store.apply([put("key")])] == [ApplyStatus.APPLIED]
 

@@ -62,7 +62,7 @@ def test_only_a_good_backup_displaces_an_old_one(path: Path) -> None:
     with running_node({"store.sqlite.path": str(path)}) as node, make_client(node) as client:
         put(client, "key 0", "x" * 1000).raise_for_status()
     with closing(apsw.Connection(str(path))) as connection:
-        connection.execute("UPDATE kvcore_large_values SET value = x'00'")
+        connection.execute("UPDATE kvcore_external_values SET value = x'00'")
     folder = path.with_name("backups")
     old = {add_backup(path, timedelta(days=days)) for days in (1, 2)}
     (foreign := folder / "kv-manual.db").touch()

@@ -74,7 +74,7 @@ async def test_a_backup_with_a_damaged_key_is_no_success(path: Path) -> None:
     """`restore` would refuse the copy, so `backup` says so at once. The copy stays, because it has the other keys."""
     await fill(path, 3)
     with closing(apsw.Connection(str(path))) as connection:
-        connection.execute("UPDATE kvcore_large_values SET value = x'00'")
+        connection.execute("UPDATE kvcore_external_values SET value = x'00'")
     target = path.with_name("copy.db")
     result = run("backup", target, "--path", path)
     assert (result.exit_code, "damaged key" in result.stderr, target.exists()) == (1, True, True)

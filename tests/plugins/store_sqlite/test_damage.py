@@ -121,7 +121,7 @@ class TestOnANode:
                 UPDATE kvcore_entries SET value = CAST('9000' AS BLOB)
                 WHERE key = 'a/value' OR key > char(0x10ffff) AND size IS NOT NULL;
                 UPDATE kvcore_entries SET version = '8' || substr(version, 2) WHERE key = 'a/version';
-                UPDATE kvcore_large_values SET value = CAST('9000' AS BLOB);
+                UPDATE kvcore_external_values SET value = CAST('9000' AS BLOB);
                 UPDATE kvcore_results SET checksum = checksum + 1;
             """
             connection.execute(script)

@@ -184,8 +184,8 @@ def recover_with_plain_sqlite(path: Path) -> dict[str, Entry]:
     """Return the entries that Python's own SQLite finds in a copy of the files, before any damaged page."""
     copy = shutil.copytree(path.parent, path.parent.with_name("plain"))
     query = """
-        SELECT key, version, coalesce(entry.value, large.value)
-        FROM kvcore_entries AS entry LEFT JOIN kvcore_large_values AS large ON large.id = large_id
+        SELECT key, version, coalesce(entry.value, external.value)
+        FROM kvcore_entries AS entry LEFT JOIN kvcore_external_values AS external ON external.id = external_id
     """
     entries = {}
     with closing(sqlite3.connect(copy / path.name)) as connection, suppress(sqlite3.DatabaseError):

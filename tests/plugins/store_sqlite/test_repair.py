@@ -130,6 +130,20 @@ def test_a_repair_leaves_other_files_alone(path: Path) -> None:
     assert [file.read_bytes() for file in path.parent.iterdir()] == [before]
 
 
+async def test_a_repair_leaves_a_newer_schema_alone(path: Path) -> None:
+    """After a downgrade, some rows have a column that this version does not know."""
+    await write(path, ENTRIES)
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("ALTER TABLE kvcore_entries ADD COLUMN owner TEXT")
+        connection.execute("INSERT INTO kvcore_migrations VALUES (9999, '0.1.0')")
+    await write(path, {"new": Entry(LATER, b"new")})
+    replace_bytes(path, b"value 150", b"value 151")
+    before = path.read_bytes()
+
+    assert "Run this command with that version" in kvctl("sqlite", "repair", "--path", path).stderr
+    assert path.read_bytes() == before
+
+
 async def test_a_backup_of_a_damaged_page_gives_back_the_other_keys(path: Path) -> None:
     """Neither command reports a success, and the restore asks for its flag."""
     await write(path, ENTRIES)

@@ -98,12 +98,12 @@ async def test_a_purge_of_large_values_takes_several_calls(
     await store.apply([Mutation(f"{n}", Entry(version(1), bytes(100_000), expires_at_ms=1)) for n in range(5)])
     results = [await store.purge(ZERO, 100) for _ in range(3)]
     assert [(page.removed, page.more) for page in results] == [(3, True), (2, False), (0, False)]
-    assert count_large_values(database) == 0
+    assert count_external_values(database) == 0
 
 
-def count_large_values(database: DatabaseFile) -> int:
+def count_external_values(database: DatabaseFile) -> int:
     """Return how many values are kept apart."""
-    count: int = database.writer.execute("SELECT count(*) FROM kvcore_large_values").get
+    count: int = database.writer.execute("SELECT count(*) FROM kvcore_external_values").get
     return count
 
 
@@ -115,7 +115,7 @@ async def test_a_large_value_is_freed_when_it_is_replaced(store: SqliteStore, da
             await store.apply([Mutation(key, entry), put("other", 1, b"other")])
             await store.apply([put(key, 1, b"older" * 1000)])
             assert list(await store.get([key, "other"])) == [entry, put("other", 1, b"other").entry]
-            assert count_large_values(database) == (value is not None and len(value) == 1000)
+            assert count_external_values(database) == (value is not None and len(value) == 1000)
 
 
 @pytest.mark.slow
@@ -183,7 +183,7 @@ async def test_a_probe_writes_nothing(store: SqliteStore, database: DatabaseFile
     await store.apply([probe, put("key")])
     assert list(await store.get(["probe"])) == [None]
     assert list(await store.log_records([RecordId(0, 1)])) == [{"key": version(1)}]
-    assert count_large_values(database) == 0
+    assert count_external_values(database) == 0
 
 
 async def test_an_idle_purge_commits_nothing(store: SqliteStore, database: DatabaseFile) -> None:
@@ -495,7 +495,7 @@ async def test_a_large_call_decides_each_key_by_itself(store: SqliteStore, datab
     winners = [max(pair, key=lambda write: write.version) for pair in zip(old, new, strict=True)]
     assert [result.version for result in results] == [write.version for write in winners]
     assert [(await store.get([write.key]))[0] for write in winners] == [write.entry for write in winners]
-    assert count_large_values(database) == sum(bool(write.entry.value) for write in winners)
+    assert count_external_values(database) == sum(bool(write.entry.value) for write in winners)
 
     listed = [(item.key, item.media_type) for item in (await store.scan(KeyRange(), 1000)).items]
     assert listed == [(write.key, write.entry.media_type) for write in winners if write.entry.value is not None]

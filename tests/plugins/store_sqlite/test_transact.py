@@ -21,7 +21,7 @@ from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
-from tests.plugins.store_sqlite.test_store import NOW_MS, CommitBlocker, count_large_values, full_disk
+from tests.plugins.store_sqlite.test_store import NOW_MS, CommitBlocker, count_external_values, full_disk
 
 ENTRIES = dict.fromkeys("abc", Entry(version(1), bytes(1000)))
 RESULTS = {bytes(32): b"result"}
@@ -55,7 +55,7 @@ async def test_a_read_that_is_too_large_releases_its_snapshot(store: SqliteStore
         await read_snapshot(store, ENTRIES, read_only=True, max_bytes=1)
     await commit_entries(store, {"a": Entry(version(2))})
     assert list(await store.get(["a"])) == [Entry(version(2))]
-    assert count_large_values(database) == 2
+    assert count_external_values(database) == 2
 
 
 @pytest.mark.parametrize("prefix", ["", "long" * 200], ids=["short keys", "long keys"])
@@ -68,7 +68,7 @@ async def test_a_purge_finds_what_a_transaction_has_written(
     entries = {prefix + key: entry for key, entry in zip("abcd", [expired, deleted] * 2, strict=True)}
     await commit_entries(store, entries)
     assert (await store.purge(ZERO, 100)).removed == 2
-    assert count_large_values(database) == 0
+    assert count_external_values(database) == 0
     assert (await store.purge(version_at(NOW_MS), 100)).removed == 4
     assert list(await store.get(list(entries))) == [None] * 4
 

@@ -2,7 +2,7 @@
 -- makes the left table of a LEFT JOIN the outer loop.
 SELECT
     existing.key IS NOT NULL, {metadata},
-    CAST(coalesce(existing.value, kvcore_large_values.value) AS BLOB), CAST(value_checksum AS INTEGER)
+    CAST(coalesce(existing.value, kvcore_external_values.value) AS BLOB), CAST(value_checksum AS INTEGER)
 FROM carray(:keys) AS requested
 LEFT JOIN {table} AS existing ON existing.key = requested.value
-LEFT JOIN kvcore_large_values ON kvcore_large_values.id = existing.large_id;
+LEFT JOIN kvcore_external_values ON kvcore_external_values.id = existing.external_id;

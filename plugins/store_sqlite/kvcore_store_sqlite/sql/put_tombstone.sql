@@ -4,5 +4,5 @@ INSERT INTO {table} (key, version, media_type, expires_at, checksum, is_tombston
 VALUES (?, ?, ?, ?, ?, 1)
 ON CONFLICT (key) DO UPDATE SET
     version = excluded.version, media_type = excluded.media_type, expires_at = excluded.expires_at,
-    checksum = excluded.checksum, value_checksum = NULL, size = NULL, large_id = NULL, value = NULL,
+    checksum = excluded.checksum, value_checksum = NULL, size = NULL, external_id = NULL, value = NULL,
     key = key, is_tombstone = 1;

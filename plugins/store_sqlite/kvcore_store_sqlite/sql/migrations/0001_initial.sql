@@ -7,11 +7,11 @@ CREATE TABLE kvcore_migrations (
     oldest_version TEXT -- the oldest release of kvcore that may use the database with this migration
 ) STRICT;
 
--- One row for each key of up to 400 bytes. rows.py explains why long keys and large values have their own tables.
+-- One row for each key of up to 400 bytes. rows.py explains why long keys and external values have their own tables.
 -- key: sorts by its bytes in UTF-8.
 -- expires_at: Unix time in milliseconds.
 -- size: the size of the value in bytes, or NULL for a tombstone.
--- large_id: the row of `kvcore_large_values` that has the value, or NULL if the value is in the column `value`.
+-- external_id: the row of `kvcore_external_values` that has the value, or NULL if the value is in the column `value`.
 -- is_tombstone: whether `size` is NULL. The index for listings needs this as a separate column: see below.
 -- checksum, value_checksum: see checksums.py. `value_checksum` is NULL for a tombstone.
 CREATE TABLE kvcore_entries (
@@ -20,7 +20,7 @@ CREATE TABLE kvcore_entries (
     media_type TEXT NOT NULL,
     expires_at INTEGER,
     size INTEGER,
-    large_id INTEGER,
+    external_id INTEGER,
     is_tombstone INTEGER NOT NULL DEFAULT 0,
     checksum INTEGER NOT NULL,
     value_checksum INTEGER,
@@ -34,7 +34,7 @@ CREATE TABLE kvcore_long_entries (
     media_type TEXT NOT NULL,
     expires_at INTEGER,
     size INTEGER,
-    large_id INTEGER,
+    external_id INTEGER,
     is_tombstone INTEGER NOT NULL DEFAULT 0,
     checksum INTEGER NOT NULL,
     value_checksum INTEGER,
@@ -42,7 +42,7 @@ CREATE TABLE kvcore_long_entries (
 ) STRICT, WITHOUT ROWID;
 
 -- Values of more than 256 bytes.
-CREATE TABLE kvcore_large_values (
+CREATE TABLE kvcore_external_values (
     id INTEGER PRIMARY KEY,
     value BLOB NOT NULL
 ) STRICT;
@@ -75,15 +75,15 @@ CREATE TRIGGER kvcore_long_entries_toggled AFTER UPDATE OF size ON kvcore_long_e
 WHEN new.is_tombstone <> (new.size IS NULL)
 BEGIN UPDATE kvcore_long_entries SET key = key, is_tombstone = size IS NULL WHERE key = new.key; END;
 
--- A large value is deleted when its entry is replaced or removed.
-CREATE TRIGGER kvcore_entries_replaced AFTER UPDATE OF large_id ON kvcore_entries WHEN old.large_id IS NOT NULL
-BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
-CREATE TRIGGER kvcore_entries_removed AFTER DELETE ON kvcore_entries WHEN old.large_id IS NOT NULL
-BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
-CREATE TRIGGER kvcore_long_entries_replaced AFTER UPDATE OF large_id ON kvcore_long_entries WHEN old.large_id IS NOT NULL
-BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
-CREATE TRIGGER kvcore_long_entries_removed AFTER DELETE ON kvcore_long_entries WHEN old.large_id IS NOT NULL
-BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
+-- An external value is deleted when its entry is replaced or removed.
+CREATE TRIGGER kvcore_entries_replaced AFTER UPDATE OF external_id ON kvcore_entries WHEN old.external_id IS NOT NULL
+BEGIN DELETE FROM kvcore_external_values WHERE id = old.external_id; END;
+CREATE TRIGGER kvcore_entries_removed AFTER DELETE ON kvcore_entries WHEN old.external_id IS NOT NULL
+BEGIN DELETE FROM kvcore_external_values WHERE id = old.external_id; END;
+CREATE TRIGGER kvcore_long_entries_replaced AFTER UPDATE OF external_id ON kvcore_long_entries WHEN old.external_id IS NOT NULL
+BEGIN DELETE FROM kvcore_external_values WHERE id = old.external_id; END;
+CREATE TRIGGER kvcore_long_entries_removed AFTER DELETE ON kvcore_long_entries WHEN old.external_id IS NOT NULL
+BEGIN DELETE FROM kvcore_external_values WHERE id = old.external_id; END;
 
 -- The saved results of requests with an idempotency key. The primary key is the row id, not the random digest, so that
 -- new rows are appended and fill their pages. `expires_at` is Unix time in milliseconds.

@@ -1,2 +1,0 @@
-INSERT INTO kvcore_large_values (id, value)
-VALUES (?1, ?2);
