@@ -1,4 +1,4 @@
-"""The part of `KeyValueService` that plugins may use. Later releases keep this part, and may change the rest."""
+"""The part of `KeyValueService` that plugins may use. The rest is internal."""
 
 from __future__ import annotations
 

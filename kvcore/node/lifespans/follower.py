@@ -32,7 +32,7 @@ from kvcore.node.plugin_service import Service
 from kvcore.node.service import ABSENT, Condition, Get, Write
 from kvcore.wire.decoding import json_decoder
 
-__all__ = ("ChangeHandler", "Follower")
+__all__ = ("Follower",)
 
 logger = logging.getLogger(__name__)
 

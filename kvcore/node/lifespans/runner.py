@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, Final, Literal, cast
 
@@ -18,8 +18,9 @@ from prometheus_client.registry import Collector
 from kvcore.backends.store import Store
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError, PluginError, RequestError, SettingsError, UnavailableError, UnsupportedError
+from kvcore.model import Entry
 from kvcore.node.changes.feed import Feed
-from kvcore.node.lifespans.follower import ChangeHandler, Follower
+from kvcore.node.lifespans.follower import Follower
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.plugin_service import Service
 from kvcore.registry import PluginRegistry
@@ -79,7 +80,7 @@ class PluginContext:
         """
         self._lifespan.start_task(job)
 
-    async def follow(self, prefix: str, handle: ChangeHandler) -> None:
+    async def follow(self, prefix: str, handle: Callable[[Mapping[str, Entry]], Awaitable[None]]) -> None:
         """Call `await handle(changes)` in the background for the keys that begin with a prefix.
 
         `changes` maps each changed key to its current `Entry`, whose `value` is None after a deletion. Only one of all
