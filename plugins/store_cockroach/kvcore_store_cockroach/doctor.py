@@ -233,13 +233,17 @@ class _Doctor:
         observe(connection, self._tracker)
         self._reached[connection.address] = connection
 
+        # The next checks use every table, so they time out if a table is locked. First find out who holds the lock.
+        if connection.server.kind == "PostgreSQL":
+            await self._check_long_transactions(connection)
+
         await check_privileges(connection)
         ((_, danger_names, _),) = await connection.run("ping")
         for danger in describe_dangers(self._settings, danger_names):
             self._add_finding(danger.level, danger.subject, danger.summary, danger.evidence, danger.remedy)
 
         if connection.server.kind == "PostgreSQL":
-            await self._check_postgresql(connection)
+            await self._check_replication(connection)
         else:
             await self._check_cockroachdb(connection)
 
@@ -260,7 +264,7 @@ class _Doctor:
                     "run `ALTER DATABASE {database} CONFIGURE ZONE USING gc.ttlseconds = 600`",
                 )
 
-    async def _check_postgresql(self, connection: Connection) -> None:
+    async def _check_replication(self, connection: Connection) -> None:
         ((asynchronous_standbys,),) = await connection.run("replication")
         self._primaries[connection.started_at] = str(connection.address)
         if asynchronous_standbys:
@@ -273,6 +277,7 @@ class _Doctor:
                 "`SELECT pg_reload_conf()`; writes then wait while no standby runs",
             )
 
+    async def _check_long_transactions(self, connection: Connection) -> None:
         for pid, user, application, age_s, locked_tables in await connection.run("long_transactions"):
             if locked_tables:
                 summary = f"a transaction holds locks on {locked_tables}, so writes and their events may wait"

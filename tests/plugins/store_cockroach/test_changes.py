@@ -100,10 +100,11 @@ async def test_a_promotion_changes_the_epoch() -> None:
 
 @postgresql_only
 @pytest.mark.slow
-async def test_doctor_names_what_delays_the_feed(test_db: CockroachSettings, execute: Execute) -> None:
+@pytest.mark.parametrize("table", ["kvcore_changes", "kvcore_entries"])
+async def test_doctor_names_what_delays_the_feed(test_db: CockroachSettings, execute: Execute, table: str) -> None:
     """It names the program that locks a table, and a disabled trigger."""
     async with await connect(test_db, test_db.hosts[0]) as other:
-        await other.execute("SET application_name = 'nightly report'; BEGIN; LOCK TABLE kvcore_changes")
+        await other.execute(f"SET application_name = 'nightly report'; BEGIN; LOCK TABLE {table}".encode())
         (finding,) = await eventually(lambda: findings(test_db))
         assert "nightly report" in finding.evidence
         assert f"pg_terminate_backend({other.info.backend_pid})" in finding.remedy
