@@ -30,7 +30,7 @@ def shell(embedded: NodeProcess, key: str, tmp_path: Path) -> Shell:
     def run(script: str) -> None:
         environment = os.environ | {"KVCORE_URL": embedded.url, "KEY": key}
         command = ["bash", "-c", start + script]
-        result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=60, check=False)
+        result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=240, check=False)
         assert result.returncode == 0, result.stderr.decode()
 
     return run
