@@ -61,7 +61,8 @@ class _QueueProgress:
 
     Attributes:
         stored_before_ms: That time, in Unix milliseconds. 0: not known.
-        held_s: How far `stored_before_ms` was behind at the last sample, or for how long it has been unknown.
+        lag_s: How far the workers are behind, as far as is known. Unlike `stored_before_ms`, this figure has no safety
+            margin, so that a warning ends as soon as the workers have caught up.
     """
 
     def __init__(self, queue: Tier[Queue], redelivery_s: float) -> None:
@@ -70,25 +71,27 @@ class _QueueProgress:
         self._now_s = asyncio.get_running_loop().time
         self._started_at = self._now_s()
         self._first: _Sample | None = None
+        self._reached_ms = 0  # `oldest_ms` of the latest sample that showed progress
         self.stored_before_ms = 0
-        self.held_s = 0.0
+        self.lag_s = 0.0
 
     async def update(self, now_ms: int) -> None:
         """Sample the queue. `now_ms` must have been read before this call."""
         started_at = self._now_s()
         if self._first is not None and self._first.oldest_ms > now_ms:  # the clock was set back
             self._first = None
+            self._reached_ms = 0
             self.stored_before_ms = 0
             self._started_at = started_at
 
         with suppress(UnavailableError):
             self._add_sample(await self._stats(), started_at, now_ms)
 
-        # How long the queue holds up the purge. While its progress is unknown (0), count from the start of sampling.
-        if self.stored_before_ms:
-            self.held_s = (now_ms - self.stored_before_ms) / 1000
+        # While the progress is unknown (0), count from the start of sampling.
+        if self._reached_ms:
+            self.lag_s = (now_ms - self._reached_ms) / 1000
         else:
-            self.held_s = started_at - self._started_at
+            self.lag_s = started_at - self._started_at
 
     def _add_sample(self, stats: QueueStats, started_at: float, now_ms: int) -> None:
         """Advance `stored_before_ms` if this sample and the previous one prove progress, as the class explains."""
@@ -105,7 +108,11 @@ class _QueueProgress:
             # Keep the previous sample until the workers have moved on, and any write that it missed has had time to
             # reach the queue.
             is_stuck = is_behind and (oldest_ms <= previous.oldest_ms or unacked_ms == previous.unacked_ms)
-            if is_stuck or started_at - previous.at < self._redelivery_s:
+            if is_stuck:
+                return
+
+            self._reached_ms = oldest_ms
+            if started_at - previous.at < self._redelivery_s:
                 return
             self.stored_before_ms = min(previous.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
 
@@ -146,12 +153,12 @@ class Retention:
     @property
     def problem(self) -> str:
         """Why the store keeps more than its settings say, or an empty string."""
-        held_s = self._queue.held_s if self._queue else 0
-        if held_s < self._tuning.min_retention_s:
+        lag_s = self._queue.lag_s if self._queue else 0
+        if lag_s < self._tuning.min_retention_s:
             return ""
 
         return (
-            f"the queue has been down or behind for {held_s / 60:.0f} minutes, so the store keeps tombstones and its"
+            f"the queue has been down or behind for {lag_s / 60:.0f} minutes, so the store keeps tombstones and its"
             f" change log for up to {self._tuning.max_hold_s / 86_400:g} days: check the queue and the workers"
         )
 

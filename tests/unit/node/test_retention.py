@@ -130,6 +130,22 @@ async def test_the_warning_comes_after_ten_minutes_and_ends_with_the_backlog() -
         assert not retention.problem
 
 
+@pytest.mark.parametrize(("minutes", "warns"), [(8, False), (11, True)])
+async def test_the_warning_counts_only_the_outage(minutes: int, warns: bool) -> None:
+    """The purge stays some minutes behind even a healthy queue. That margin must not make the node look degraded."""
+    store, queue = MemoryStore(now_ms=loop_ms), FakeQueue()
+    async with running(store, queue) as retention:
+        await asyncio.sleep(10 * MINUTE_S)
+
+        queue.faults.always = "before"
+        await asyncio.sleep(minutes * MINUTE_S)
+        assert bool(retention.problem) == warns
+
+        queue.faults.heal()
+        await asyncio.sleep(20)
+        assert not retention.problem
+
+
 async def test_a_stuck_write_from_the_future_does_not_look_like_progress() -> None:
     """The clock of its node was ahead. An older write waits behind it."""
     store, queue = MemoryStore(now_ms=loop_ms), FakeQueue()
