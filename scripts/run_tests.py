@@ -28,13 +28,14 @@ TOX_CONCLUSION: Final = ("  congratulations :)", "  evaluation failed :(")
 
 @dataclass
 class Results:
-    """The tests of one environment so far. `outcomes` and `skip_reasons` are keyed by the id of a test."""
+    """The tests of one environment so far. The dictionaries are keyed by the id of a test."""
 
     selected: int = 0
     deselected: int = 0
     last_started: str = ""
     outcomes: dict[str, str] = field(default_factory=dict)
     skip_reasons: dict[str, str] = field(default_factory=dict)
+    tracebacks: dict[str, str] = field(default_factory=dict)
 
     def count(self) -> Counter[str]:
         """Return the number of tests for each outcome."""
@@ -93,10 +94,18 @@ def run_tox(folder: Path) -> tuple[int, dict[str, str]]:
 
 
 def show_progress(folder: Path, verdicts: dict[str, str], has_ended: threading.Event) -> None:
-    """Print a line about the running environments at regular intervals."""
+    """Print a line about the running environments at regular intervals, and each new failure."""
     started_at = time.monotonic()
+    shown_failures: set[str] = set()
     while not has_ended.wait(PROGRESS_INTERVAL_S):
         environments = read_results(folder)
+
+        # pytest shows failures only at its end, which can be an hour away, and never comes after a timeout.
+        for results in environments.values():
+            for test in results.tracebacks.keys() - shown_failures:
+                print(f"\nFAILED {test}\n{results.tracebacks[test]}\n")
+                shown_failures.add(test)
+
         total = count_all(environments)
         parts = [f"{total['passed']} passed, {total['failed']} failed" if total else "running"]
         for name, results in environments.items():
@@ -119,6 +128,8 @@ def read_results(folder: Path) -> dict[str, Results]:
                 results.outcomes[record["test"]] = record["outcome"]
             if "reason" in record:
                 results.skip_reasons[record["test"]] = record["reason"]
+            if "traceback" in record:
+                results.tracebacks[record["test"]] = record["traceback"]
     return environments
 
 

@@ -105,3 +105,16 @@ def test_the_linter_ignores_downloads_without_git(tmp_path: Path) -> None:
         (tmp_path / folder / "untidy.py").write_text("import os,sys\n")
 
     subprocess.run(["ruff", "check"], cwd=tmp_path, check=True)
+
+
+@pytest.mark.slow
+def test_a_failure_is_shown_even_if_pytest_never_reports(project: Path) -> None:
+    """A later test hangs for longer than the interval of the progress, and its timeout ends pytest."""
+    tests = "import threading\ndef test_wrong(): raise ValueError(6 * 7)\ndef test_hangs(): threading.Event().wait()"
+    (project / "tests/unit/test_sample.py").write_text(tests)
+
+    result = run_tests(
+        project, "run", "-e", "unit", "--", "-ppytest_timeout", "--timeout=20", "--timeout-method=thread"
+    )
+
+    assert result.stdout.count("ValueError: 42") == 1

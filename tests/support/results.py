@@ -37,7 +37,9 @@ class _Recorder:
         if report.skipped and isinstance(report.longrepr, tuple):
             _, _, reason = report.longrepr
             self._write(test=report.nodeid, outcome="skipped", reason=reason.removeprefix("Skipped: "))
-        elif report.failed or report.when == "call":
+        elif report.failed:
+            self._write(test=report.nodeid, outcome="failed", traceback=report.longreprtext)
+        elif report.when == "call":
             self._write(test=report.nodeid, outcome=report.outcome)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
