@@ -10,12 +10,12 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from aio_pika import ExchangeType, IncomingMessage
 from aio_pika import Message as OutgoingMessage
-from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMessage
+from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMessage, AbstractQueue
 from aiormq.abc import AbstractChannel as DriverChannel
 from aiormq.abc import DeliveredMessage
 
@@ -50,6 +50,8 @@ _SUBSCRIBE_TIMEOUT_S: Final = 2.0
 _CLOSE_TIMEOUT_S: Final = 1.0
 _REPLY_TIMEOUT_S: Final = 1.0
 """How long to wait for the counts of other processes. Both the request and the reply pass a possibly distant broker."""
+_SILENCE_S: Final = 15.0
+"""Longer than the 10 s after which each node asks again what the workers hold."""
 _WARNINGS_WAIT_S: Final = 0.3
 _WARNINGS: Final = "warnings"
 """The correlation id of a request for warnings, and the type of its responses."""
@@ -311,7 +313,6 @@ class UnackedCounter:
         consumers: Iterable[RabbitConsumer],
         warnings: Callable[[], Sequence[str]],
     ) -> None:
-
         self._warnings = warnings
         self._reported_warnings: set[str] = set()
         self._connection = connection
@@ -320,10 +321,11 @@ class UnackedCounter:
         self._consumers = consumers
         self._channel: AbstractChannel
         self._exchange: AbstractExchange | None = None
+        self._has_request = False
         self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
 
-    async def start(self) -> None:
-        """Start to answer the requests of other processes. Retry until that works, or until the connection ends.
+    async def run(self) -> None:
+        """Answer the requests of all processes until the connection ends. Subscribe again whenever that is necessary.
 
         An attempt can fail even on a healthy server. RabbitMQ deletes the exchange when the last process leaves it,
         which can happen after this process has declared the exchange and before it has bound its queue.
@@ -331,25 +333,40 @@ class UnackedCounter:
         closed = asyncio.ensure_future(self._connection.control.closed())
         for delay_s in exponential_delays(0.1, 60):
             try:
-                await self._subscribe()
+                requests = await self._subscribe()
+                await self._keep_bound(requests, closed)
             except UnavailableError as error:
                 if self._connection.driver.is_closed:
                     return
-                logger.warning("the messages that workers hold are not counted yet: %s", error)
+                logger.warning("the messages that workers hold are not counted, trying again: %s", error)
             except Exception:  # the queue works without these counts
-                logger.exception("unexpected error: the messages that workers hold are not counted yet")
-
-            is_subscribed = self._exchange is not None
-            if is_subscribed:
-                return
+                logger.exception("unexpected error: the messages that workers hold are not counted, trying again")
 
             # Pause before the next attempt, but give up if the connection closes meanwhile.
             done, _ = await asyncio.wait({closed}, timeout=delay_s)
             if done:
                 return
 
-    async def _subscribe(self) -> None:
+    async def _keep_bound(self, requests: AbstractQueue, closed: asyncio.Future[Any]) -> None:
+        """Return when the connection ends. Raise `UnavailableError` if the queue, exchange or channel is gone.
+
+        RabbitMQ can delete an exclusive queue without telling its consumer. Version 4.2.5 does so while a whole cluster
+        restarts; see also https://github.com/rabbitmq/rabbitmq-server/issues/12949. This process would then never reply
+        again, so all nodes would stop purging. Nodes send requests regularly, so only a silence needs a check.
+        """
+        while True:
+            self._has_request = False
+            done, _ = await asyncio.wait({closed}, timeout=_SILENCE_S)
+            if done:
+                return
+
+            if not self._has_request:
+                with translate_errors("not-applied"):
+                    await requests.bind(self._exchange_name)
+
+    async def _subscribe(self) -> AbstractQueue:
         """Subscribe to requests and replies. This is slow if any broker hangs, because a new binding waits for all."""
+        self._exchange = None
         with translate_errors("not-applied"):
             self._channel = await self._connection.channel(publisher_confirms=False)
             try:
@@ -366,13 +383,14 @@ class UnackedCounter:
                 raise
 
         self._exchange = workers
+        return requests
 
     async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:
         """Return `unacked` and `oldest_unacked_ms` for `QueueStats`, given the number of consumers of each channel.
 
         Unless all of these consumers reply in time, return (None, 0), which means "unknown".
         """
-        if self._exchange is None:
+        if self._exchange is None or self._channel.is_closed:
             return None, 0
 
         counts: list[UnackedCount] = []
@@ -400,7 +418,7 @@ class UnackedCounter:
 
     async def warnings(self) -> Sequence[str]:
         """Return the warnings of the processes that respond in time."""
-        if self._exchange is not None:
+        if self._exchange is not None and not self._channel.is_closed:
             with translate_errors("not-applied"):
                 await self._exchange.publish(
                     OutgoingMessage(b"", correlation_id=_WARNINGS, reply_to=REPLY_TO), "", mandatory=False
@@ -410,6 +428,8 @@ class UnackedCounter:
 
     async def _on_request(self, request: AbstractIncomingMessage) -> None:
         """Reply with this process's warnings, or with the number of messages that each of its consumers holds."""
+        self._has_request = True
+
         if request.correlation_id == _WARNINGS:
             reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
         else:

@@ -198,7 +198,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             unacked_counter = UnackedCounter(
                 publisher_connection, f"{settings.prefix}.workers", self._consumers, self._guard.warnings
             )
-            in_background(unacked_counter.start())
+            in_background(unacked_counter.run())
             in_background(self._guard.run(consumer_connection, publisher))
             self._session = Session(
                 publisher,

@@ -157,6 +157,29 @@ async def test_a_node_is_not_counted_in_place_of_a_worker(queue: RabbitQueue) ->
         assert await count({"writes": 1, "refreshes": 0}) is None
 
 
+@pytest.mark.parametrize("lost", ["queue", "exchange"])
+async def test_held_writes_are_counted_again_after_a_silent_loss(
+    settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    """While its cluster restarts, RabbitMQ can delete the temporary queues of connections that stay open."""
+    monkeypatch.setattr("kvcore_queue_rabbitmq.consumer._SILENCE_S", 0.2)
+
+    async with connected_queue(settings) as node, connected_queue(settings) as worker, worker.consume("writes", 1):
+
+        async def is_counted() -> bool:
+            return (await node.stats()).unacked is not None
+
+        await eventually(is_counted, what="the first count")
+
+        control = worker.session.publisher.connection.control  # only its owner may delete an exclusive queue
+        if lost == "queue":
+            await control.queue_delete(worker.session.unacked_counter._requests_name)
+        else:
+            await control.exchange_delete(f"{settings.prefix}.workers")
+
+        await eventually(is_counted, what="the count after the loss")
+
+
 async def test_held_writes_are_unknown_until_the_counter_has_started(
     settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
