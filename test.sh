@@ -9,6 +9,7 @@ cd "$here"
 # Most tests wait for servers part of the time, so one more environment than cores keeps the machine busy.
 parallel=$(($(getconf _NPROCESSORS_ONLN) + 1))
 # The longest environments come first. `load` runs alone at the end: see tox.ini.
+# Beside a cluster under load, a test can get a tenth of a core, so the long run allows each test more time.
 long_run=api,plugins,cluster,consistency,browser,unit,project,deploy,types,lint,examples,load
 
 case "$*" in
@@ -25,7 +26,7 @@ END
     exit
     ;;
 "" | tests | tests/) set -- run-parallel --parallel "$parallel" ;;
-all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow -m "not nightly" ;;
+all) set -- run-parallel --parallel "$parallel" -e "$long_run" -- --slow -m "not nightly" --timeout=900 ;;
 "-m matrix") set -- run-parallel --parallel "$parallel" -m matrix ;;
 tests/* | ./tests/* | examples* | "-- tests/"* | "-- examples"*)
     [ "$1" != -- ] || shift

@@ -40,7 +40,6 @@ async def test_while_an_embedded_node_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_update_while_the_node_restarts(tmp_path: Path) -> None:
     """With the default settings of the client, no call fails."""
     with Service({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as service:
@@ -53,7 +52,6 @@ def test_update_while_the_node_restarts(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_update_while_redis_is_flushed(fault_topology: Topology) -> None:
     """An update does not depend on the cache."""
     redis = fault_topology.redis

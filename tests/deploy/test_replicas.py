@@ -59,7 +59,6 @@ def test_kubernetes_and_the_guide_have_the_settings_of_compose() -> None:
 
 @pytest.mark.slow
 @pytest.mark.servers
-@pytest.mark.timeout(300)
 def test_rabbitmq_adds_missing_replicas_and_reports_them(request: pytest.FixtureRequest) -> None:
     """With the settings of Compose, queues grow from one replica to three. The metrics for the alert show that."""
     cluster = required(RabbitCluster)
@@ -102,7 +101,6 @@ def test_rabbitmq_adds_missing_replicas_and_reports_them(request: pytest.Fixture
 
 @pytest.mark.slow
 @pytest.mark.servers
-@pytest.mark.timeout(300)
 def test_the_local_stack_starts_kvcore_after_the_brokers(monkeypatch: pytest.MonkeyPatch) -> None:
     """This order also works with RabbitMQ 3.10, which cannot add replicas by itself."""
     topology = required(lambda: Topology(nodes=1, workers=1))
