@@ -321,6 +321,7 @@ class UnackedCounter:
         self._consumers = consumers
         self._channel: AbstractChannel
         self._exchange: AbstractExchange | None = None
+        self.subscribed = asyncio.Event()  # set after the first subscription
         self._has_request = False
         self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
 
@@ -383,6 +384,7 @@ class UnackedCounter:
                 raise
 
         self._exchange = workers
+        self.subscribed.set()
         return requests
 
     async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:

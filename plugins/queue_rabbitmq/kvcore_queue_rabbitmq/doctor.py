@@ -132,9 +132,10 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
 
     # Join the exchange of the running processes only to ask for their warnings. `tuple` returns none of our own.
     unacked_counter = UnackedCounter(connection, f"{settings.prefix}.workers", consumers=(), warnings=tuple)
+    in_background(unacked_counter.run())
     with suppress(TimeoutError):
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
-            await asyncio.shield(in_background(unacked_counter.start()))
+            await unacked_counter.subscribed.wait()
     for warning in await unacked_counter.warnings():
         yield _error(
             "policies", warning, "a node or worker saw this in the last 10 minutes", format_policy_remedy(settings)
