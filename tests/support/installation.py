@@ -59,7 +59,8 @@ def install(folder: Path, *arguments: str) -> Path:
 @contextmanager
 def running_node(*command: str) -> Iterator[str]:
     """Run a node until it is ready, yield its URL, and stop it with Ctrl-C."""
-    environment = os.environ | {"KVCORE_HTTP__PORT": "0"}
+    # The fixtures of earlier tests put this repository on PYTHONPATH, where it would hide the installed kvcore.
+    environment = os.environ | {"KVCORE_HTTP__PORT": "0", "PYTHONPATH": ""}
     with subprocess.Popen(command, cwd="/", env=environment, stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
         lines: list[str] = []
