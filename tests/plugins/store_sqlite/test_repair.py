@@ -60,6 +60,12 @@ def read(path: Path, keys: Iterable[str] = ENTRIES) -> dict[str, Entry]:
         return {key: entry for key, entry in rows.iterate(connection, list(keys)) if entry}
 
 
+def damage_horizon(path: Path) -> None:
+    """Flip a bit of the purge horizon. A search for its bytes could begin in the random number before them."""
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("UPDATE kvcore_store SET horizon = '8' || substr(horizon, 2)")
+
+
 def repair(path: Path) -> list[str]:
     """Repair a database, check that every key is either intact or listed as lost, and return the list."""
     result = kvctl("sqlite", "repair", "--path", path, "--json")
@@ -78,7 +84,7 @@ def repair(path: Path) -> list[str]:
         pytest.param(partial(rename_in_index, old=b"shop/150", new=b"whop/150"), [], id="index"),
         pytest.param(partial(zero_page, text=b"SQLite format"), [], id="header"),
         pytest.param(partial(replace_bytes, old=b"value_checksum", new=b"value_checksul"), [], id="schema"),
-        pytest.param(partial(replace_bytes, old=b"0" * 24, new=b"8" + b"0" * 23), [], id="horizon"),
+        pytest.param(damage_horizon, [], id="horizon"),
     ],
 )
 async def test_a_repair_lists_what_is_lost(path: Path, damage: Callable[[Path], None], lost: list[str]) -> None:
