@@ -55,6 +55,7 @@ nav:
       - docs/use/transfer.md
       - docs/use/client.md
       - docs/use/adapters.md
+      - docs/use/outages.md
       - docs/use/fastapi.md
       - docs/use/fastmcp.md
       - docs/use/embedding.md

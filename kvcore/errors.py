@@ -296,9 +296,12 @@ class UnavailableError(KvcoreError):
     `outcome` is "not-applied" if nothing was changed. With "unknown", the write may have happened, or may still happen.
     An unconditional write can be sent again in both cases. Send a conditional write again with the same idempotency
     key, or read the key first.
+
+    In a client, `status` is the HTTP status with which kvcore has reported the error, or None if it has not responded.
     """
 
     default_outcome: ClassVar[FailureOutcome] = "unknown"
+    status: int | None = None
 
     def __init__(self, message: str, *, outcome: FailureOutcome | None = None, retry_after_s: float = 1.0) -> None:
         super().__init__(message)

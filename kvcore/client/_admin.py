@@ -18,6 +18,7 @@ from kvcore.client._responses import (
     json_parser,
     parse_json,
     raise_for_status,
+    to_error,
     unexpected_response_error,
 )
 from kvcore.client._retry import Call, Retrier, Steps, async_method, cover_attempts, sync_method
@@ -30,7 +31,7 @@ from kvcore.wire.cluster import Cluster
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.history import ErasedPage
 from kvcore.wire.kv import Data
-from kvcore.wire.problems import Problem, build_error
+from kvcore.wire.problems import Problem
 
 __all__ = ("Admin", "AdminOperations", "AsyncAdmin", "EntryToRestore", "RestoreOutcome")
 
@@ -325,7 +326,7 @@ def _build_post(path: str, body: Any, parse: Callable[[ReceivedResponse], T]) ->
 
 def _parse_restore_result(item: wire.RestoreResult, response: ReceivedResponse) -> RestoreOutcome | KvcoreError:
     if item.problem:
-        return build_error(json_decoder(Problem).decode(item.problem))
+        return to_error(json_decoder(Problem).decode(item.problem))
     if not item.detail or not item.version:
         raise unexpected_response_error(response)
     return RestoreOutcome(item.key, item.version, item.detail)

@@ -19,14 +19,14 @@ from kvcore.client._arguments import (
     to_str,
     to_whole_seconds,
 )
-from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status, unexpected_response_error
+from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status, to_error, unexpected_response_error
 from kvcore.client._retry import Call
 from kvcore.errors import KvcoreError, RequestError, ResponseTooLargeError, ValueGoneError
 from kvcore.model import JSON, Ack
 from kvcore.wire import batch as wire
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import Value
-from kvcore.wire.problems import Problem, build_error
+from kvcore.wire.problems import Problem
 
 __all__ = (
     "Check",
@@ -278,7 +278,7 @@ def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
         problem = json_decoder(Problem).decode(item.problem)
         if problem.type == "/problems/key-not-found" and isinstance(operation, Get):
             return None
-        return build_error(problem)
+        return to_error(problem)
 
     version = item.version or ""
     if item.value_gone:

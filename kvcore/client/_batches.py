@@ -109,8 +109,8 @@ class BatchSender(msgspec.Struct):
                 window.open()
 
             try:
-                # Pause before the next round. `next_delay_s` raises the error if no tries or no time are left.
-                yield rounds.next_delay_s(UnavailableError("some operations failed", outcome="not-applied"))
+                # Pause before the next round. `pause` raises the error if no tries or no time are left.
+                yield from rounds.pause(UnavailableError("some operations failed", outcome="not-applied"))
                 yield from self._send(failed, self._build_call(failed, window))
             except KvcoreError as error:
                 # Give up. Each operation keeps the error from its last response.

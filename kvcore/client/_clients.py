@@ -32,7 +32,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvcore.client._admin import Admin, AdminOperations, AsyncAdmin
-from kvcore.client._arguments import to_int, to_str
+from kvcore.client._arguments import to_float, to_int, to_str
 from kvcore.client._connections import AsyncConnections, Connections
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._lock_state import LockState
@@ -40,13 +40,14 @@ from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._memoize import AsyncMemoizeDecorator, Memo, MemoizeDecorator, Memoizer
 from kvcore.client._near_cache import NearCache, NearCacheStats
 from kvcore.client._operations import Operations
+from kvcore.client._outages import Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._responses import ReceivedResponse, raise_for_status
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retrier, Retries, Steps, Wait, async_method, sync_method
 from kvcore.client._tracker import Tracker
 from kvcore.client._update import Updater, decode_or_default
 from kvcore.client._watch import OnRetry, Watch
-from kvcore.errors import KvcoreError, RequestError, SettingsError
+from kvcore.errors import KvcoreError, RequestError, SettingsError, UnauthenticatedError
 from kvcore.system.secret import Secret
 from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
@@ -86,6 +87,7 @@ class _BaseClient(Generic[Pool]):
         headers: Mapping[str, str] | None = None,
         cache_prefixes: Iterable[str] = (),
         cache_max_bytes: int | None = None,
+        stale_if_error_s: float | timedelta | None = None,
         transport: Callable[[Endpoint], Any] | None = None,
         sleep: Callable[[float], Any] | None = None,
         clock: Callable[[], float] = time.monotonic,
@@ -106,13 +108,18 @@ class _BaseClient(Generic[Pool]):
         self._retries = retries or Retries()
         self._retrier = Retrier(self._retries, clock, _build_url_check(self._endpoint))
 
-        self._near_cache = self._build_near_cache(cache_prefixes, cache_max_bytes, clock)
+        self._breakers = Breakers(clock)
+        self._budgets: tuple[TimeBudget, ...] = ()
+
+        stale_if_error_s = _to_seconds("stale_if_error_s", 0 if stale_if_error_s is None else stale_if_error_s)
+        self._near_cache = self._build_near_cache(cache_prefixes, cache_max_bytes, stale_if_error_s, clock)
         self._tracker = Tracker(self._near_cache)
         self._operations = Operations(self._retrier, self._tracker)
         self._updater = Updater(self._retrier, self._retries, clock)
-        self._memoizer = Memoizer(self._retrier, self._retries, clock)
+        self._memoizer = Memoizer(self._retrier, self._breakers, clock)
 
         self._connections: Pool = self._connections_class(self._endpoint, max_connections, transport)
+        self._owns_connections = True
         self._is_session = False
         self._sleep = sleep
         self._clock = clock
@@ -124,21 +131,41 @@ class _BaseClient(Generic[Pool]):
         It remembers the newest versions of the `max_keys` keys that it used last. This does not apply to listings. The
         session uses the connections of this client, so close only this client.
         """
-        # A shallow copy by hand, because `__reduce__` refuses `copy.copy`.
-        session = object.__new__(type(self))
-        vars(session).update(vars(self))
+        tracker = Tracker(self._near_cache, to_int("max_keys", max_keys))
+        return self._derive(_tracker=tracker, _operations=Operations(self._retrier, tracker), _is_session=True)
 
-        session._tracker = Tracker(self._near_cache, to_int("max_keys", max_keys))
-        session._operations = Operations(self._retrier, session._tracker)
-        session._is_session = True
-        return session
+    def with_time_budget(self, budget_s: float | timedelta, *, has_fallback: bool = False) -> Self:
+        """Return a client whose calls together wait at most `budget_s` seconds, and then raise `UnavailableError`.
+
+        The budget is not renewed, so create such a client for each piece of work, and make one call at a time. It uses
+        the connections of this client, so close only this client. Locks and memoized functions keep their own limits.
+
+        `has_fallback`: you catch `UnavailableError`, and go on without kvcore. The calls are then not retried. After
+        a request has failed, they raise at once for 1 to 10 seconds, so that an outage does not delay each of them.
+
+        Raises:
+            SettingsError: `budget_s` is negative.
+        """
+        budget = TimeBudget(_to_seconds("budget_s", budget_s), self._clock, self._breakers if has_fallback else None)
+        return self._derive(_budgets=(*self._budgets, budget))
+
+    def _derive(self, **attributes: object) -> Self:
+        """Return a shallow copy with other attributes. `copy.copy` would call `__reduce__`, which refuses."""
+        client = object.__new__(type(self))
+        vars(client).update(vars(self), _owns_connections=False, **attributes)
+        return client
+
+    def _limit(self, steps: Steps[T]) -> Steps[T]:
+        for budget in self._budgets:
+            steps = budget.run(steps)
+        return steps
 
     def near_cache_stats(self) -> NearCacheStats:
         """Return the hits, misses and size of the near cache in this process. It sends no request."""
         return NearCacheStats() if self._near_cache is None else self._near_cache.get_stats()
 
     def _build_near_cache(
-        self, prefixes: Iterable[str], max_bytes: int | None, clock: Callable[[], float]
+        self, prefixes: Iterable[str], max_bytes: int | None, stale_if_error_s: float, clock: Callable[[], float]
     ) -> NearCache | None:
         """Return the near cache for the arguments `cache_prefixes` and `cache_max_bytes`, or None without prefixes."""
         if isinstance(prefixes, str | bytes) or not isinstance(prefixes, Iterable):
@@ -149,6 +176,8 @@ class _BaseClient(Generic[Pool]):
             raise SettingsError("cache_max_bytes must be at least 1")
 
         prefixes = [to_str("each of cache_prefixes", prefix) for prefix in prefixes]
+        if stale_if_error_s and not prefixes:
+            raise SettingsError("stale_if_error_s needs a near cache: also pass cache_prefixes, such as ['flags/']")
         if not prefixes:
             return None
 
@@ -162,6 +191,9 @@ class _BaseClient(Generic[Pool]):
             operations=Operations(self._retrier, Tracker()),
             fills=Operations(once, Tracker()),
             fill_timeout_s=timeout_s,
+            deadline_s=self._retries.deadline_s,
+            stale_if_error_s=stale_if_error_s,
+            breakers=self._breakers,
             start=self._start_steps,
             clock=clock,
         )
@@ -186,7 +218,7 @@ class _BaseClient(Generic[Pool]):
         )
 
     def _reopen(self) -> Self:
-        if not self._is_session:
+        if self._owns_connections:
             self._connections.is_closed = False
             if self._near_cache:
                 self._near_cache.is_closed = False
@@ -202,6 +234,13 @@ class _BaseClient(Generic[Pool]):
 def _check_type(name: str, argument: object, expected: Any, description: str) -> None:
     if argument is not None and not isinstance(argument, expected):
         raise TypeError(f"{name} must be {description}, not {type(argument).__name__}")
+
+
+def _to_seconds(name: str, duration: float | timedelta) -> float:
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else to_float(name, duration)
+    if seconds < 0:
+        raise SettingsError(f"{name} must not be negative")
+    return seconds
 
 
 def _build_url_check(endpoint: Endpoint) -> Call[None] | None:
@@ -264,6 +303,8 @@ class Client(_BaseClient[Connections]):
     `headers`: more headers for every request.
     `cache_prefixes`: `get` and `get_many` keep the keys with these prefixes in a near cache, which follows the change
     feed. It serves no value more than 5 s after a newer one was stored. `cache_max_bytes`: its size; None is 64 MiB.
+    `stale_if_error_s`: while kvcore is unavailable, the near cache serves the last known value of a key, or its
+    absence, for this many seconds after it was last confirmed. Reads of its keys then wait at most a second.
     `transport`, `sleep` and `clock`: for kvcore's tests. They count in seconds.
 
     The client uses `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables, and raises `SettingsError` if a
@@ -415,7 +456,7 @@ class Client(_BaseClient[Connections]):
 
         def decorate(function: Any) -> Any:
             memo = Memo(self._memoizer, function, ttl_s=ttl_s, key=key, name=name, prefix=prefix)
-            return memo.wrap(self._run_steps)
+            return memo.wrap(self._run_unlimited)
 
         return decorate
 
@@ -496,7 +537,7 @@ class Client(_BaseClient[Connections]):
             LockTimeoutError: on entering the block, if another holder has kept the lock.
             LockLostError: on leaving the block, if the lock was lost and the block has raised no error of its own.
         """
-        return Lock(self._build_lock_state(name, ttl_s, timeout_s), self._run_steps)
+        return Lock(self._build_lock_state(name, ttl_s, timeout_s), self._run_unlimited)
 
     @property
     def admin(self) -> Admin:
@@ -505,7 +546,7 @@ class Client(_BaseClient[Connections]):
 
     def close(self) -> None:
         """Close the connections, and empty the near cache. Entering the client opens it again."""
-        if not self._is_session:
+        if self._owns_connections:
             if self._near_cache:
                 self._near_cache.close()
             self._connections.close()
@@ -531,6 +572,9 @@ class Client(_BaseClient[Connections]):
         return (self._sleep or time.sleep)(step)
 
     def _run_steps(self, steps: Steps[T]) -> T:
+        return self._run_unlimited(self._limit(steps))
+
+    def _run_unlimited(self, steps: Steps[T]) -> T:
         """Carry out each step of an operation, and pass the reply or the error back to it. Return its result."""
         try:
             step = next(steps)
@@ -545,6 +589,10 @@ class Client(_BaseClient[Connections]):
         except StopIteration as stop:
             result: T = stop.value
             return result
+        except UnauthenticatedError:
+            if self._near_cache:
+                self._near_cache.clear()
+            raise
         finally:
             steps.close()  # after an interrupt, this runs the cleanup of the steps, such as updating the near cache
 
@@ -648,7 +696,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
 
         def decorate(function: Any) -> Any:
             memo = Memo(self._memoizer, function, ttl_s=ttl_s, key=key, name=name, prefix=prefix)
-            return memo.wrap_async(self._run_steps)
+            return memo.wrap_async(self._run_unlimited)
 
         return decorate
 
@@ -707,7 +755,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         self, name: str, *, ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None
     ) -> AsyncLock:
         """Return a lock for one `async with` block. See `Client.lock`."""
-        return AsyncLock(self._build_lock_state(name, ttl_s, timeout_s), self._run_steps)
+        return AsyncLock(self._build_lock_state(name, ttl_s, timeout_s), self._run_unlimited)
 
     @property
     def admin(self) -> AsyncAdmin:
@@ -716,7 +764,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
 
     async def close(self) -> None:
         """Close the connections, and empty the near cache. Entering the client opens it again."""
-        if not self._is_session:
+        if self._owns_connections:
             if self._near_cache:
                 self._near_cache.close()
             await self._connections.close()
@@ -739,7 +787,10 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         else:
             await (self._sleep or asyncio.sleep)(step)
 
-    async def _run_steps(self, steps: Steps[T]) -> T:
+    def _run_steps(self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
+        return self._run_unlimited(self._limit(steps))
+
+    async def _run_unlimited(self, steps: Steps[T]) -> T:
         """Carry out each step of an operation, and pass the reply or the error back to it. Return its result."""
         try:
             step = next(steps)
@@ -756,5 +807,9 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         except StopIteration as stop:
             result: T = stop.value
             return result
+        except UnauthenticatedError:
+            if self._near_cache:
+                self._near_cache.clear()
+            raise
         finally:
             steps.close()  # after a cancellation, this runs the cleanup of the steps, such as updating the near cache

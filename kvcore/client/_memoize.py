@@ -24,13 +24,13 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, 
 from urllib.parse import quote
 
 import msgspec
-from msgspec.structs import replace
 
 from kvcore.client._arguments import encode_value, to_str, to_whole_seconds
 from kvcore.client._memo_keys import describe, digest, get_captured_variables, get_full_name
 from kvcore.client._operations import Operations
+from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
-from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait
+from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Steps, Wait
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON, MAX_TTL_S
@@ -46,10 +46,6 @@ Instance = TypeVar("Instance")
 Result_co = TypeVar("Result_co", covariant=True)
 Done_co = TypeVar("Done_co", covariant=True)
 
-_TIMEOUT_S: Final = 1.0
-_MIN_BYPASS_S: Final = 1.0
-_BYPASS_FACTOR: Final = 10
-"""After a failed request, calls bypass kvcore for this many times as long as the request has taken."""
 _MIN_LEASE_TTL_S: Final = 600
 _DESCRIPTORS: Final[tuple[type, ...]] = (classmethod, staticmethod, property)
 _MISSING: Final = object()
@@ -110,52 +106,14 @@ class AsyncMemoizeDecorator(Protocol):
 # --- a client ---------------------------------------------------------------------------------------------------------
 
 
-class _Breaker:
-    """Skips requests for a while after kvcore has failed, so that an outage does not delay every call."""
-
-    def __init__(self, action: str, clock: Callable[[], float]) -> None:
-        self._action = action
-        self._clock = clock
-        self._retry_at: float | None = None
-
-    def run(self, steps: Steps[T]) -> Steps[T]:
-        """Return the result of `steps`. Shortly after a failure, raise UnavailableError without running them."""
-        started_at = self._clock()
-        # `_retry_at` is None while kvcore works.
-        retry_at = self._retry_at
-        if retry_at is not None:
-            if started_at < retry_at:
-                raise UnavailableError("kvcore has failed a moment ago")
-            self._retry_at = started_at + _TIMEOUT_S  # only this caller finds out whether kvcore is back
-
-        try:
-            result = yield from steps
-        except UnavailableError as error:
-            was_working = self._retry_at is None
-            # The longer the failure has delayed this caller, the longer the following calls bypass kvcore.
-            lost_s = min(self._clock() - started_at, _TIMEOUT_S)
-            self._retry_at = self._clock() + max(lost_s * _BYPASS_FACTOR, _MIN_BYPASS_S)
-            if was_working:
-                _logger.warning("Memoized functions cannot %s results until kvcore is back: %s", self._action, error)
-            raise
-
-        self._retry_at = None
-        return result
-
-
 class Memoizer:
     """What the memoized functions of a client share."""
 
-    def __init__(self, retrier: Retrier, retries: Retries, clock: Callable[[], float]) -> None:
-        timeout_s = min(retries.try_timeout_s, retries.deadline_s, _TIMEOUT_S)
-        once = replace(retries, tries=1, try_timeout_s=timeout_s, deadline_s=2 * timeout_s)
-        # These bypass the near cache, because its reads retry for a long time.
-        self.quick_operations = Operations(retrier.with_retries(once), Tracker())
+    def __init__(self, retrier: Retrier, breakers: Breakers, clock: Callable[[], float]) -> None:
+        # These bypass the near cache, which would see the invalidations of other processes late.
         self.operations = Operations(retrier, Tracker())
-
-        # While only the store is down, cached results can still be read.
-        self.reads = _Breaker("read", clock)
-        self.writes = _Breaker("save", clock)
+        self.breakers = breakers
+        self.clock = clock
 
         self.flights: PerProcess[dict[str, Future[_Outcome | None]]] = PerProcess(dict)
         self._get_captured_objects: Callable[[str], list[object]] = lru_cache(maxsize=256)(lambda _: [])
@@ -372,7 +330,8 @@ class _MemoCall:
 
     def __init__(self, memoizer: Memoizer, memo: Memo, key: str) -> None:
         self._memoizer = memoizer
-        self._operations = memoizer.quick_operations
+        self._operations = memoizer.operations
+        self._budget = TimeBudget(FALLBACK_WAIT_S, memoizer.clock, memoizer.breakers)
         self._memo = memo
         self._key = key
         self._flight: Future[_Outcome | None] | None = None
@@ -396,7 +355,7 @@ class _MemoCall:
     def find(self) -> Steps[Any]:
         """Return the result from kvcore or from another caller. Return `_MISSING` if the function must run."""
         try:
-            value = yield from self._memoizer.reads.run(self._operations.get(self._key))
+            value = yield from self._budget.run(self._operations.get(self._key))
         except KvcoreError as error:
             self._memo.warn(error)
             return (yield from self._lead_or_wait())
@@ -411,7 +370,7 @@ class _MemoCall:
         # The lease is a placeholder in the key. An invalidation deletes it, which keeps an outdated result from being
         # saved. If the key exists already, `_take_lease` returns its value instead.
         try:
-            value = yield from self._memoizer.writes.run(self._take_lease())
+            value = yield from self._budget.run(self._take_lease())
         except KvcoreError as error:
             self._memo.warn(error)
             return _MISSING
@@ -477,7 +436,7 @@ class _MemoCall:
                 idempotency_key=False,
             )
             try:
-                yield from self._memoizer.writes.run(write)
+                yield from self._budget.run(write)
             except ConditionFailedError:
                 has_lost_lease = True
             except KvcoreError as error:

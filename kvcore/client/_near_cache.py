@@ -12,10 +12,12 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from kvcore.client._arguments import to_float
 from kvcore.client._batch_operations import Delete, Get, Operation, Result, Written
 from kvcore.client._near_memory import (
     FRESH_S,
     MAX_AGE_S,
+    Confirmation,
     Fill,
     LastSeen,
     NearEntry,
@@ -23,10 +25,18 @@ from kvcore.client._near_memory import (
     PrefixFeed,
     get_expiry_unix_s,
 )
+from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import Attempt, Retries, Steps, Wait, backoff_s
 from kvcore.client._watch import build_changes_call
-from kvcore.errors import CursorExpiredError, KvcoreError, UnavailableError, VersionNotReachedError
+from kvcore.errors import (
+    AccessError,
+    ConditionFailedError,
+    CursorExpiredError,
+    KvcoreError,
+    UnavailableError,
+    VersionNotReachedError,
+)
 from kvcore.wire.changes import NOW, ChangePage
 from kvcore.wire.keys import KeyPage, ListedKey
 from kvcore.wire.kv import Value
@@ -35,6 +45,8 @@ __all__ = ("NearCache", "NearCacheStats")
 
 T = TypeVar("T")
 Page = TypeVar("Page", bound=ChangePage | KeyPage)
+_Values = dict[str, Value | None]
+_IsTooOld = Callable[[str, Value | None], bool]
 
 _POLL_WAIT_S: Final = 1
 _POLL: Final = Retries(try_timeout_s=3.0, deadline_s=10.0, max_delay_s=2.0)
@@ -56,10 +68,12 @@ class NearCacheStats(msgspec.Struct, frozen=True, kw_only=True):
 
     `hits` and `misses` count the keys that were read from memory, and from a node. `keys` and `size_bytes` say what is
     in memory. `is_following` is True if at least one prefix is being read, and the feeds of all such prefixes work.
+    `stale_hits` counts the misses that got the last known value, or absence, because of `stale_if_error_s`.
     """
 
     hits: int = 0
     misses: int = 0
+    stale_hits: int = 0
     keys: int = 0
     size_bytes: int = 0
     is_following: bool = False
@@ -72,8 +86,6 @@ class _Reads(Protocol):
         self, key: str, *, min_version: str | None = ..., wait_s: float = ..., from_store: bool = ...
     ) -> Steps[Value | None]: ...
 
-    def get_many(self, keys: Iterable[str]) -> Steps[dict[str, Value]]: ...
-
     def batch(self, operations: Iterable[Operation], *, from_store: bool) -> Steps[list[Result]]: ...
 
 
@@ -82,6 +94,7 @@ class NearCache:
 
     A *fill* reads missing keys from the store. A *follower* is the thread or task that polls the feed of a prefix.
     `operations` reads past the near cache, and `fills` does the same without retries. `start` starts a follower.
+    `deadline_s` limits all waits of one read together.
     """
 
     def __init__(
@@ -92,6 +105,9 @@ class NearCache:
         operations: _Reads,
         fills: _Reads,
         fill_timeout_s: float,
+        deadline_s: float,
+        stale_if_error_s: float,
+        breakers: Breakers,
         start: Callable[[Steps[None]], object],
         clock: Callable[[], float],
     ) -> None:
@@ -104,6 +120,9 @@ class NearCache:
         self._operations = operations
         self._fills = fills
         self._fill_timeout_s = fill_timeout_s
+        self._deadline_s = min(deadline_s, FALLBACK_WAIT_S) if stale_if_error_s else deadline_s
+        self._stale_if_error_s = stale_if_error_s
+        self._breakers = breakers
         self._start = start
         self._clock = clock
         self.is_closed = False
@@ -116,6 +135,7 @@ class NearCache:
         return NearCacheStats(
             hits=memory.hits,
             misses=memory.misses,
+            stale_hits=memory.stale_hits,
             keys=len(memory.entries),
             size_bytes=memory.size_bytes,
             is_following=bool(used_feeds) and all(feed.is_fresh() for feed in used_feeds),
@@ -130,6 +150,10 @@ class NearCache:
                 feed.follower = None
                 memory.reset(feed)
 
+    def clear(self) -> None:
+        """Drop all entries."""
+        self._memory.get().invalidate_prefix("")
+
     # --- reads --------------------------------------------------------------------------------------------------------
 
     def find(self, key: object) -> NearEntry | None:
@@ -139,8 +163,11 @@ class NearCache:
             return self._memory.get().find(key)
         return None
 
-    def read(self, keys: Sequence[str], wait_s: float) -> Steps[dict[str, Value | None]]:
-        """Return the values of distinct keys that have one of the prefixes: from memory, the store, or the node."""
+    def read(self, keys: Sequence[str], wait_s: float, is_too_old: _IsTooOld) -> Steps[_Values]:
+        """Return the values of distinct keys that have one of the prefixes: from memory, the store, or the node.
+
+        If kvcore is unavailable, return their fallbacks, unless `is_too_old` says that the caller cannot use them.
+        """
         memory = self._memory.get()
         self._reads += 1
         if self._reads >= _MAX_READS_AT_ONCE:
@@ -148,29 +175,122 @@ class NearCache:
             yield 0.0  # a pause of no length lets other tasks run, which a loop of hits would starve
 
         # Entries are served only while a follower polls the change feed of their prefix.
-        for feed in dict.fromkeys(map(memory.get_feed, keys)):
-            yield from self._ensure_follower(memory, feed)
+        feeds = list(dict.fromkeys(map(memory.get_feed, keys)))
+        for feed in feeds:
+            self._ensure_follower(memory, feed)
 
-        values = yield from self._find_or_fill(memory, keys)
-        # Ask the node for the remaining keys. No result may be older than what this client has last seen of its key.
-        last_seen = {key: memory.get_last_seen(key) for key in keys if key not in values}
+        values = {key: entry.value for key in keys if (entry := memory.find(key))}
+        if len(values) == len(keys):
+            return values
 
-        if len(last_seen) > 1:  # try one batch first: it has no `min_version`, but its values are usually new enough
-            found = yield from self._operations.get_many(last_seen)
-            for key, seen in last_seen.items():
-                value = found.get(key)
-                if seen.admits(value, from_store=False):
-                    is_usable = memory.record_read(key, value, seen, from_store=False)
-                    if is_usable:
-                        values[key] = value
+        budget = TimeBudget(self._deadline_s, self._clock)
+        yield from budget.run(self._wait_for_first_polls(feeds))
 
-        # Read the rest one by one. `_ask_node` returns nothing if its read must be repeated.
-        for key in last_seen:
-            while key not in values:
-                values |= yield from self._ask_node(memory, key, wait_s)
+        missed_keys = [key for key in keys if key not in values]
+        if self._should_fail_fast(memory, missed_keys):
+            budget = TimeBudget(budget.remaining_s, self._clock, self._breakers)
+        values |= yield from budget.run(self._read_missed(memory, missed_keys, wait_s, is_too_old))
         return values
 
-    def _find_or_fill(self, memory: NearMemory, keys: Sequence[str]) -> Steps[dict[str, Value | None]]:
+    def _should_fail_fast(self, memory: NearMemory, keys: Sequence[str]) -> bool:
+        """Return True if a read should get no retries, and obey the circuit breakers.
+
+        A breaker can stay open for 10 s after one slow response. If the feed shows that kvcore works, a key without a
+        fallback must not fail for that long.
+        """
+        if not self._stale_if_error_s:
+            return False
+
+        feeds = {memory.get_feed(key) for key in keys if not memory.find_fallback(key, self._stale_if_error_s)}
+        return all(feed.is_in_outage and not feed.is_fresh() for feed in feeds)
+
+    def _read_missed(
+        self, memory: NearMemory, keys: Sequence[str], wait_s: float, is_too_old: _IsTooOld
+    ) -> Steps[_Values]:
+        """Return each key from the first source that has it: the store, the node, or its fallback."""
+        values: _Values = {}
+        try:
+            values = yield from self._find_or_fill(memory, keys)
+            yield from self._add_from_node(memory, values, [key for key in keys if key not in values], wait_s)
+        except AccessError:
+            self._drop_feeds(memory, keys)
+            raise
+        except UnavailableError as error:
+            values |= self._serve_stale(memory, [key for key in keys if key not in values], is_too_old, error)
+        return values
+
+    def _add_from_node(self, memory: NearMemory, values: _Values, keys: Sequence[str], wait_s: float) -> Steps[None]:
+        """Read keys from the node into `values`, where they stay even if the read of another key raises an error."""
+        confirmation = Confirmation(self._clock(), time.time())
+        unversioned_changes = memory.unversioned_changes
+        errors: dict[str, KvcoreError] = {}
+
+        try:
+            if len(keys) > 1:
+                found, errors = yield from self._ask_node_in_batch(memory, keys)
+                values |= found
+
+            # Read the rest one by one. `_ask_node` returns nothing if its read must be repeated.
+            for key in keys:
+                while key not in values and key not in errors:
+                    values |= yield from self._ask_node(memory, key, wait_s)
+        finally:
+            # Another thread may have deleted the prefix while a response was on its way. That deletion has no version
+            # to compare with, so the response must not become a fallback.
+            with memory.lock:
+                if self._stale_if_error_s and memory.unversioned_changes == unversioned_changes:
+                    for key in values.keys() & keys:
+                        memory.keep_fallback(key, values[key], confirmation)
+
+        if errors:
+            raise next(iter(errors.values()))
+
+    def _ask_node_in_batch(
+        self, memory: NearMemory, keys: Sequence[str]
+    ) -> Steps[tuple[_Values, dict[str, KvcoreError]]]:
+        """Return the values that are new enough, and the errors of the keys that are unavailable.
+
+        A batch has no `min_version`, so a value can be older than what this client has last seen of its key.
+        """
+        last_seen = {key: memory.get_last_seen(key) for key in keys}
+        results = yield from self._operations.batch(map(Get, keys), from_store=False)
+
+        values: _Values = {}
+        errors: dict[str, KvcoreError] = {}
+        for (key, seen), result in zip(last_seen.items(), results, strict=True):
+            if isinstance(result, UnavailableError):
+                errors[key] = result
+            elif isinstance(result, KvcoreError):
+                raise result
+            elif isinstance(result, Value | None) and seen.admits(result, from_store=False):
+                is_usable = memory.record_read(key, result, seen, from_store=False)
+                if is_usable:
+                    values[key] = result
+        return values, errors
+
+    def _serve_stale(
+        self, memory: NearMemory, keys: Sequence[str], is_too_old: _IsTooOld, error: UnavailableError
+    ) -> _Values:
+        """Return the fallbacks of keys. If a key has no fallback, raise `error`."""
+        values: _Values = {}
+        for key in keys:
+            entry = memory.find_fallback(key, self._stale_if_error_s)
+            if entry is None or is_too_old(key, entry.value):
+                raise error
+            values[key] = None if entry.value is None else replace(entry.value, is_stale=True)
+
+        memory.stale_hits += len(values)
+        for feed in set(map(memory.get_feed, keys)):
+            feed.served_stale_at = self._clock()
+            self._begin_outage(memory, feed, error)
+        return values
+
+    def _drop_feeds(self, memory: NearMemory, keys: Iterable[str]) -> None:
+        """Drop all entries that share a prefix with keys that the token may no longer read."""
+        for feed in set(map(memory.get_feed, keys)):
+            memory.invalidate_prefix(feed.prefix)
+
+    def _find_or_fill(self, memory: NearMemory, keys: Sequence[str]) -> Steps[_Values]:
         """Return keys from memory, or from a fill, which another caller may have started. Leave out keys that fail.
 
         A fill never reads the node's cache. That cache may have a stale value, or a queued write that the store will
@@ -186,8 +306,7 @@ class NearCache:
                 values = {key: entry.value for key in keys if (entry := memory.find(key))}
                 memory.misses += len(keys) - len(values)
                 fills_by_key = memory.begin_fills((key for key in keys if key not in values), own_fill)
-            with suppress(KvcoreError):  # the caller asks the node, which reports the error or serves its cache
-                stored = yield from self._read_store(list(own_fill.last_seen))
+            stored = yield from self._read_store(list(own_fill.last_seen))
         finally:
             memory.end_fill(own_fill, stored)
 
@@ -204,25 +323,38 @@ class NearCache:
                 values[key] = result[key]
         return values
 
-    def _read_store(self, keys: Sequence[str]) -> Steps[dict[str, Value | None]]:
-        if len(keys) == 1:
-            value = yield from self._fills.get(keys[0], from_store=True)
-            return {keys[0]: value}
+    def _read_store(self, keys: Sequence[str]) -> Steps[_Values]:
+        """Return the values of the keys that the store can serve now."""
+        try:
+            if len(keys) == 1:
+                value = yield from self._fills.get(keys[0], from_store=True)
+                return {keys[0]: value}
+            results = yield from self._fills.batch(map(Get, keys), from_store=True)
+        except AccessError:
+            raise
+        except KvcoreError:  # the caller asks the node, which reports the error or serves its cache
+            return {}
 
-        results = yield from self._fills.batch(map(Get, keys), from_store=True)
         return {key: result for key, result in zip(keys, results, strict=True) if isinstance(result, Value | None)}
 
-    def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[dict[str, Value | None]]:
+    def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[_Values]:
         """Read a key from the node, no older than its last seen state. Return {} if the read must be repeated."""
         seen = memory.get_last_seen(key)
-        # Waiting helps only for a write that may still be queued.
-        wait_s = 0 if seen.is_stored else wait_s
+        # Waiting helps only for a write that may still be queued. The node must give up before the deadline, because
+        # only its response tells the client to forget a version that never comes.
+        full_wait_s = 0 if seen.is_stored else to_float("wait_s", wait_s)
+        wait_s = min(full_wait_s, self._deadline_s / 2)
 
         try:
             value = yield from self._operations.get(key, min_version=seen.version or None, wait_s=wait_s)
             if value is not None and not seen.admits(value, from_store=False):
                 value = yield from self._confirm(key, value, seen, wait_s)
         except VersionNotReachedError:
+            awaited_s = seen.awaited_s + wait_s
+            if awaited_s < full_wait_s:
+                memory.replace_last_seen(key, seen, replace(seen, awaited_s=awaited_s))
+                raise
+
             # The version may never come: the store has rejected the write, or was restored from a backup.
             # So forget that version. If it had been stored, repeat the read without it.
             memory.replace_last_seen(key, seen)
@@ -262,7 +394,10 @@ class NearCache:
             elif isinstance(result, Value | ListedKey):
                 is_stored = from_store or not isinstance(operation, Get)
                 memory.advance_last_seen(key, LastSeen(result.version, is_stored=is_stored))
-            else:  # a miss, a failed condition, or a write that may have happened
+            elif isinstance(result, AccessError) and isinstance(operation, Get):
+                self._drop_feeds(memory, [key])
+            elif _may_be_outdated(memory.entries.get(key), operation, result):
+                memory.unversioned_changes += 1
                 memory.invalidate(key)
 
     def track_page(self, steps: Steps[Page]) -> Steps[Page]:
@@ -280,17 +415,22 @@ class NearCache:
         return prefix.startswith(self.prefixes) or any(own.startswith(prefix) for own in self.prefixes)
 
     def track_prefix(self, prefix: str | None, steps: Steps[T]) -> Steps[T]:
-        """Run a deletion by prefix, and invalidate its keys, even if it fails or is cancelled.
+        """Run a deletion by prefix, and invalidate its keys, unless it was certainly not applied.
 
         For an undo, `prefix` is None. That invalidates all keys, because the responses to an undo name no prefix.
         """
         memory = self._memory.get()
         last_seen = {} if prefix is None else memory.list_last_seen(prefix)
 
+        may_have_applied = True
         try:
             result = yield from steps
+        except UnavailableError as error:
+            may_have_applied = error.outcome == "unknown"
+            raise
         finally:
-            memory.invalidate_prefix(prefix or "")
+            if may_have_applied:
+                memory.invalidate_prefix(prefix or "")
 
         for key, seen in last_seen.items():  # after the deletion, no earlier write is still waiting for the store
             memory.replace_last_seen(key, seen, replace(seen, is_stored=True))
@@ -298,8 +438,8 @@ class NearCache:
 
     # --- the feed -----------------------------------------------------------------------------------------------------
 
-    def _ensure_follower(self, memory: NearMemory, feed: PrefixFeed) -> Steps[None]:
-        """Start a follower if the feed has none that works, and wait briefly for its first poll."""
+    def _ensure_follower(self, memory: NearMemory, feed: PrefixFeed) -> None:
+        """Start a follower if the feed has none that works."""
         with memory.lock:
             now = feed.read_at = self._clock()
             needs_follower = feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S
@@ -312,9 +452,12 @@ class NearCache:
                 with suppress(RuntimeError):  # no thread can start, for example at exit; reads then go to the node
                     self._start(self._follow(memory, feed, first_poll))
 
-        wait_s = feed.started_at + _FIRST_POLL_WAIT_S - now
-        if wait_s > 0 and feed.follower and not feed.first_poll.done():
-            yield Wait(feed.first_poll, wait_s)
+    def _wait_for_first_polls(self, feeds: Sequence[PrefixFeed]) -> Steps[None]:
+        for feed in feeds:
+            wait_s = feed.started_at + min(_FIRST_POLL_WAIT_S, self._deadline_s / 2) - self._clock()
+            if wait_s > 0 and feed.follower and not feed.first_poll.done():
+                with suppress(UnavailableError):  # the caller has no time left, but may still get a fallback
+                    yield Wait(feed.first_poll, wait_s)
 
     def _follow(self, memory: NearMemory, feed: PrefixFeed, first_poll: Future[None]) -> Steps[None]:
         """Poll a feed until another follower takes over, or nobody has read its prefix for `MAX_AGE_S`.
@@ -326,10 +469,10 @@ class NearCache:
             if not is_own_process:
                 return
 
-            # Unless another follower has taken over, nobody will see further changes. So drop the entries.
+            # Unless another follower has taken over, nobody will see further changes.
             with memory.lock:
                 if feed.follower is first_poll:
-                    memory.reset(feed)
+                    self._abandon_cursor(memory, feed)
         finally:
             with memory.lock:
                 if feed.follower is first_poll:
@@ -339,37 +482,32 @@ class NearCache:
         """Run the polls of a follower, and pause after failures. Return False if a fork has ended the polls."""
         failures = 0
         wait_s = 0  # how long the node may hold a poll: not at all until the follower has caught up
-        has_warned = False
+        hits = memory.hits
 
         # `first_poll` identifies this follower. Stop if another has taken over, or nobody reads the prefix any more.
         while feed.follower is first_poll and self._clock() - feed.read_at < MAX_AGE_S:
             if self._memory.get() is not memory:  # this is a greenlet that a forked process has inherited
                 return False
 
+            # Hits do not set `read_at`, to be fast. But fallbacks need their polls as long as the application reads.
+            if self._stale_if_error_s and memory.hits != hits:
+                hits = memory.hits
+                feed.read_at = self._clock()
+
             pause_s = 0.0
             try:
                 page = yield from self._poll(memory, feed, first_poll, wait_s, reconnect=failures > 0)
                 failures = 0
                 wait_s = 0 if page.more else _POLL_WAIT_S
-                has_warned = False
             except UnavailableError as error:
                 failures += 1
                 wait_s = 0
                 pause_s = backoff_s(_POLL, failures, error.retry_after_s)
-                if not has_warned and not feed.is_fresh():
-                    self._warn(feed, error)
-                    has_warned = True
+                if not feed.is_fresh():
+                    self._begin_outage(memory, feed, error)
             except KvcoreError as error:
                 wait_s = 0
-                # After a gap in the feed, start again from "now" at once. Any other error is a refusal, and gets a
-                # pause.
-                is_gap = isinstance(error, CursorExpiredError) and feed.cursor != NOW
-                memory.reset(feed)  # after a refusal too: the token may no longer read these keys
-                if not is_gap:
-                    pause_s = _REFUSED_DELAY_S
-                    if not has_warned:
-                        self._warn(feed, error)
-                        has_warned = True
+                pause_s = self._handle_refusal(memory, feed, error)
 
             if not first_poll.done():
                 first_poll.set_result(None)
@@ -377,6 +515,25 @@ class NearCache:
                 yield pause_s
 
         return True
+
+    def _handle_refusal(self, memory: NearMemory, feed: PrefixFeed, error: KvcoreError) -> float:
+        """Let a feed start again from "now". Return how many seconds to pause first."""
+        is_gap = isinstance(error, CursorExpiredError) and feed.cursor != NOW
+        if isinstance(error, AccessError):  # the token may no longer read these keys
+            memory.reset(feed)
+        else:
+            self._abandon_cursor(memory, feed)
+
+        if is_gap:
+            return 0.0
+        self._begin_outage(memory, feed, error)
+        return _REFUSED_DELAY_S
+
+    def _abandon_cursor(self, memory: NearMemory, feed: PrefixFeed) -> None:
+        if self._stale_if_error_s:
+            memory.detach(feed)
+        else:
+            memory.reset(feed)
 
     def _poll(
         self, memory: NearMemory, feed: PrefixFeed, follower: object, wait_s: int, *, reconnect: bool
@@ -394,12 +551,48 @@ class NearCache:
         response = yield attempt
         page = call.parse(response)
 
+        was_fresh = feed.is_fresh()
         with memory.lock:
             # Ignore the page if the follower was replaced, or the feed was reset, while the poll was on its way.
             if feed.follower is follower and feed.cursor == cursor:
                 memory.apply_page(feed, page, sent_at, sent_at_unix_s)
+
+        # Reads can fail while the feed works. Such an outage has ended when they have needed no fallback for a while.
+        if not was_fresh or self._clock() - feed.served_stale_at > FRESH_S:
+            self._end_outage(memory, feed)
         return page
 
-    def _warn(self, feed: PrefixFeed, error: KvcoreError) -> None:
-        if not self.is_closed:  # a poll that outlasts its client often fails because the node is stopped too
+    def _begin_outage(self, memory: NearMemory, feed: PrefixFeed, error: KvcoreError) -> None:
+        with memory.lock:
+            # A poll that outlasts its client often fails because the node is stopped too.
+            if feed.is_in_outage or self.is_closed:
+                return
+            feed.is_in_outage = True
+
+        if self._stale_if_error_s and isinstance(error, UnavailableError):
+            _logger.warning("The near cache of %r may serve stale values until kvcore is back: %s", feed.prefix, error)
+        else:
             _logger.warning("The near cache of %r is off until the change feed works again: %s", feed.prefix, error)
+
+    def _end_outage(self, memory: NearMemory, feed: PrefixFeed) -> None:
+        with memory.lock:
+            if not (feed.is_in_outage and feed.is_fresh()):
+                return
+            feed.is_in_outage = False
+
+        self._breakers.close()
+        if self._stale_if_error_s:
+            _logger.warning("The near cache of %r works again, and no longer serves stale values", feed.prefix)
+
+
+def _may_be_outdated(entry: NearEntry | None, operation: Operation, result: object) -> bool:
+    """Return True if a result without a version, such as an error or a miss, casts doubt on the entry of its key."""
+    is_read = isinstance(operation, Get)
+    if isinstance(result, UnavailableError):
+        return not is_read and result.outcome == "unknown"
+
+    if isinstance(result, ConditionFailedError) and entry is not None and entry.value is not None:
+        return result.version != entry.value.version
+
+    confirms_absence = is_read and result is None and entry is not None and entry.value is None
+    return not confirms_absence

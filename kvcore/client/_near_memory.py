@@ -8,6 +8,10 @@ later write. Three rules keep an outdated entry from being served:
 * An entry is served only while its feed is *fresh*: a poll that was sent in the last `FRESH_S` has returned all
   changes. The time at which the response arrived would prove nothing, because a proxy can delay a response.
 * If the feed has a gap, all its entries are dropped, and all its fills are cancelled.
+
+With `stale_if_error_s`, each entry is also the *fallback* of its key: the state to serve while kvcore is unavailable.
+A fallback need not be current. So entries then outlive a gap, and what the node's cache returns gets an entry too, but
+neither kind is ever a hit. Every change that the client knows of still drops the entry.
 """
 
 from __future__ import annotations
@@ -26,7 +30,17 @@ from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 
-__all__ = ("FRESH_S", "MAX_AGE_S", "Fill", "LastSeen", "NearEntry", "NearMemory", "PrefixFeed", "get_expiry_unix_s")
+__all__ = (
+    "FRESH_S",
+    "MAX_AGE_S",
+    "Confirmation",
+    "Fill",
+    "LastSeen",
+    "NearEntry",
+    "NearMemory",
+    "PrefixFeed",
+    "get_expiry_unix_s",
+)
 
 FRESH_S: Final = 4.0
 """One second below the promised 5 s. On a quiet feed, the last answered poll was sent up to 2 s ago."""
@@ -35,6 +49,7 @@ MAX_AGE_S: Final = 300.0
 _OVERHEAD_BYTES: Final = 400
 """The memory that Python needs for an entry or a `LastSeen`, without its key and value."""
 _MAX_LAST_SEEN_BYTES: Final = 16 << 20
+_NEVER: Final = float("-inf")
 
 
 class LastSeen(msgspec.Struct, frozen=True):
@@ -42,11 +57,13 @@ class LastSeen(msgspec.Struct, frozen=True):
 
     `is_missing`: the key did not exist at `version`, or at some time after it. A 404 names no version.
     `is_stored`: the store has shown this state. Otherwise it may be an accepted write.
+    `awaited_s`: how long reads have waited in vain for that write.
     """
 
     version: str = ""
     is_missing: bool = False
     is_stored: bool = True
+    awaited_s: float = 0.0
 
     def admits(self, value: Value | None, *, from_store: bool) -> bool:
         """Return True if the result of a read is not older than this state."""
@@ -68,6 +85,16 @@ class LastSeen(msgspec.Struct, frozen=True):
 _NEVER_SEEN: Final = LastSeen()
 
 
+class Confirmation(msgspec.Struct):
+    """When entries were last known to be current, on the client's clock and on the wall clock.
+
+    The entries that a feed follows share one object, so that a poll confirms them all at once.
+    """
+
+    at: float = _NEVER
+    at_unix_s: float = _NEVER
+
+
 class PrefixFeed:
     """The change feed of one prefix. `follower` stands for the thread or task that polls it."""
 
@@ -77,8 +104,11 @@ class PrefixFeed:
         self.follower: object = None
         self.first_poll: Future[None] = Future()
         self.started_at = self.polled_at = self.read_at = clock()
+        self.confirmation = Confirmation()
+        self.is_in_outage = False
+        self.served_stale_at = _NEVER
         self._clock = clock
-        self._fresh_until = self._fresh_until_unix_s = float("-inf")
+        self._fresh_until = self._fresh_until_unix_s = _NEVER
 
     def is_fresh(self) -> bool:
         """Return True if entries may be served. The monotonic clock alone would stop while the machine sleeps."""
@@ -86,6 +116,8 @@ class PrefixFeed:
 
     def confirm(self, sent_at: float, sent_at_unix_s: float) -> None:
         """Note that all changes up to this time have been handled."""
+        self.confirmation.at = sent_at
+        self.confirmation.at_unix_s = sent_at_unix_s
         self._fresh_until = sent_at + FRESH_S
         self._fresh_until_unix_s = sent_at_unix_s + FRESH_S
 
@@ -95,7 +127,8 @@ class NearEntry(msgspec.Struct):
 
     value: Value | None
     feed: PrefixFeed
-    expires_at_unix_s: float
+    confirmation: Confirmation
+    hits_until_unix_s: float
     size_bytes: int
     was_read: bool = False
 
@@ -118,9 +151,11 @@ class NearMemory:
     def __init__(self, prefixes: Sequence[str], max_bytes: int, clock: Callable[[], float]) -> None:
         self.feeds = [PrefixFeed(prefix, clock) for prefix in prefixes]
         self.entries: OrderedDict[str, NearEntry] = OrderedDict()
-        self.hits = self.misses = self.size_bytes = 0
+        self.hits = self.misses = self.stale_hits = self.size_bytes = 0
+        self.unversioned_changes = 0
         self.lock = threading.RLock()  # reentrant, because a signal handler or a finalizer may use the client too
         self._max_bytes = max_bytes
+        self._clock = clock
         self._fills: dict[str, Fill] = {}
         self._last_seen: OrderedDict[str, LastSeen] = OrderedDict()
         self._last_seen_bytes = 0
@@ -132,14 +167,38 @@ class NearMemory:
     def find(self, key: str) -> NearEntry | None:
         """Return the entry of a key if it may be served, and count the hit."""
         entry = self.entries.get(key)
-        # Check the expiry last. Meanwhile, one poll may have dropped this entry and made the feed fresh. Dropping an
-        # entry sets its expiry to 0, so the last check notices that.
-        if entry is None or not entry.feed.is_fresh() or time.time() >= entry.expires_at_unix_s:
+        # Check the entry's own time last. Meanwhile, one poll may have dropped this entry and made the feed fresh.
+        # Dropping an entry ends its hits, so the last check notices that.
+        if entry is None or not entry.feed.is_fresh() or time.time() >= entry.hits_until_unix_s:
             return None
 
         entry.was_read = True
         self.hits += 1
         return entry
+
+    # --- fallbacks ----------------------------------------------------------------------------------------------------
+
+    def find_fallback(self, key: str, max_age_s: float) -> NearEntry | None:
+        """Return the entry of a key if it was confirmed within `max_age_s`, and its value has not expired."""
+        with self.lock:
+            entry = self.entries.get(key)
+            if entry is None or time.time() >= get_expiry_unix_s(entry.value):
+                return None
+
+            entry.was_read = True
+            age_s = max(self._clock() - entry.confirmation.at, time.time() - entry.confirmation.at_unix_s)
+            return entry if age_s < max_age_s else None
+
+    def keep_fallback(self, key: str, value: Value | None, confirmation: Confirmation) -> None:
+        """Keep what the node has returned, unless the client has seen a newer state, or the key is a hit by now."""
+        with self.lock:
+            seen = self.get_last_seen(key)
+            is_last_seen = seen.is_missing if value is None else (not seen.is_missing and seen.version == value.version)
+
+            entry = self.entries.get(key)
+            is_hit = entry is not None and entry.feed.is_fresh() and time.time() < entry.hits_until_unix_s
+            if is_last_seen and not is_hit:
+                self._keep(key, value, confirmation, hits_until_unix_s=_NEVER)
 
     # --- fills --------------------------------------------------------------------------------------------------------
 
@@ -150,7 +209,6 @@ class NearMemory:
             for key in keys:
                 if self.get_feed(key).is_fresh():
                     if key not in self._fills:
-                        self._drop(key)  # the key may still have an expired entry
                         own.last_seen[key] = self.get_last_seen(key)
                     fills[key] = self._fills.setdefault(key, own)
         return fills
@@ -176,12 +234,15 @@ class NearMemory:
                     if is_usable:
                         admitted[key] = value
                         if key in unchanged_keys:
-                            self._keep(key, value)
+                            hits_until_unix_s = min(get_expiry_unix_s(value), time.time() + MAX_AGE_S)
+                            self._keep(key, value, self.get_feed(key).confirmation, hits_until_unix_s)
         finally:
             fill.result.set_result(admitted)
 
-    def _keep(self, key: str, value: Value | None) -> None:
-        """Add an entry, and evict others until it fits."""
+    def _keep(self, key: str, value: Value | None, confirmation: Confirmation, hits_until_unix_s: float) -> None:
+        """Add or replace an entry, and evict others until it fits."""
+        self._drop(key)
+
         size_bytes = _measure(key) + (len(value.data) if value else 0)
         if size_bytes > self._max_bytes:
             return
@@ -197,8 +258,7 @@ class NearMemory:
             else:
                 self._drop(oldest)
 
-        expires_at_unix_s = min(get_expiry_unix_s(value), time.time() + MAX_AGE_S)
-        self.entries[key] = NearEntry(value, self.get_feed(key), expires_at_unix_s, size_bytes)
+        self.entries[key] = NearEntry(value, self.get_feed(key), confirmation, hits_until_unix_s, size_bytes)
         self.size_bytes += size_bytes
 
     def invalidate(self, key: str) -> None:
@@ -210,6 +270,7 @@ class NearMemory:
     def invalidate_prefix(self, prefix: str) -> None:
         """Invalidate all keys that begin with a prefix."""
         with self.lock:
+            self.unversioned_changes += 1
             for key in [key for key in (*self.entries, *self._fills) if key.startswith(prefix)]:
                 self.invalidate(key)
 
@@ -217,7 +278,7 @@ class NearMemory:
         entry = self.entries.get(key)
         if entry is not None:
             self._set_last_seen(key, self.get_last_seen(key))  # the state may have been evicted; keep it
-            entry.expires_at_unix_s = 0.0
+            entry.hits_until_unix_s = _NEVER
             self.size_bytes -= self.entries.pop(key).size_bytes
 
     # --- last seen states ---------------------------------------------------------------------------------------------
@@ -332,9 +393,20 @@ class NearMemory:
     def reset(self, feed: PrefixFeed) -> None:
         """Drop the entries and fills of a feed, and let the next poll start at "now"."""
         with self.lock:
-            feed.confirm(float("-inf"), float("-inf"))
-            feed.cursor = NOW
+            self.detach(feed)
             self.invalidate_prefix(feed.prefix)
+
+    def detach(self, feed: PrefixFeed) -> None:
+        """Do the same as `reset`, but keep the entries as fallbacks, which later polls do not confirm."""
+        with self.lock:
+            feed.confirmation = Confirmation()
+            feed.confirm(_NEVER, _NEVER)
+            feed.cursor = NOW
+
+            self._fills = {key: fill for key, fill in self._fills.items() if not key.startswith(feed.prefix)}
+            for entry in self.entries.values():
+                if entry.feed is feed:
+                    entry.hits_until_unix_s = _NEVER
 
 
 def _measure(key: str) -> int:

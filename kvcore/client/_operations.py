@@ -185,7 +185,7 @@ class Operations:
             response = yield attempts.next_attempt(head_call)
             metadata = head_call.parse(response)
         except UnavailableError as error:
-            yield attempts.next_delay_s(error)  # a pause before the GET; this raises if no retry is allowed
+            yield from attempts.pause(error)  # this raises if no retry is allowed
         if metadata is not None:
             return metadata
 
@@ -700,10 +700,13 @@ class Operations:
         if not covered:
             return {}
 
-        values = yield from near.read(covered, wait_s)
-        for key, value in list(values.items()):
+        def is_too_old(key: str, value: Value | None) -> bool:
             # The value must be as new as the caller asks for, and as the session has seen. Versions sort as strings.
-            if needs_single_read(value, max(min_version, self._tracker.get_newest_version(key))):
+            return needs_single_read(value, max(min_version, self._tracker.get_newest_version(key)))
+
+        values = yield from near.read(covered, wait_s, is_too_old)
+        for key, value in list(values.items()):
+            if is_too_old(key, value):
                 del values[key]
             elif value is not None:
                 self._tracker.record_version(key, value.version)
@@ -718,6 +721,9 @@ class Operations:
             return (yield from otherwise)
 
         value = values[key]
+        if value is not None and isinstance(if_none_match, Value) and value.is_stale != if_none_match.is_stale:
+            return value
+
         known_version = if_none_match.version if isinstance(if_none_match, Value) else if_none_match
         is_unchanged = value is not None and value.version == known_version
         return if_none_match if is_unchanged else value

@@ -25,6 +25,7 @@ __all__ = (
     "parse_json",
     "parse_retry_after",
     "raise_for_status",
+    "to_error",
     "unexpected_response_error",
 )
 
@@ -68,9 +69,17 @@ def raise_for_status(response: ReceivedResponse) -> None:
     """Raise the error in a response, unless the request succeeded."""
     if not 200 <= response.status < 300:
         problem = _parse_problem(response)
-        error = build_error(problem, version=get_version(response), retry_after_s=parse_retry_after(response))
+        error = to_error(problem, version=get_version(response), retry_after_s=parse_retry_after(response))
         message = _explain(problem, response.endpoint)
         raise error if message is None else error.with_message(message)
+
+
+def to_error(problem: Problem, *, version: str | None = None, retry_after_s: float = 1.0) -> KvcoreError:
+    """Return the error for a problem that kvcore has responded with. An `UnavailableError` gets the status."""
+    error = build_error(problem, version=version, retry_after_s=retry_after_s)
+    if isinstance(error, UnavailableError):
+        error.status = problem.status
+    return error
 
 
 def _explain(problem: Problem, endpoint: Endpoint) -> str | None:

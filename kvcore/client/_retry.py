@@ -161,6 +161,7 @@ class Attempt(msgspec.Struct, frozen=True):
     timeout_s: float
     deadline_s: float = MAX_ATTEMPT_S
     is_urgent: bool = False
+    has_passed_breaker: bool = False
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -174,7 +175,8 @@ Steps = Generator[Attempt | Wait | float, Any, T]
 """An operation without I/O. It yields an `Attempt`, a `Wait`, or a pause in seconds, and the client carries that out.
 
 The reply to an attempt is its response. If the attempt was joined with others, the reply is its result from the batch,
-or `SEND_ALONE`. If the attempt fails, the client throws the error into the generator.
+or `SEND_ALONE`. If the attempt fails, the client throws the error into the generator. A `TimeBudget` that has run out
+throws `UnavailableError` at any kind of step.
 """
 
 SEND_ALONE: Final = object()
@@ -229,8 +231,8 @@ class RetryState:
             timeout_s = min(timeout_s, remaining_s)
         return Attempt(call, timeout_s, remaining_s, self._is_urgent)
 
-    def next_delay_s(self, error: UnavailableError) -> float:
-        """Return how many seconds to wait before the next attempt.
+    def pause(self, error: UnavailableError) -> Steps[None]:
+        """Wait until the next attempt is due.
 
         Raises:
             UnavailableError: there must not be another attempt. `outcome` covers all attempts.
@@ -254,7 +256,11 @@ class RetryState:
         )
         if must_give_up:
             raise error
-        return delay_s
+
+        try:
+            yield delay_s
+        except UnavailableError:  # a time budget has refused the pause, but knows neither the cause nor the outcome
+            raise error from error.__cause__
 
 
 def cover_attempts(result: T, *, is_write: bool, may_have_applied: bool) -> T | UnavailableError:
@@ -325,13 +331,11 @@ class Retrier:
                     reply = yield attempts.next_attempt(msgspec.structs.replace(call, join=None))
                 return call.parse(reply) if isinstance(reply, ReceivedResponse) else reply
             except UnavailableError as error:
-                delay_s = attempts.next_delay_s(error)
+                yield from attempts.pause(error)
             except KvcoreError as error:
                 # A refusal is not retried. But it must not hide that an earlier attempt may have been applied.
                 covered = cover_attempts(error, is_write=call.is_write, may_have_applied=attempts.may_have_applied)
                 raise covered from covered.__cause__
-
-            yield delay_s  # the client pauses for this time
 
     def run_part(self, call: Call[T], *, is_first: bool) -> Steps[T]:
         """Return the result of one of the requests that make up a call.

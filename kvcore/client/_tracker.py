@@ -5,20 +5,22 @@ from __future__ import annotations
 from collections import OrderedDict, UserString
 from collections.abc import Sequence
 from threading import RLock
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from kvcore.client._arguments import to_str
 from kvcore.client._batch_operations import Operation, Written
 from kvcore.client._near_cache import NearCache
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import Steps
-from kvcore.errors import ConditionFailedError, ValueGoneError
+from kvcore.errors import ConditionFailedError, KvcoreError, UnavailableError, ValueGoneError
 from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 
 __all__ = ("Tracker",)
 
 T = TypeVar("T")
+
+_INTERRUPTED: Final = UnavailableError("the call was interrupted", outcome="unknown")
 
 
 class Tracker:
@@ -49,7 +51,7 @@ class Tracker:
                     self._versions.popitem(last=False)
 
     def track(self, operations: Sequence[Operation], steps: Steps[T], *, from_store: bool = True) -> Steps[T]:
-        """Run operations, and record their results. If the call fails or is cancelled, their keys are invalidated.
+        """Run operations, and record their results. A write that may have been applied invalidates its key.
 
         `steps` returns a list of results, or the result of the only operation. `from_store` applies to the reads.
         """
@@ -60,8 +62,7 @@ class Tracker:
 
     def _run_and_record(self, operations: Sequence[Operation], steps: Steps[T], from_store: bool) -> Steps[T]:
         """Run the steps. However they end, report a result for each operation to the session and the near cache."""
-        # After a cancellation or another error than those below, these results stay None, which invalidates the keys.
-        results: Sequence[object] = [None] * len(operations)
+        results: Sequence[object] = [_INTERRUPTED] * len(operations)
         try:
             returned = yield from steps
             results = returned if isinstance(returned, list) else [returned]
@@ -73,6 +74,9 @@ class Tracker:
             results = [error] * len(operations)
             for failure in error.operations:
                 self.record_version(failure.key, failure.version)
+            raise
+        except KvcoreError as error:
+            results = [error] * len(operations)
             raise
         finally:
             for operation, result in zip(operations, results, strict=True):

@@ -9,8 +9,15 @@ from hashlib import sha256
 from typing import Final
 from urllib.parse import quote
 
-__all__ = ("escape", "map_prefixes", "to_ttl_s")
+from kvcore.client import Retries
 
+__all__ = ("DEFAULT_RETRIES", "escape", "map_prefixes", "to_ttl_s")
+
+DEFAULT_RETRIES: Final = Retries(deadline_s=5.0, try_timeout_s=3.0)
+"""An adapter runs inside a web request, and a server such as gunicorn kills a worker that waits for 30 seconds.
+
+If one node behind a load balancer hangs, there is time for a second attempt, which can reach another node.
+"""
 _MAX_SEGMENT_BYTES: Final = 1024
 """Keeps keys short enough for the URL limits of proxies. Changing it hides existing keys."""
 _MAX_TTL_S: Final = 100 * 365 * 86_400

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from copy import copy
 from datetime import timedelta
 from functools import cache
 from typing import Any, Final
@@ -17,13 +18,14 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.crypto import get_random_string
 
-from kvcore.client import Client, Delete, NearCacheStats, Put, Value
-from kvcore.contrib._mapping import escape, map_prefixes, to_ttl_s
+from kvcore.client import Client, Delete, Get, NearCacheStats, Put, Value
+from kvcore.contrib._mapping import DEFAULT_RETRIES, escape, map_prefixes, to_ttl_s
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
     KeyNotFoundError,
     KvcoreError,
+    UnavailableError,
     ValueGoneError,
     ValueTooLargeError,
     WrongTypeError,
@@ -34,22 +36,36 @@ __all__ = ("KvcoreCache", "SessionStore")
 _PICKLE: Final = "application/x-python-pickle"
 _PICKLE_PROTOCOL: Final = 5
 """Fixed, so that processes on different versions of Python can share a cache."""
-_OPTIONS: Final = ("token", "retries", "ssl_context", "cache_prefixes", "cache_max_bytes")
+_OPTIONS: Final = (
+    "token",
+    "retries",
+    "ssl_context",
+    "cache_prefixes",
+    "cache_max_bytes",
+    "stale_if_error_s",
+    "ignore_errors",
+)
 _IGNORED_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
 """Django allows these for every backend."""
+_FALLBACK_WAIT_S: Final = 1.0
+_MISSING: Final = object()
 
 
 class KvcoreCache(BaseCache):
     """A Django cache in the keys that begin with `django/<KEY_PREFIX>/`.
 
     `LOCATION` is the URL of a node or a load balancer. `OPTIONS` can have the `token`, `retries`, `ssl_context`,
-    `cache_prefixes` and `cache_max_bytes` of a `Client`. The prefixes are those of Django's keys. Timeouts are
-    seconds or a `timedelta`, and are rounded up to whole seconds. All methods can raise the errors of `Client`.
+    `cache_prefixes`, `cache_max_bytes` and `stale_if_error_s` of a `Client`. The prefixes are those of Django's keys.
+    Timeouts are seconds or a `timedelta`, and are rounded up to whole seconds.
+
+    All methods can raise the errors of `Client`. A call gives up after 5 seconds, or after the `deadline_s` of
+    `retries`. With the option `"ignore_errors": True`, reads, `set`, `set_many` and `get_or_set` wait at most a second,
+    and raise no `UnavailableError`: a read is a miss, and a write is dropped, which can leave an old value.
 
     Values are pickled. Anyone who can write these keys can run code in the application.
 
     Raises:
-        ImproperlyConfigured: `LOCATION` is not one URL, or an option is unknown.
+        ImproperlyConfigured: `LOCATION` is not one URL, an option is unknown, or `ignore_errors` would cover sessions.
         TypeError: an option has a wrong type.
     """
 
@@ -65,6 +81,12 @@ class KvcoreCache(BaseCache):
         if unknown:
             raise ImproperlyConfigured(f"remove {', '.join(unknown)} from OPTIONS: kvcore takes {', '.join(_OPTIONS)}")
 
+        self._ignores_errors = options.pop("ignore_errors", False)
+        _check_ignore_errors(self._ignores_errors, params)
+
+        if options.get("retries") is None:
+            options["retries"] = DEFAULT_RETRIES
+
         self._prefix = f"django/{escape(str(self.key_prefix))}/"
 
         def to_key_prefixes(prefix: str) -> list[str]:
@@ -78,6 +100,8 @@ class KvcoreCache(BaseCache):
         is_hashable = all(isinstance(argument, Hashable) for argument in options.values())
         get_client = _get_shared_client if is_hashable else _get_shared_client.__wrapped__
         self._client = get_client(location, **options)
+        self._deadline_s = options["retries"].deadline_s
+        self._near_prefixes = options["cache_prefixes"]
 
     def near_cache_stats(self) -> NearCacheStats:
         """Return the hits, misses and size of the near cache in this process."""
@@ -95,17 +119,37 @@ class KvcoreCache(BaseCache):
         Raises:
             WrongTypeError: another program wrote the value, and it is not JSON.
         """
-        value = self._client.get(self._build_key(key, version))
+        full_key = self._build_key(key, version)
+        value = self._get_or_miss(full_key) if self._ignores_errors else self._client.get(full_key)
         return default if value is None else _decode(key, value)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
         names = {self._build_key(key, version): key for key in keys}
-        return {names[key]: _decode(names[key], value) for key, value in self._client.get_many(names).items()}
+        values = self._get_available(list(names)) if self._ignores_errors else self._begin_call().get_many(names)
+        return {names[key]: _decode(names[key], value) for key, value in values.items()}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return True if a key exists."""
-        return self._client.get(self._build_key(key, version)) is not None
+        full_key = self._build_key(key, version)
+        value = self._get_or_miss(full_key) if self._ignores_errors else self._client.get(full_key)
+        return value is not None
+
+    def get_or_set(
+        self, key: Any, default: Any, timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Return the value of a key. If the key does not exist, add `default`, or its result if it is callable."""
+        cache = self._bind(self._begin_call(may_skip=True))
+        with suppress(*self._ignored_errors):
+            value = cache.get(key, _MISSING, version)
+            if value is not _MISSING:
+                return value
+
+        value = default() if callable(default) else default
+        with suppress(*self._ignored_errors):
+            cache.add(key, value, timeout, version)
+            return cache.get(key, value, version)  # another process may have added its value first
+        return value
 
     def set(
         self, key: Any, value: Any, timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -117,43 +161,52 @@ class KvcoreCache(BaseCache):
         """
         full_key = self._build_key(key, version)
         ttl_s = self.get_backend_timeout(timeout)
-        if ttl_s == 0:
-            self._client.delete(full_key)
-            return
+        client = self._begin_call(may_skip=True)
 
-        with self._delete_on_error([full_key]):
-            data, media_type = _encode(value)
-            self._client.put(full_key, data, media_type=media_type, ttl_s=ttl_s)
+        with suppress(*self._ignored_errors):
+            if ttl_s == 0:
+                client.delete(full_key)
+                return
+
+            with self._delete_on_error(client, [full_key]):
+                data, media_type = _encode(value)
+                client.put(full_key, data, media_type=media_type, ttl_s=ttl_s)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         """Write values, and delete the keys whose write fails.
 
-        Return the keys whose values are too large. Raise any other error.
+        Return the keys whose values are too large, or all keys after an ignored error. Raise any other error.
         """
-        ttl_s = self.get_backend_timeout(timeout)
+        with suppress(*self._ignored_errors):
+            return self._set_many(data, self.get_backend_timeout(timeout), version)
+        return list(data)
+
+    def _set_many(self, data: Mapping[Any, Any], ttl_s: int | None, version: int | None) -> list[Any]:
+        full_keys = {key: self._build_key(key, version) for key in data}
+        client = self._begin_call(may_skip=True)
         if ttl_s == 0:
-            self.delete_many(data, version)
+            client.delete_many(full_keys.values())
             return []
 
-        full_keys = {key: self._build_key(key, version) for key in data}
-        with self._delete_on_error(full_keys.values()):
+        with self._delete_on_error(client, full_keys.values()):
             puts = [Put(full_keys[key], *_encode(value), ttl_s=ttl_s) for key, value in data.items()]
             try:
-                results = self._client.batch(puts)
+                results = client.batch(puts)
             except ValueTooLargeError as error:  # a single value that exceeds the limit of a whole batch
                 results = [error]
 
         # A key whose write has failed must not keep its old value. So all failed keys are deleted in either case: by
         # `_delete_on_error` before an error is raised, or at the end if the values were only too large.
         errors = {key: result for key, result in zip(data, results, strict=True) if isinstance(result, KvcoreError)}
+        failed_keys = [full_keys[key] for key in errors]
         for failure in errors.values():
             if not isinstance(failure, ValueTooLargeError):
-                with self._delete_on_error(full_keys[key] for key in errors):
+                with self._delete_on_error(client, failed_keys):
                     raise failure
 
-        self.delete_many(errors, version)
+        client.delete_many(failed_keys)
         return list(errors)
 
     def add(
@@ -209,6 +262,14 @@ class KvcoreCache(BaseCache):
             raise OverflowError(f"the value of {key!r} would not fit into 64 bits") from error
         return int(value.data)
 
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """Move a value to another version, and return that version. This method never ignores an error.
+
+        Raises:
+            ValueError: the key does not exist.
+        """
+        return BaseCache.incr_version(self._bind(self._begin_call()), key, delta, version)
+
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key. Return False if it did not exist."""
         try:
@@ -220,14 +281,28 @@ class KvcoreCache(BaseCache):
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete keys."""
-        self._client.delete_many([self._build_key(key, version) for key in keys])
+        self._begin_call().delete_many([self._build_key(key, version) for key in keys])
 
     def clear(self) -> None:
         """Delete the keys that have the `KEY_PREFIX` of this cache, in all versions."""
         self._client.delete_prefix(self._prefix, undo=False)
 
-    # BaseCache runs most methods in a thread. But it builds these four from single reads and writes, which is slow, and
-    # not atomic for `aincr`.
+    # BaseCache runs most methods in a thread. But it builds these from single reads and writes, which is slow, has no
+    # common deadline, and is not atomic for `aincr`.
+
+    async def aget_or_set(
+        self,
+        key: Any,
+        default: Any,
+        timeout: float | timedelta | None = DEFAULT_TIMEOUT,  # noqa: ASYNC109 - Django's name for the time to live
+        version: int | None = None,
+    ) -> Any:
+        """See `get_or_set`."""
+        return await sync_to_async(self.get_or_set)(key, default, timeout, version)
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """See `incr_version`."""
+        return await sync_to_async(self.incr_version)(key, delta, version)
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """See `incr`."""
@@ -253,13 +328,56 @@ class KvcoreCache(BaseCache):
     def _build_key(self, key: Any, version: int | None) -> str:
         return self._prefix + escape(self.make_and_validate_key(key, version))
 
+    def _begin_call(self, *, may_skip: bool = False) -> Client:
+        """Return a client for all requests of one call. `may_skip`: the option `ignore_errors` covers the call."""
+        if may_skip and self._ignores_errors:
+            return self._client.with_time_budget(_FALLBACK_WAIT_S, has_fallback=True)
+        return self._client.with_time_budget(self._deadline_s)
+
+    def _bind(self, client: Client) -> KvcoreCache:
+        """Return a copy of this cache that uses `client` and raises all errors, for a method that calls others."""
+        bound = copy(self)
+        vars(bound).update(_client=client, _ignores_errors=False)
+        return bound
+
+    @property
+    def _ignored_errors(self) -> tuple[type[Exception], ...]:
+        return (UnavailableError,) if self._ignores_errors else ()
+
+    def _get_or_miss(self, full_key: str) -> Value | None:
+        with suppress(UnavailableError):
+            return self._begin_call(may_skip=True).get(full_key)
+        return None
+
+    def _get_available(self, full_keys: list[str]) -> dict[str, Value]:
+        """Return the values that can be read now. `Client.get_many` fails as a whole if one key is unavailable."""
+        client = self._begin_call(may_skip=True)
+        near_keys = [key for key in full_keys if key.startswith(self._near_prefixes)]
+        other_keys = [key for key in full_keys if not key.startswith(self._near_prefixes)]
+
+        results: dict[str, object] = {}
+        with suppress(UnavailableError):
+            results.update(zip(other_keys, client.batch(map(Get, other_keys)), strict=True))
+        for result in results.values():
+            if isinstance(result, KvcoreError) and not isinstance(result, UnavailableError):
+                raise result
+
+        try:
+            results.update(client.get_many(near_keys))
+        except UnavailableError:
+            for key in near_keys:
+                with suppress(UnavailableError):
+                    results[key] = client.get(key)
+
+        return {key: result for key, result in results.items() if isinstance(result, Value)}
+
     @contextmanager
-    def _delete_on_error(self, full_keys: Iterable[str]) -> Iterator[None]:
+    def _delete_on_error(self, client: Client, full_keys: Iterable[str]) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # also a value that cannot be pickled; raised again
-            with suppress(type(error)):  # the same failure again says nothing new
-                self._client.delete_many(full_keys)
+            with suppress(type(error), *self._ignored_errors):  # the same failure again says nothing new
+                client.delete_many(full_keys)
             raise
 
 
@@ -354,6 +472,19 @@ class SessionStore(SessionBase):
                 self._client.delete(full_key, if_match=if_match)
         except ConditionFailedError:
             raise (CreateError if must_create else UpdateError) from None
+
+
+def _check_ignore_errors(ignore_errors: object, params: Mapping[str, Any]) -> None:
+    """Refuse a text such as "false", which would count as True, and a cache that would drop the writes of sessions."""
+    if not isinstance(ignore_errors, bool):
+        raise TypeError(f"ignore_errors must be True or False, not {type(ignore_errors).__name__}")
+
+    if ignore_errors and settings.configured and settings.SESSION_ENGINE == "django.contrib.sessions.backends.cache":
+        session_params = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
+        if session_params.get("OPTIONS") is params["OPTIONS"]:
+            raise ImproperlyConfigured(
+                'ignore_errors would lose changes to sessions: set SESSION_ENGINE = "kvcore.contrib.django"'
+            )
 
 
 @cache

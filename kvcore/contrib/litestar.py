@@ -14,7 +14,7 @@ from typing import Self
 from litestar.stores.base import NamespacedStore
 
 from kvcore.client import AsyncClient, NearCacheStats, Retries
-from kvcore.contrib._mapping import escape, map_prefixes, to_ttl_s
+from kvcore.contrib._mapping import DEFAULT_RETRIES, escape, map_prefixes, to_ttl_s
 from kvcore.errors import ConditionFailedError, ValueGoneError
 
 __all__ = ("KvcoreStore",)
@@ -23,8 +23,9 @@ __all__ = ("KvcoreStore",)
 class KvcoreStore(NamespacedStore):
     """A Litestar store in the keys that begin with `<namespace>/`.
 
-    `url`, `token`, `retries`, `ssl_context` and `cache_max_bytes` are those of `AsyncClient`, and all methods can raise
-    its errors. `cache_prefixes` has the beginnings of keys for the near cache; "pages/" also names a child namespace.
+    `url`, `token`, `retries`, `ssl_context`, `cache_max_bytes` and `stale_if_error_s` are those of `AsyncClient`, and
+    all methods can raise its errors. A call gives up after 5 seconds, or after the `deadline_s` of `retries`.
+    `cache_prefixes` has the beginnings of keys for the near cache; "pages/" also names a child namespace.
     Durations are seconds or a `timedelta`, and are rounded up to whole seconds.
 
     Leaving the store as a context manager closes its connections, which its children share. The next call opens new
@@ -35,7 +36,7 @@ class KvcoreStore(NamespacedStore):
         ValueError: `namespace` is empty.
     """
 
-    __slots__ = ("_get_client",)
+    __slots__ = ("_deadline_s", "_get_client")
 
     namespace: str
 
@@ -49,6 +50,7 @@ class KvcoreStore(NamespacedStore):
         namespace: str = "litestar",
         cache_prefixes: Collection[str] = (),
         cache_max_bytes: int | None = None,
+        stale_if_error_s: float | timedelta | None = None,
     ) -> None:
         if not namespace:
             raise ValueError("namespace must not be empty: it keeps delete_all from deleting other keys")
@@ -60,10 +62,22 @@ class KvcoreStore(NamespacedStore):
             return [in_this_namespace, in_child_namespace]
 
         prefixes = map_prefixes(cache_prefixes, to_key_prefixes)
+        retries = DEFAULT_RETRIES if retries is None else retries
+        create_client = partial(
+            AsyncClient,
+            url,
+            token=token,
+            retries=retries,
+            ssl_context=ssl_context,
+            cache_prefixes=prefixes,
+            cache_max_bytes=cache_max_bytes,
+            stale_if_error_s=stale_if_error_s,
+        )
+
         # The client is created on demand and then kept, so that the store can get a new one after it was closed.
-        create = partial(AsyncClient, url, token=token, retries=retries, ssl_context=ssl_context)
-        self._get_client = cache(partial(create, cache_prefixes=prefixes, cache_max_bytes=cache_max_bytes))
+        self._get_client = cache(create_client)
         self._get_client()  # report an invalid URL when the application starts
+        self._deadline_s = retries.deadline_s
 
     def with_namespace(self, namespace: str) -> Self:
         """Return a store in a child namespace, which uses the same connections."""
@@ -89,25 +103,33 @@ class KvcoreStore(NamespacedStore):
             await self.delete(key)
             return
 
+        client = self._get_client().with_time_budget(self._deadline_s)
         try:
             data = value.encode() if isinstance(value, str) else value
-            await self._get_client().put(self._build_key(key), data, ttl_s=ttl_s)
+            await client.put(self._build_key(key), data, ttl_s=ttl_s)
         except Exception as error:  # also text that cannot be encoded; raised again
             with suppress(type(error)):  # the same failure again says nothing new
-                await self.delete(key)
+                await client.delete(self._build_key(key))
             raise
 
     async def get(self, key: str, renew_for: int | timedelta | None = None) -> bytes | None:
-        """Return the value of a key, or None. If the key has an expiry, move it to `renew_for` from now."""
+        """Return the value of a key, or None. If the key has an expiry, move it to `renew_for` from now.
+
+        A stale value is returned without a new expiry, because kvcore is unavailable.
+        """
+        client = self._get_client()
+        if renew_for:
+            client = client.with_time_budget(self._deadline_s)
+
         full_key = self._build_key(key)
-        value = await self._get_client().get(full_key)
+        value = await client.get(full_key)
         if value is None:
             return None
 
-        if renew_for and value.expires_at is not None:
+        if renew_for and value.expires_at is not None and not value.is_stale:
             # If the key has changed since the read, that later write, renewal or delete decides the expiry.
             with suppress(ConditionFailedError, ValueGoneError):
-                await self._renew(full_key, value.version, to_ttl_s(renew_for))
+                await _renew(client, full_key, value.version, to_ttl_s(renew_for))
         return value.data
 
     async def delete(self, key: str) -> None:
@@ -145,8 +167,9 @@ class KvcoreStore(NamespacedStore):
     def _build_key(self, name: str) -> str:
         return f"{self.namespace}/{escape(name)}"
 
-    async def _renew(self, full_key: str, version: str, ttl_s: int) -> None:
-        if ttl_s == 0:
-            await self._get_client().delete(full_key, if_match=version)
-        else:
-            await self._get_client().expire(full_key, ttl_s, if_match=version)
+
+async def _renew(client: AsyncClient, full_key: str, version: str, ttl_s: int) -> None:
+    if ttl_s == 0:
+        await client.delete(full_key, if_match=version)
+    else:
+        await client.expire(full_key, ttl_s, if_match=version)

@@ -109,12 +109,17 @@ class Data(msgspec.Struct, Generic[T], frozen=True):
 
 
 class Value(msgspec.Struct, frozen=True, kw_only=True):
-    """The value of a key at one version. `expires_at` has a time zone, and is None if the key does not expire."""
+    """The value of a key at one version. `expires_at` has a time zone, and is None if the key does not expire.
+
+    `is_stale` is True if kvcore was unavailable, and the client has returned the last value that it knew. This happens
+    only with the client's option `stale_if_error_s`.
+    """
 
     data: bytes
     media_type: str
     version: str
     expires_at: datetime | None = None
+    is_stale: bool = False
 
     @property
     def is_json(self) -> bool:

@@ -13,6 +13,7 @@ import httpx
 import pytest
 from django.core.cache import caches
 from django.core.cache.backends.base import BaseCache
+from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from litestar.stores.base import Store
 
@@ -94,11 +95,18 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @asynccontextmanager
-async def open_adapters(url: str, token: str, prefix: str) -> AsyncIterator[dict[str, Any]]:
+async def open_adapters(
+    url: str, token: str, prefix: str, *, ignore_errors: bool = False
+) -> AsyncIterator[dict[str, Any]]:
     """Yield the adapters, which do not retry."""
     set_up_django()
     options: dict[str, Any] = {"token": token, "retries": Retries(tries=1)}
-    cache = {"BACKEND": "kvcore.contrib.django.KvcoreCache", "LOCATION": url, "KEY_PREFIX": prefix, "OPTIONS": options}
+    cache = {
+        "BACKEND": "kvcore.contrib.django.KvcoreCache",
+        "LOCATION": url,
+        "KEY_PREFIX": prefix,
+        "OPTIONS": options | {"ignore_errors": ignore_errors},
+    }
     store = KvcoreStore(url, namespace=prefix, **options)
     with override_settings(CACHES={"default": cache}):
         async with store:
@@ -135,6 +143,36 @@ async def test_each_method_raises_its_failure(
             adapters["session"] = SessionStore(SESSION_KEY)
             assert isinstance(await call(adapters, case), error), case[:2]
             assert adapters["session"].session_key == SESSION_KEY
+
+
+async def test_ignore_errors_covers_only_outages_of_reads_and_sets(url: str) -> None:
+    """All other methods and the sessions still raise, and so does a refused token."""
+    fallbacks: dict[str, object] = {"get": None, "get_many": {}, "has_key": False, "set": None, "get_or_set": 2}
+    async with open_adapters("http://127.0.0.1:1", TOKEN, "shop", ignore_errors=True) as adapters:
+        for case in add_async(READS + WRITES):
+            adapters["session"] = SessionStore(SESSION_KEY)
+            result = await call(adapters, case)
+
+            kind, name, arguments = case
+            if name.endswith("set_many"):
+                assert result == list(arguments[0])
+            elif kind == "cache" and name.removeprefix("a") in fallbacks:
+                assert result == fallbacks[name.removeprefix("a")], name
+            else:
+                assert isinstance(result, UnavailableError), case[:2]
+
+    async with open_adapters(url, new_token(), "shop", ignore_errors=True) as adapters:
+        for case in READS + WRITES:
+            assert isinstance(await call(adapters, case), UnauthenticatedError), case[:2]
+
+
+async def test_ignore_errors_is_refused_for_the_cache_sessions_of_django(url: str) -> None:
+    """That engine saves a session with `set`."""
+    set_up_django()
+    engine = override_settings(SESSION_ENGINE="django.contrib.sessions.backends.cache")
+    with engine, pytest.raises(ImproperlyConfigured, match="SESSION_ENGINE"):
+        async with open_adapters(url, TOKEN, "shop", ignore_errors=True):
+            pass
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ class User(BaseModel):
 def patience(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     """On a busy machine, a slow response of a real node must not count as an outage."""
     if "embedded" in request.fixturenames:
-        monkeypatch.setattr("kvcore.client._memoize._TIMEOUT_S", 10)
+        monkeypatch.setattr("kvcore.client._memoize.FALLBACK_WAIT_S", 10)
 
 
 @pytest.fixture

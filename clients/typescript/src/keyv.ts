@@ -3,8 +3,10 @@
 import { Client } from "./client.js";
 import { ConditionFailedError, KvcoreError, UnavailableError } from "./errors.js";
 import { checkText } from "./json.js";
+import { resolveRetries } from "./retry.js";
 import type { ClientOptions, Operation } from "./types.js";
 import type { Value } from "./value.js";
+import { setAlarm } from "./waiting.js";
 
 export interface KeyvStoreOptions extends ClientOptions {
   /** The beginning of all keys of this store. A missing slash at its end is added. Default: "keyv/". */
@@ -22,13 +24,17 @@ interface Attached {
   namespace?: string | undefined;
 }
 
+// A store runs inside a web request, which cannot wait for the 30 seconds of a client.
+// If one node behind a load balancer hangs, there is time for a second attempt, which can reach another node.
+const DEFAULT_LIMITS = { deadlineMs: 5000, tryTimeoutMs: 3000 };
 const MAX_TTL_SECONDS = 100 * 366 * 86_400; // the limit of a node
 // Listings and reads from the store do not see a write that is still in the queue.
 const STORED = { ack: "stored" } as const;
 const SHARED = "several Keyv objects with different namespaces use this store: create a KeyvStore for each Keyv";
 
 /**
- * Keeps the entries of each namespace under `<prefix><namespace>/`.
+ * Keeps the entries of each namespace under `<prefix><namespace>/`. A call gives up after 5 seconds, or after the
+ * deadline of `retries`. `clear` and `iterator` get that time for each page of keys.
  *
  * Keyv does not say which namespace a call is for. It writes the namespace into the store, where a second Keyv replaces
  * it. So the store records each Keyv that attaches: Keyv 5 calls `on`, sets `namespace` and reads `iterator`. Keyv 6
@@ -39,6 +45,7 @@ export class KeyvStore {
   /** Keyv 5 offers `iterator()` only for the dialects in a fixed list. */
   readonly opts: Record<string, unknown> = { dialect: "etcd" };
   readonly #client: Client;
+  readonly #deadlineMs: number;
   readonly #prefix: string;
   readonly #errorListeners: ((error: unknown) => void)[] = [];
   /** The Keyv that has attached last, and one for each namespace before it. */
@@ -49,7 +56,9 @@ export class KeyvStore {
   #isAttaching = false;
 
   constructor(url: string | URL, { prefix = "keyv/", ...options }: KeyvStoreOptions = {}) {
-    this.#client = new Client(url, options);
+    const retries = resolveRetries(options.retries ?? DEFAULT_LIMITS);
+    this.#deadlineMs = retries.deadlineMs;
+    this.#client = new Client(url, { ...options, retries });
     // Without the slash, the prefix "a" with the namespace "bc" would be the prefix "ab" with the namespace "c".
     this.#prefix = checkText("prefix", prefix).replace(/[^/]$/, "$&/");
   }
@@ -81,7 +90,8 @@ export class KeyvStore {
   }
 
   async getMany(keys: string[]): Promise<any[]> {
-    const values = await this.#client.getMany(keys.map((key) => this.#buildKey(key)));
+    const names = keys.map((key) => this.#buildKey(key));
+    const values = await this.#withDeadline("not-applied", (signal) => this.#client.getMany(names, { signal }));
     return values.map((value) => readEntry(value)?.value);
   }
 
@@ -96,19 +106,25 @@ export class KeyvStore {
   /** If the write fails, delete the key, so that no old value stays, and throw. */
   async set(key: string, value: unknown, ttlMs?: number): Promise<boolean> {
     const put = this.#buildPut(key, value, ttlMs);
-    await this.#client
-      .put(put.key, put.value, { ttlSeconds: put.ttlSeconds, ...STORED })
-      .catch((error) => this.#deleteAndThrow([put], error));
+    await this.#withDeadline("unknown", (signal) =>
+      this.#client
+        .put(put.key, put.value, { ttlSeconds: put.ttlSeconds, ...STORED, signal })
+        .catch((error) => this.#deleteAndThrow([put], error, signal)),
+    );
     return true;
   }
 
   /** If writes fail, delete their keys, and throw the first error. */
   async setMany(entries: { key: string; value: unknown; ttl?: number | undefined }[]): Promise<any> {
     const puts = entries.map(({ key, value, ttl }) => this.#buildPut(key, value, ttl));
-    const results = await this.#client.batch(puts, STORED).catch((error) => this.#deleteAndThrow(puts, error));
-    const failed = puts.filter((_, index) => results[index] instanceof KvcoreError);
-    const error = results.find((result) => result instanceof KvcoreError);
-    return error ? this.#deleteAndThrow(failed, error) : puts.map(() => true);
+    return this.#withDeadline("unknown", async (signal) => {
+      const results = await this.#client
+        .batch(puts, { ...STORED, signal })
+        .catch((error) => this.#deleteAndThrow(puts, error, signal));
+      const failed = puts.filter((_, index) => results[index] instanceof KvcoreError);
+      const error = results.find((result) => result instanceof KvcoreError);
+      return error ? this.#deleteAndThrow(failed, error, signal) : puts.map(() => true);
+    });
   }
 
   /** Return true if the key existed. Of concurrent calls, only one does. */
@@ -119,15 +135,19 @@ export class KeyvStore {
   /** Return true if all keys existed, false if none did, and otherwise one result for each key, as Keyv 6 needs. */
   async deleteMany(keys: string[]): Promise<any> {
     const names = keys.map((key) => this.#buildKey(key));
-    const values = await this.#client.getMany(names, { fromStore: true });
+    const existed = await this.#withDeadline("unknown", (signal) => this.#deleteExisting(names, signal));
+    return existed.includes(true) && existed.includes(false) ? existed : !existed.includes(false);
+  }
+
+  async #deleteExisting(names: string[], signal: AbortSignal): Promise<boolean[]> {
+    const values = await this.#client.getMany(names, { fromStore: true, signal });
     // Delete only the versions that were read: the result describes them, and a newer write must stay.
     const deletes = names.flatMap((key, index) => {
       const ifMatch = values[index]?.version;
       return ifMatch ? [{ op: "delete", key, ifMatch } as const] : [];
     });
-    const applied = (await this.#client.batch(deletes)).map(isApplied).values();
-    const existed = values.map((value) => Boolean(value && applied.next().value && readEntry(value)));
-    return existed.includes(true) && existed.includes(false) ? existed : !existed.includes(false);
+    const applied = (await this.#client.batch(deletes, { signal })).map(isApplied).values();
+    return values.map((value) => Boolean(value && applied.next().value && readEntry(value)));
   }
 
   /** Delete the keys of this namespace. */
@@ -160,10 +180,23 @@ export class KeyvStore {
     return readEntry(await this.#client.get(this.#buildKey(key)))?.value;
   }
 
+  /** Give several requests one deadline. At that time, `signal` aborts them with an error that has this outcome. */
+  async #withDeadline<T>(outcome: "not-applied" | "unknown", work: (signal: AbortSignal) => Promise<T>): Promise<T> {
+    const controller = new AbortController();
+    const cancel = setAlarm(this.#deadlineMs, undefined, () => {
+      controller.abort(new UnavailableError(`kvcore did not respond within ${this.#deadlineMs} ms`, { outcome }));
+    });
+    try {
+      return await work(controller.signal);
+    } finally {
+      cancel();
+    }
+  }
+
   /** If the delete fails too, the old value stays, so throw its error. In an outage, `error` says more. */
-  async #deleteAndThrow(puts: { key: string }[], error: unknown): Promise<never> {
+  async #deleteAndThrow(puts: { key: string }[], error: unknown, signal: AbortSignal): Promise<never> {
     const keys = puts.map(({ key }) => key);
-    await this.#client.deleteMany(keys, STORED).catch((failure) => {
+    await this.#client.deleteMany(keys, { ...STORED, signal }).catch((failure) => {
       if (!(failure instanceof UnavailableError && error instanceof UnavailableError)) throw failure;
     });
     throw error;

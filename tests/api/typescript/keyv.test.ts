@@ -12,6 +12,27 @@ const VERSIONS = {
   6: (store: KeyvStore, namespace?: string) => new Keyv6({ store, namespace }),
 };
 
+test.each([
+  ["get", ["k"]],
+  ["getMany", [["k"]]],
+  ["set", ["k", 1]],
+  ["setMany", [[{ key: "k", value: 1 }]]],
+  ["delete", ["k"]],
+  ["clear", []],
+])("%s gives up after 5 s for all its requests", async (method, values) => {
+  vi.useFakeTimers({ toFake: ["setTimeout", "clearTimeout", "performance"] });
+  onTestFinished(() => void vi.useRealTimers());
+  const store: any = new KeyvStore(url, { fetch: () => new Promise(() => {}) });
+  const onError = vi.fn();
+  store[method](...values).catch(onError);
+
+  await vi.advanceTimersByTimeAsync(4990);
+  expect(onError).not.toHaveBeenCalled();
+
+  await vi.advanceTimersByTimeAsync(20);
+  expect(onError.mock.calls).toMatchObject([[{ name: "UnavailableError" }]]);
+});
+
 test("namespaces of Keyv 5 on one store see only their own entries, or throw", async () => {
   const prefix = newKey();
   const store = new KeyvStore(url, { prefix });

@@ -39,7 +39,8 @@ def count_from_the_response(feed: PrefixFeed, sent_at: float, sent_at_unix_s: fl
 
 def fill_from_the_cache(near: NearCache, keys: list[str]) -> Any:
     """Replace `NearCache._read_store`."""
-    return dict.fromkeys(keys) | (yield from near._fills.get_many(keys))
+    fills: Any = near._fills
+    return dict.fromkeys(keys) | (yield from fills.get_many(keys))
 
 
 def ignore_fills(memory: NearMemory, change: Any) -> None:

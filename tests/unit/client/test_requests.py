@@ -382,7 +382,7 @@ def test_a_closed_client_says_so(node: FakeNode, client: Any) -> None:
 @pytest.mark.parametrize("name", inspect.signature(Client).parameters)
 def test_an_argument_of_a_wrong_type_is_refused_at_once(client_class: type, name: str) -> None:
     """The error names the argument, also if it is false."""
-    valid: dict[str, object] = {"max_connections": 3, "cache_max_bytes": 3, "cache_prefixes": []}
+    valid: dict[str, object] = {"max_connections": 3, "cache_max_bytes": 3, "cache_prefixes": [], "stale_if_error_s": 3}
     for argument in [argument for argument in (False, [], object(), 3) if argument != valid.get(name)]:
         with pytest.raises(TypeError, match=f"^{name} must be"):
             client_class(**{name: argument})
