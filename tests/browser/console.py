@@ -97,9 +97,15 @@ class Console:
         self.key.fill(key)
         self.enter_value(text)
 
-    def save(self) -> None:
+    def edit_as(self, kind: str) -> None:
+        """Choose "JSON" or "Text"."""
+        self.editor.get_by_role("radio", name=kind).click()
+
+    def save(self, *, changes_media_type: bool = False) -> None:
         """Save, and wait until the console shows success."""
         self.press("Save")
+        if changes_media_type:
+            self.confirm("Change media type")
         expect(self.result).to_contain_text("Saved")
 
     def delete(self) -> None:

@@ -23,10 +23,10 @@ def test_a_key_is_edited_and_changes_arrive(
     client.put(key, text, ack="stored")
     with compressing_proxy(proxy, node.url, tmp_path) as url:
         console = open_console(url)
-        console.read(key, f'"{text}"')
+        console.read(key, text)
         console.enter_value("2")
         console.save()
-        assert get_text(client, key) == "2"
+        assert get_text(client, key) == '"2"'
 
         client.put(key, 3)
         console.expect_value("3")

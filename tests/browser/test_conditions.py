@@ -15,22 +15,22 @@ pytestmark = pytest.mark.slow
 def conflict(console: Console, client: Client, key: str) -> Console:
     """Provide an edit that was refused because another client came first."""
     client.put(key, "first")
-    console.read(key, '"first"')
-    console.enter_value('"mine"')
+    console.read(key, "first")
+    console.enter_value("mine")
     client.put(key, "theirs")
     console.press("Save")
     expect(console.alert).to_contain_text('"theirs"')
     assert get_text(client, key) == '"theirs"'
-    console.expect_value('"mine"')
+    console.expect_value("mine")
     return console
 
 
 def test_a_refused_edit_can_be_discarded(conflict: Console, client: Client, key: str) -> None:
     """The editor then has the new value, and the next edit is based on it."""
     conflict.press("Discard my change")
-    conflict.expect_value('"theirs"')
+    conflict.expect_value("theirs")
     expect(conflict.alert).to_have_count(0)
-    conflict.enter_value('"both"')
+    conflict.enter_value("both")
     conflict.save()
     assert get_text(client, key) == '"both"'
 
@@ -71,7 +71,7 @@ def test_a_new_key_does_not_replace_an_existing_one(console: Console, client: Cl
 def test_a_changed_key_is_not_deleted(console: Console, client: Client, key: str) -> None:
     """The condition applies to deletes as well, until the user has seen the new value."""
     client.put(key, "first")
-    console.read(key, '"first"')
+    console.read(key, "first")
     console.choose("Delete")
     client.put(key, "theirs")
     console.confirm("Delete")
@@ -91,8 +91,8 @@ def test_a_save_that_the_browser_repeats_is_not_a_conflict(console: Console, cli
         route.continue_()
 
     client.put(key, "first")
-    console.read(key, '"first"')
-    console.enter_value('"mine"')
+    console.read(key, "first")
+    console.enter_value("mine")
     console.page.route("**/raw*", send_twice)
     with console.page.expect_response(lambda response: response.request.method == "PUT") as repeated:
         console.press("Save")
@@ -110,8 +110,8 @@ def test_the_queue_takes_a_change_while_the_store_is_down(console: Console, clie
             route.continue_()
 
     client.put(key, "first")
-    console.read(key, '"first"')
-    console.enter_value('"mine"')
+    console.read(key, "first")
+    console.enter_value("mine")
     console.page.route("**/raw*", refuse_conditions)
     console.press("Save")
     expect(console.button("Save anyway")).to_be_visible()

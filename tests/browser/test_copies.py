@@ -138,3 +138,13 @@ def test_an_export_can_be_stopped(console: Console, client: Client, key: str) ->
     console.press("Stop export")
     expect(console.result).to_contain_text("No file was saved")
     expect(console.alert).to_have_count(0)
+
+
+@pytest.mark.slow
+def test_an_export_of_no_keys_saves_no_file(console: Console, client: Client, key: str) -> None:
+    """The keys of a folder can be gone by the time of the export."""
+    client.put(f"{key}/a", 1, ack="stored")
+    console.page.route(re.compile("values=true"), lambda route: route.fulfill(json={"data": [], "cursor": None}))
+    console.open(f"keys?prefix={key}/")
+    console.press("Export these keys")
+    expect(console.result).to_contain_text("no keys to export")

@@ -164,3 +164,15 @@ def test_the_question_warns_if_the_node_keeps_no_deletions(console: Console, cli
     console.check("a/")
     console.press("Delete selected")
     expect(console.dialog("Delete")).to_contain_text("That is 1 key. You cannot undo this.")
+
+
+@pytest.mark.slow
+def test_a_restore_asks_before_it_changes_the_media_type(console: Console, client: Client, key: str) -> None:
+    """The version then comes back with its own media type."""
+    key = f"config/{key}"
+    client.put(key, b"old", media_type="text/plain")
+    client.put(key, "new")
+    open_history(console, key).get_by_role("radio").last.check()
+    console.press("Restore")
+    console.confirm("Change media type")
+    expect(console.media_type).to_have_value("text/plain")

@@ -58,7 +58,7 @@ def test_a_key_with_a_line_feed_is_not_confused_with_another(console: Console, c
     client.put(f"{key}x", "that", ack="stored")
     console.find(key)
     console.item(f"{key.removeprefix('test/')}‹LF›x").click()
-    console.expect_value('"this"')
+    console.expect_value("this")
     console.delete()
     expect(console.result).to_contain_text("Deleted")
     assert (get_text(client, f"{key}\nx"), get_text(client, f"{key}x")) == (None, '"that"')
@@ -111,14 +111,14 @@ def test_addresses_and_the_back_button_work(console: Console, client: Client, ke
     """The address of a key opens its folders. Going back shows the key before."""
     for name in ("a", "b"):
         client.put(f"{key}/folder/{name}", name, ack="stored")
-    console.read(f"{key}/folder/a", '"a"')
+    console.read(f"{key}/folder/a", "a")
     expect(console.tree.locator("[aria-selected=true]")).to_have_text("a")
     console.item("b").click()
-    console.expect_value('"b"')
+    console.expect_value("b")
     console.page.reload()
-    console.expect_value('"b"')
+    console.expect_value("b")
     console.page.go_back()
-    console.expect_value('"a"')
+    console.expect_value("a")
 
 
 @pytest.mark.slow
@@ -160,12 +160,12 @@ def test_the_keyboard_is_enough(console: Console, client: Client, key: str) -> N
     expect(console.item("a")).to_be_visible()
     keyboard.press("ArrowDown")
     keyboard.press("Enter")
-    console.expect_value('"a"')
+    console.expect_value("a")
     expect(console.item("a")).to_be_focused()
 
     console.value.focus()
     keyboard.press("Control+A")
-    keyboard.type('"b"')
+    keyboard.type("b")
     keyboard.press("Control+S")
     expect(console.result).to_contain_text("Saved")
     assert get_text(client, f"{key}/folder/a") == '"b"'

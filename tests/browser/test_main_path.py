@@ -35,8 +35,18 @@ def test_a_key_is_created_found_changed_and_deleted(console: Console, client: Cl
 
 
 def test_a_word_is_saved_as_a_string(console: Console, client: Client, key: str) -> None:
-    """`kvctl put` does the same."""
+    """`kvctl put` does the same. Like `kvctl edit`, the console then keeps the value a string."""
     console.create(key, "valor123")
     console.save()
-    console.expect_value('"valor123"')
+    console.expect_value("valor123")
     assert get_text(client, key) == '"valor123"'
+
+    console.page.reload()
+    console.expect_value("valor123")
+    console.enter_value("42")
+    console.save()
+    assert client.get_json(key) == "42"
+
+    console.media_type.fill("text/plain")
+    console.save(changes_media_type=True)
+    assert get_text(client, key) == "42"

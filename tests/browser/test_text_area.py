@@ -27,3 +27,10 @@ def test_values_can_be_edited_without_codemirror(console: Console, client: Clien
     field.fill('{"a":2}')
     console.choose("Format JSON")
     expect(field).to_have_value('{\n  "a": 2\n}')
+
+    client.put(key, "a\r\nb")
+    console.press("Discard my edits")
+    expect(field).to_have_value("a\nb")
+    field.fill("a\nc")
+    console.save()
+    assert client.get_json(key) == "a\r\nc"

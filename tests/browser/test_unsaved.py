@@ -19,7 +19,7 @@ BLOCKS_UNLOAD: Final = "() => !dispatchEvent(new Event('beforeunload', {cancelab
 FILE: Final[FilePayload] = {"name": "notes.txt", "mimeType": "text/plain", "buffer": b"from a file"}
 
 EDITS: Final[dict[str, Callable[[Console], object]]] = {
-    "another text": lambda console: console.enter_value('"mine"'),
+    "another text": lambda console: console.enter_value("mine"),
     "no text": lambda console: console.enter_value(""),
     "another media type": lambda console: console.media_type.fill("text/plain"),
     "another time to live": lambda console: console.ttl.fill("60"),
@@ -39,7 +39,7 @@ def test_every_kind_of_edit_is_protected_until_it_is_saved(console: Console, cli
     for number, edit in enumerate(EDITS.values()):
         name = f"{key}/{number}"
         client.put(name, "a")
-        console.read(name, '"a"')
+        console.read(name, "a")
         expect(console.heading).to_have_text(name)
         assert not console.page.evaluate(BLOCKS_UNLOAD)
         edit(console)
@@ -48,7 +48,7 @@ def test_every_kind_of_edit_is_protected_until_it_is_saved(console: Console, cli
         expect(console.heading).to_have_text(name)
         assert console.page.evaluate(BLOCKS_UNLOAD)
         console.media_type.fill("text/plain")
-        console.save()
+        console.save(changes_media_type=True)
         assert not console.page.evaluate(BLOCKS_UNLOAD)
 
 
@@ -56,15 +56,15 @@ def test_going_back_keeps_an_edit_or_discards_it(console: Console, client: Clien
     """The address always names the key in the editor."""
     for name in ("a", "b"):
         client.put(f"{key}/{name}", name)
-        console.read(f"{key}/{name}", f'"{name}"')
-    console.enter_value('"mine"')
+        console.read(f"{key}/{name}", name)
+    console.enter_value("mine")
     console.page.go_back()
     keep_editing(console)
-    console.expect_value('"mine"')
+    console.expect_value("mine")
     expect(console.page).to_have_url(f"{console.url}/#keys?key={key}/b")
     console.open_key(f"{key}/a")
     console.confirm("Discard changes")
-    console.expect_value('"a"')
+    console.expect_value("a")
     assert get_text(client, f"{key}/b") == '"b"'
 
 
@@ -72,12 +72,12 @@ def test_a_late_response_does_not_replace_what_was_typed(console: Console, clien
     """Before the value of a slow read replaces newer text, the console asks."""
     client.put(f"{key}/a", "a")
     client.put(f"{key}/b", "b")
-    console.read(f"{key}/a", '"a"')
+    console.read(f"{key}/a", "a")
     with console.delay_responses(f"/raw?key={quote(f'{key}/b', safe='')}"):
         console.open_key(f"{key}/b")
-        console.enter_value('"mine"')
+        console.enter_value("mine")
     keep_editing(console)
-    console.expect_value('"mine"')
+    console.expect_value("mine")
 
 
 def test_what_is_typed_during_a_save_is_still_unsaved(console: Console, client: Client, key: str) -> None:

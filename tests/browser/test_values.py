@@ -20,6 +20,10 @@ EDITS = {
     "JSON on one line": (PRECISE, "application/json", "[]", "[1]"),
     "JSON on one line with spaces": ('{"a": [1, 2], "b": ", :"}\n', "application/json", "1", "3"),
     "JSON on several lines": ('{ "b":1.0,\n\t"a" : [ ] }', "application/json", "[ ]", "[ 1 ]"),
+    "JSON on one line with CRLF": ('{"a":1}\r\n', "application/json", "1", "2"),
+    "a string": (' "\ufeff$& \\"one\\"\\r\\n\\\\two\u2028\\r\\n"\n', "application/json", "two", "three"),
+    "a string with mixed line breaks": (r'"one\r\ntwo\n"', "application/json", "two", "three"),
+    "a string that holds JSON": (r'"{\"a\":1}"', "application/ld+json; profile=x", "1", "2"),
     "byte order mark and CRLF": ("\ufeffone\r\ntwo\r\n", "text/plain", "two", "three"),
     "text that is not JSON": ("# Grüße 🔑\n{oops", "text/markdown; charset=utf-8", "oops", "ouch"),
 }
@@ -28,6 +32,7 @@ PNG = base64.b64decode(
 )
 UNTOUCHED = {
     "JSON": (PRECISE.encode(), "application/json"),
+    "a string with escapes": (rb'"\u00e9\/"', "application/json"),
     "oddly spaced JSON": (b" [1 ,2,  3.0]", "application/json"),
     "invalid JSON that the node accepts": (b"{oops", "application/ld+json"),
     "not UTF-8": (b"\xff\xfe\x00\x01", "image/png"),
@@ -115,14 +120,15 @@ def test_a_value_is_edited_as_text_or_as_json(console: Console, client: Client, 
     """A word that replaces a JSON value of another kind is probably a mistake, so the console asks."""
     console.create(key, "true")
     for kind, media_type in (("Text", "text/plain; charset=utf-8"), ("JSON", "application/json")):
-        console.editor.get_by_role("radio", name=kind).check()
-        console.save()
+        console.edit_as(kind)
+        console.save(changes_media_type=kind == "JSON")
         assert (read(client, key).data, read(client, key).media_type) == (b"true", media_type)
 
     console.enter_value("False")
     console.press("Save")
     expect(console.alert).to_contain_text("not valid JSON")
     console.press("Save as text")
+    console.confirm("Change media type")
     expect(console.result).to_contain_text("Saved")
     assert (read(client, key).data, read(client, key).media_type) == (b"False", "text/plain; charset=utf-8")
 
@@ -188,11 +194,11 @@ def test_a_switch_to_text_is_announced_and_keeps_line_breaks(console: Console, c
     client.put(key, b'{"a":1,"b":2}', media_type="application/json")
     console.open_key(key)
     expect(console.editor).to_contain_text("stored on one line")
-    console.editor.get_by_role("radio", name="Text").check()
+    console.edit_as("Text")
     expect(console.editor).to_contain_text("Saving sets the media type to text/plain")
 
     console.enter_value("[1,\n2]")
-    console.save()
+    console.save(changes_media_type=True)
     assert read(client, key).data == b"[1,\n2]"
     expect(console.page.locator("#value-note")).to_be_empty()
 
@@ -264,3 +270,103 @@ def test_a_dead_letter_shows_its_image_or_text(console: Console, node: PoisonNod
     expect(letter.get_by_role("img")).to_be_visible()
     console.page.get_by_role("row", name=f"{key}/text").get_by_role("button", name="Show").click()
     expect(letter.get_by_role("group", name="Value")).to_have_text("plain words")
+
+
+def test_switching_between_text_and_json_keeps_a_string(console: Console, client: Client, key: str) -> None:
+    """Ctrl+Z does not bring the quotes into the text. Only an edit as JSON gives the value another type."""
+    client.put(key, rb'"\u00e9\nb"', media_type="application/json")
+    console.read(key, "é\nb")
+    console.edit_as("JSON")
+    console.expect_value(r'"\u00e9\nb"')
+    console.edit_as("Text")
+    console.value.press("ControlOrMeta+Z")
+    console.save()
+    assert read(client, key).data == rb'"\u00e9\nb"'
+
+    for text in ("false", '"quoted"', "{oops", "line\n", ""):
+        console.enter_value(text)
+        console.save()
+        assert client.get_json(key) == text
+
+    console.edit_as("JSON")
+    console.enter_value("false")
+    console.save()
+    assert client.get_json(key) is False
+
+
+def test_a_string_that_text_would_change_stays_json(console: Console, client: Client, key: str) -> None:
+    """The editor knows only one kind of line break."""
+    client.put(key, "a\rb")
+    console.read(key, r'"a\rb"')
+    console.edit_as("Text")
+    expect(console.alert).to_contain_text("Edit it as JSON")
+    expect(console.editor.get_by_role("radio", name="JSON")).to_be_checked()
+    expect(console.media_type).to_have_value("application/json")
+
+
+def test_a_new_media_type_keeps_the_text(console: Console, client: Client, key: str) -> None:
+    """Plain text becomes a JSON string and plain text again, with its line break."""
+    client.put(key, b"word\r\n", media_type="text/plain")
+    console.read(key, "word\n")
+    console.edit_as("JSON")
+    console.save(changes_media_type=True)
+    assert client.get_json(key) == "word\r\n"
+
+    console.page.reload()
+    console.expect_value("word\n")
+    console.media_type.fill("text/plain")
+    console.save(changes_media_type=True)
+    assert read(client, key).data == b"word\r\n"
+
+
+@pytest.mark.parametrize("cause", ["switch", "field", "upload", "conflict"])
+def test_a_save_asks_before_it_changes_the_media_type(console: Console, client: Client, key: str, cause: str) -> None:
+    """A lost parameter is a change too. "Cancel" writes nothing."""
+    client.put(key, b"1", media_type="text/csv; header=present")
+    console.read(key, "1")
+    console.enter_value("2")
+    if cause == "switch":
+        console.edit_as("JSON")
+    elif cause == "field":
+        console.media_type.fill("")
+    elif cause == "upload":
+        console.file.set_input_files({"name": "a.csv", "mimeType": "text/csv", "buffer": b"3"})
+        console.expect_value("3")
+    else:
+        client.put(key, 4)
+        console.press("Save")
+    before = read(client, key)
+
+    console.press("Save anyway" if cause == "conflict" else "Save")
+    expect(console.dialog("Change media type")).to_contain_text(f"from “{before.media_type}”")
+    console.press("Cancel")
+    expect(console.dialog("Change media type")).to_be_hidden()
+    assert read(client, key) == before
+
+
+def test_text_that_does_not_fit_the_charset_is_refused(console: Console, client: Client, key: str) -> None:
+    """The console writes only UTF-8."""
+    client.put(key, b"tea", media_type="text/plain; charset=us-ascii")
+    console.read(key, "tea")
+    console.enter_value("thé")
+    console.press("Save")
+    expect(console.alert).to_contain_text("charset=utf-8")
+    assert read(client, key).data == b"tea"
+
+
+def test_a_time_to_live_can_have_several_units(console: Console, key: str) -> None:
+    """`kvctl put --ttl` takes the same form."""
+    console.create(key, "1")
+    console.ttl.fill("1h30m")
+    with console.page.expect_request(lambda request: request.url.endswith("&ttl=5400")):
+        console.save()
+
+
+def test_a_string_is_copied_as_it_is_shown(console: Console, client: Client, key: str) -> None:
+    """`kvctl get` prints no quotes either."""
+    console.page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    client.put(key, 'a "b"')
+    console.read(key, 'a "b"')
+    console.choose("Copy value")
+    expect(console.result).to_contain_text("Copied")
+    assert console.page.evaluate("navigator.clipboard.readText()") == 'a "b"'

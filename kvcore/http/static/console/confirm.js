@@ -29,3 +29,16 @@ export function confirmAction(action, text, { cancelLabel = "Cancel", names = []
     dialog.addEventListener("close", () => resolve(dialog.returnValue === "yes"), { once: true });
   });
 }
+
+/**
+ * Return true if a write keeps the media type of a key, or if the user agrees to change the media type.
+ *
+ * @param {string | null | undefined} oldType missing if the key does not exist
+ * @param {string | null} newType
+ */
+export async function confirmMediaType(oldType, newType) {
+  if (!oldType || oldType === newType) return true;
+
+  const text = `The media type changes from “${oldType}” to “${newType}”. Programs that read this key may fail.`;
+  return confirmAction("Change media type", text);
+}

@@ -14,7 +14,7 @@ import { openHistory } from "./history.js";
 import { loadImage } from "./image.js";
 import { startMenu } from "./menu.js";
 import { clearNotices, showError, showResult } from "./notices.js";
-import { confirmAction } from "./confirm.js";
+import { confirmAction, confirmMediaType } from "./confirm.js";
 import { sleep } from "./polling.js";
 import { openRename, startRename } from "./rename.js";
 import { currentToken } from "./token.js";
@@ -23,6 +23,8 @@ import { decode, hexDump } from "./value.js";
 import {
   TEXT_TYPE,
   getEditedValue,
+  getValueText,
+  hasWrongCharset,
   isValueChanged,
   quotePlainWords,
   replaceValue,
@@ -40,6 +42,7 @@ import {
 const PREVIEW_CHARACTERS = 400;
 const BUSY_POLL_MS = 50;
 const EXPIRED_MESSAGE = "This key has expired. If you save it again without a time to live, it never expires.";
+const CHARSET_MESSAGE = "This text needs UTF-8, so it was not saved. Set charset=utf-8 in the media type, or use ASCII.";
 /** @type {Record<string, number>} */
 const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400 };
 
@@ -92,10 +95,7 @@ export function startEditor(callback) {
     byId("main").focus({ preventScroll: true }); // the button is gone
   });
   byId("copy-key").addEventListener("click", () => void copy(currentKey(), "the key"));
-  byId("copy-value").addEventListener(
-    "click",
-    () => void copy(new TextDecoder().decode(getEditedValue().value), "the value"),
-  );
+  byId("copy-value").addEventListener("click", () => void copy(getValueText(), "the value"));
   byId("copy-version").addEventListener(
     "click",
     () => void copy(/** @type {KeyMetadata} */ (current).version, "the version"),
@@ -290,15 +290,18 @@ function showNotice(text) {
 /**
  * @param {Condition} [condition]
  * @param {string | null} [keptExpiry] applies unless the user has entered a time to live
+ * @param {string | null} [replacedType] the media type of the value that the save replaces, or null if there is none
  */
 async function save(
   condition = current === "new" ? { isNew: true } : { version: /** @type {KeyMetadata} */ (current).version },
   keptExpiry = current === "new" ? null : /** @type {KeyMetadata} */ (current).expires_at,
+  replacedType = current === "new" ? null : /** @type {KeyMetadata} */ (current).media_type,
 ) {
   if (isBusy || !form.reportValidity()) return; // "Save anyway" does not submit the form
   clearNotices();
   const syntaxError = quotePlainWords();
   if (syntaxError !== null) return warnOfInvalidJson(syntaxError);
+  if (hasWrongCharset()) return showError("key-alert", CHARSET_MESSAGE);
 
   const ttl = getTtl();
   const previous = current;
@@ -309,6 +312,8 @@ async function save(
     media_type: mediaTypeField.value.trim() || "application/octet-stream",
     expires_at: ttlField.value === "" ? keptExpiry : null,
   };
+
+  if (!(await confirmMediaType(replacedType, entry.media_type))) return;
 
   // The node accepts an expiry that has passed, and drops the value. Only a condition on the version prevents that.
   const mayHaveExpired = entry.expires_at !== null && condition.version === undefined;
@@ -348,7 +353,7 @@ async function readExpiry({ key, version }, ttl) {
 
 /** @param {Condition} condition */
 function warnOfExpiry(condition) {
-  const saveWithoutExpiry = () => void save(condition, null);
+  const saveWithoutExpiry = () => void save(condition, null, null);
   showError("key-alert", `${EXPIRED_MESSAGE} Your change was not made.`, button("Save anyway", saveWithoutExpiry));
 }
 
@@ -412,7 +417,7 @@ async function removeIf(condition) {
  * @param {KeyMetadata | "new" | null} previous what the editor showed
  * @param {string} key
  * @param {string} label of the button that ignores what others have changed
- * @param {(condition: Condition, keptExpiry?: string | null) => Promise<void>} retry
+ * @param {(condition: Condition, keptExpiry?: string | null, replacedType?: string | null) => Promise<void>} retry
  */
 async function showFailure(error, previous, key, label, retry) {
   const isConflict = error instanceof Problem && error.type === "/problems/condition-failed";
@@ -455,7 +460,7 @@ async function showFailure(error, previous, key, label, retry) {
       "div",
       { class: "row" },
       button("Discard my change", discard),
-      button(label, () => void retry(condition, hasExpired ? null : expiry)),
+      button(label, () => void retry(condition, hasExpired ? null : expiry, remote?.media_type ?? null)),
     ),
   );
 }
@@ -475,7 +480,11 @@ function currentKey() {
 /** Return the time to live that the user has entered, in seconds, or undefined. */
 function getTtl() {
   const text = ttlField.value;
-  return text === "" || text === "never" ? undefined : parseInt(text) * (UNIT_S[text.slice(-1)] ?? 1);
+  if (text === "" || text === "never") return undefined;
+
+  let seconds = 0;
+  for (const [, number, unit] of text.matchAll(/([0-9]+) *([smhd]?)/g)) seconds += Number(number) * UNIT_S[unit || "s"];
+  return seconds;
 }
 
 function isWritable() {

@@ -67,6 +67,8 @@ async function saveFile(prefix, signal) {
   }
 
   const isComplete = unreadableKeys.length === 0;
+  if (isComplete && count === 0) return showBackgroundResult("There are no keys to export. No file was saved.");
+
   const name = download(file, `${prefix.replace(/[/:]+$/, "") || "kvcore"}${isComplete ? "" : ".incomplete"}.jsonl`);
   showBackgroundResult(`Exported ${formatCount(count, "key")} to ${name}.`);
   if (isComplete) return;

@@ -4,7 +4,7 @@
 
 import { Problem } from "./api.js";
 import { mayWrite } from "./caller.js";
-import { confirmAction } from "./confirm.js";
+import { confirmAction, confirmMediaType } from "./confirm.js";
 import { renderDiff, renderLines } from "./diff.js";
 import { byId, element, setChildren, setProperties, setText } from "./elements.js";
 import { readHistory, readVersion, revertEntry } from "./entries.js";
@@ -176,9 +176,10 @@ function tryIndent(text) {
 
 /** Restore the selected version, unless the key has changed since its versions were listed. */
 async function restore() {
-  const [name, { version, time }, current] = [key, versions[selected], getCurrent()];
+  const [name, { version, time, media_type: mediaType }, current] = [key, versions[selected], getCurrent()];
   if (isBusy) return;
   if (!isEnabled && current && !(await confirmAction("Restore", "The current value will be lost."))) return;
+  if (!(await confirmMediaType(current?.media_type, mediaType))) return;
   isBusy = true;
   byId("history-alert").hidden = true;
   try {

@@ -99,6 +99,11 @@ export function isJson(text) {
   }
 }
 
+/** @param {string} text */
+export function isJsonString(text) {
+  return text.trimStart().startsWith('"') && isJson(text);
+}
+
 /**
  * Return true if a text was probably meant as JSON: it begins like an object, an array or a string, or has a member.
  *

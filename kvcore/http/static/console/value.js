@@ -21,16 +21,31 @@ export function isJsonType(mediaType) {
  * @returns {{text: string, lineBreak: string} | null}
  */
 export function decode(value, mediaType) {
-  if (!/^(utf-?8|us-ascii)$/i.test(CHARSET.exec(mediaType)?.[1] ?? "utf-8")) return null;
+  if (!/^(utf-?8|us-ascii)$/i.test(getCharset(mediaType))) return null;
   try {
-    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(value);
-    if (text.includes("\0")) return null;
-    if (!text.includes("\r")) return { text, lineBreak: "\n" };
-    return /(^|[^\r])\n|\r(?!\n)/.test(text) ? null : { text, lineBreak: "\r\n" };
+    return toEditable(new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(value));
   } catch {
     // The value is not UTF-8.
     return null;
   }
+}
+
+/**
+ * Return a text with its kind of line break, or null if the editor would change the text: it has a NUL, half of a
+ * surrogate pair, or line breaks that differ.
+ *
+ * @param {string} text
+ * @returns {{text: string, lineBreak: string} | null}
+ */
+export function toEditable(text) {
+  if (/[\0\p{Surrogate}]/u.test(text)) return null;
+  if (!text.includes("\r")) return { text, lineBreak: "\n" };
+  return /(^|[^\r])\n|\r(?!\n)/.test(text) ? null : { text, lineBreak: "\r\n" };
+}
+
+/** @param {string} mediaType */
+export function getCharset(mediaType) {
+  return CHARSET.exec(mediaType)?.[1] ?? "utf-8";
 }
 
 /**

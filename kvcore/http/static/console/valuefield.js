@@ -2,14 +2,16 @@
  * The value of the key: a text editor, or an image or a hex dump that a file can replace. SVG is both image and text.
  *
  * A value that was not edited is saved byte for byte. JSON that is stored on one line is shown with a line for each
- * member, and goes back to one line when it is saved.
+ * member, and goes back to one line when it is saved. A JSON string is shown without its quotes and escapes, and gets
+ * them back when it is saved.
  */
 
 import { byId, setChildren } from "./elements.js";
 import { loadImage } from "./image.js";
-import { indentJson, isJson, detectOneLineStyle, collapseJson, looksLikeJson } from "./json.js";
+import { indentJson, isJson, isJsonString, detectOneLineStyle, collapseJson, looksLikeJson } from "./json.js";
+import { showError } from "./notices.js";
 import { TextEditor } from "./texteditor.js";
-import { decode, hexDump, isJsonType } from "./value.js";
+import { decode, getCharset, hexDump, isJsonType, toEditable } from "./value.js";
 
 export const TEXT_TYPE = "text/plain; charset=utf-8";
 /** The media types for which the node refuses invalid JSON. */
@@ -23,7 +25,7 @@ const editor = new TextEditor(byId("text"), "Value");
 
 /** The value as it was read, uploaded or saved. @type {Uint8Array} */
 let original = new Uint8Array();
-/** The editor's text for `original`, or null if the value is not text. @type {string | null} */
+/** What `getSource` returns for `original`, or null if the value is not text. @type {string | null} */
 let originalText = editor.text;
 let originalType = "";
 /** The media type of `original`. Unlike `originalType`, a save changes it. */
@@ -32,6 +34,13 @@ let isReplaced = false;
 let lineBreak = "\n";
 /** The spacing of JSON that is stored on one line; undefined: save the text as it is shown. @type {import("./json.js").Style | undefined} */
 let style;
+/**
+ * Set while the editor shows a JSON string as plain text. `json` is the string as it was written, `text` is what the
+ * editor showed for that string, and `lineBreak` is the kind of line break inside the string.
+ *
+ * @type {{json: string, text: string, lineBreak: string} | null}
+ */
+let unquoted = null;
 /** @type {HTMLImageElement | null} */
 let image = null;
 /** Numbers the images, so that a slow one does not replace a newer one. */
@@ -42,14 +51,65 @@ let imageSequence = 0;
 /** Connect the buttons. */
 export function startValueField() {
   mediaTypeField.addEventListener("input", applyMediaType);
-  // Switching there and back restores a media type such as text/csv.
-  byId("as-json").addEventListener("change", () => setMediaType(isJsonType(originalType) ? originalType : "application/json"));
-  byId("as-text").addEventListener("change", () => setMediaType(isJsonType(originalType) ? TEXT_TYPE : originalType));
+  byId("as-json").addEventListener("change", editAsJson);
+  byId("as-text").addEventListener("change", editAsText);
   byId("format").addEventListener("click", () => {
     if (isJson(editor.text)) editor.replace(indentJson(editor.text));
     editor.focus();
   });
   byId("replace").addEventListener("click", () => replaceValue(new Uint8Array(), "text/plain"));
+}
+
+function editAsJson() {
+  if (!isJsonType(mediaTypeField.value))
+    mediaTypeField.value = isJsonType(originalType) ? originalType : "application/json";
+
+  if (unquoted) editor.open(getSource(), true);
+  unquoted = null;
+  applyMediaType();
+}
+
+function editAsText() {
+  // Switching there and back restores a media type such as text/csv.
+  if (!isJsonType(savedType)) return setMediaType(savedType);
+
+  const { text } = editor;
+  const isString = isJsonString(text);
+  const wasString = isJsonString(originalText ?? "");
+  if (!isString && !wasString) return setMediaType(isJsonType(originalType) ? TEXT_TYPE : originalType);
+
+  showString(isString ? text : JSON.stringify(text));
+  if (unquoted === null)
+    showError("key-alert", "This string has characters or mixed line breaks that “Text” would change. Edit it as JSON.");
+}
+
+/**
+ * Show a JSON string as plain text, or as JSON if the editor would change the text.
+ *
+ * Ctrl+Z cannot go back beyond this point, because the old quotes would become part of the string.
+ *
+ * @param {string} json
+ * @param {boolean} isUpdate true keeps the selection and the scroll position
+ */
+function showString(json, isUpdate = false) {
+  const content = toEditable(JSON.parse(json));
+  editor[isUpdate ? "update" : "open"](content?.text ?? json, content === null);
+  unquoted = content && { json, text: editor.text, lineBreak: content.lineBreak };
+  showTools();
+}
+
+/** Return the editor's text. A string that is shown as plain text is returned as JSON, if it will be saved as JSON. */
+function getSource() {
+  const { text } = editor;
+  if (unquoted === null || !isJsonType(mediaTypeField.value)) return text;
+  if (text === unquoted.text) return unquoted.json;
+
+  const json = JSON.stringify(text.replaceAll("\n", unquoted.lineBreak));
+  return unquoted.json.replace(/".*"/s, () => json); // keeps the space around the string
+}
+
+function isEditedAsJson() {
+  return unquoted === null && isJsonType(mediaTypeField.value);
 }
 
 /** @param {string} mediaType */
@@ -59,7 +119,7 @@ export function setMediaType(mediaType) {
 }
 
 function applyMediaType() {
-  if (originalText !== null) editor.setLanguage(isJsonType(mediaTypeField.value));
+  if (originalText !== null) editor.setLanguage(isEditedAsJson());
   void showImage();
   showTools();
 }
@@ -85,20 +145,32 @@ export function showValue(value, mediaType, isUpdate = false) {
   original = value;
   isReplaced = false;
   style = undefined;
+  unquoted = null;
   mediaTypeField.value = originalType = savedType = mediaType;
   if (decoded === null) {
     originalText = null;
     byId("hex").textContent = hexDump(value);
   } else {
     lineBreak = decoded.lineBreak;
-    const lines = isJsonType(mediaType) && isJson(decoded.text) ? indentJson(decoded.text) : decoded.text;
-    if (lines !== decoded.text) style = detectOneLineStyle(decoded.text);
-    editor[isUpdate ? "update" : "open"](style ? lines : decoded.text, isJsonType(mediaType));
-    originalText = editor.text;
+    showText(decoded.text.replaceAll(lineBreak, "\n"), isJsonType(mediaType), isUpdate);
+    originalText = getSource();
   }
   if (!isUpdate) image = null;
   void showImage();
   showTools();
+}
+
+/**
+ * @param {string} text
+ * @param {boolean} hasJsonType
+ * @param {boolean} isUpdate
+ */
+function showText(text, hasJsonType, isUpdate) {
+  if (hasJsonType && isJsonString(text)) return showString(text, isUpdate);
+
+  const lines = hasJsonType && isJson(text) ? indentJson(text) : text;
+  if (lines !== text) style = detectOneLineStyle(text);
+  editor[isUpdate ? "update" : "open"](style ? lines : text, hasJsonType);
 }
 
 /**
@@ -118,11 +190,32 @@ export function replaceValue(value, mediaType) {
  * @returns {EditedValue}
  */
 export function getEditedValue() {
-  const text = originalText === null ? null : editor.text;
+  const text = originalText === null ? null : getSource();
   const mediaType = mediaTypeField.value;
   if (text === null || text === originalText) return { value: original, text, mediaType };
   const stored = style && isJsonType(mediaType) && isJson(text) ? collapseJson(text, style) : text;
-  return { value: new TextEncoder().encode(stored.replaceAll("\n", lineBreak)), text, mediaType };
+  return { value: new TextEncoder().encode(stored.replaceAll("\n", getLineBreak(mediaType))), text, mediaType };
+}
+
+/**
+ * Return the line break to save. If a JSON string becomes plain text, the line breaks inside the string count.
+ *
+ * @param {string} mediaType
+ */
+function getLineBreak(mediaType) {
+  return unquoted && !isJsonType(mediaType) ? unquoted.lineBreak : lineBreak;
+}
+
+/** Return the value for the clipboard. A string that is shown as plain text has no quotes. */
+export function getValueText() {
+  if (unquoted) return editor.text.replaceAll("\n", unquoted.lineBreak);
+  return new TextDecoder("utf-8", { ignoreBOM: true }).decode(getEditedValue().value);
+}
+
+/** Return true if the edited text needs UTF-8, but the media type names another charset. */
+export function hasWrongCharset() {
+  if (originalText === null || /^utf-?8$/i.test(getCharset(mediaTypeField.value))) return false;
+  return getSource() !== originalText && /\P{ASCII}/u.test(editor.text);
 }
 
 /**
@@ -138,7 +231,7 @@ export function quotePlainWords() {
   // The node stores invalid JSON under a type such as application/ld+json. Such a value can still get a new expiry.
   const isEdited = isValueChanged() || mediaType !== savedType;
   const mustBeJson = STRICT_JSON_TYPE.test(mediaType) || (isJsonType(mediaType) && isEdited);
-  if (originalText === null || !mustBeJson) return null;
+  if (originalText === null || unquoted || !mustBeJson) return null;
 
   const { text } = editor;
   try {
@@ -148,8 +241,9 @@ export function quotePlainWords() {
     const isMistyped = looksLikeJson(text) || MISTYPED_LITERAL.test(text);
     if (isMistyped || changesKind || isReplaced) return /** @type {Error} */ (error).message;
 
-    const words = text.replace(/^(.+)\n+$/, "$1"); // people press Enter after a single line out of habit
-    editor.replace(JSON.stringify(words));
+    // People press Enter after a single line out of habit. But a line break that was stored must stay.
+    const words = text === originalText ? text : text.replace(/^(.+)\n+$/, "$1");
+    showString(JSON.stringify(words.replaceAll("\n", lineBreak)), true);
   }
   return null;
 }
@@ -160,7 +254,11 @@ export function quotePlainWords() {
  * @param {EditedValue} saved
  */
 export function markValueSaved({ value, text, mediaType }) {
-  if (!isJsonType(mediaType)) style = undefined;
+  if (!isJsonType(mediaType)) {
+    lineBreak = getLineBreak(mediaType);
+    style = undefined;
+    unquoted = null;
+  }
   savedType = mediaType;
   original = value;
   originalText = text;
@@ -170,7 +268,7 @@ export function markValueSaved({ value, text, mediaType }) {
 
 /** Return true if there is something to save. */
 export function isValueChanged() {
-  return isReplaced || (originalText !== null && originalText !== editor.text);
+  return isReplaced || (originalText !== null && originalText !== getSource());
 }
 
 async function showImage() {
@@ -187,10 +285,10 @@ function showTools() {
   setChildren(byId("image"), image);
   byId("image").hidden = image === null;
   byId("text").hidden = byId("copy-value").hidden = byId("value-kind").hidden = !isText;
-  byId(isJsonType(mediaTypeField.value) ? "as-json" : "as-text").checked = true;
+  byId(isEditedAsJson() ? "as-json" : "as-text").checked = true;
   byId("replace").hidden = isText;
   byId("hex").hidden = isText || image !== null;
-  byId("format").hidden = !isText || !isJsonType(mediaTypeField.value);
+  byId("format").hidden = !isText || !isEditedAsJson();
   const bytesNote = image
     ? `${image.naturalWidth} × ${image.naturalHeight} pixels`
     : "This value is not text. These are its first bytes.";
@@ -202,7 +300,8 @@ function getTextNote() {
   const isJsonNow = isJsonType(mediaType);
   if (isJsonNow !== isJsonType(savedType)) {
     const change = `Saving sets the media type to ${mediaType.trim() || "application/octet-stream"}.`;
-    return isJsonNow ? change : `${change} Any quotes become part of the text.`;
+    return isJsonNow || unquoted ? change : `${change} Any quotes become part of the text.`;
   }
+  if (unquoted) return "This text is stored as a JSON string, even if it looks like a number or other JSON.";
   return style ? "The line breaks are for reading only. The value is stored on one line." : "";
 }
