@@ -133,7 +133,7 @@ def to_expiry(argument: object) -> datetime | None:
     """Return the argument `expires_at` in UTC.
 
     Raises:
-        RequestError: the time has no time zone.
+        RequestError: the time has no time zone, or no equivalent in UTC.
     """
     if argument is None:
         return None
@@ -142,7 +142,10 @@ def to_expiry(argument: object) -> datetime | None:
     if argument.utcoffset() is None:
         raise RequestError("expires_at must have a time zone, as datetime.now(UTC) has")
 
-    in_utc = argument.astimezone(UTC)
+    try:
+        in_utc = argument.astimezone(UTC)
+    except OverflowError:
+        raise RequestError("expires_at is out of range. For a key that never expires, leave it out") from None
     return datetime.combine(in_utc.date(), in_utc.time(), UTC)  # msgspec refuses subclasses, such as pandas.Timestamp
 
 

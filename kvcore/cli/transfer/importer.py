@@ -42,6 +42,7 @@ Origin = TypeVar("Origin")
 _MAX_BATCH_ITEMS: Final = 1000
 _MAX_BATCH_CHARS: Final = 2 << 20
 _MAX_CONCURRENT_BATCHES: Final = 3
+_MAX_INVALID_FIRST_BATCHES: Final = 3
 _MAX_DROPPED_KINDS: Final = 10
 
 Result = Literal["written", "expired", "newer"] | KvcoreError
@@ -278,15 +279,7 @@ class Importer:
 
     def _run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
         batches = self._batches()
-        first_batch = next(batches, [])
-        # If a file begins with a whole batch of invalid entries, it probably has the wrong format.
-        if (
-            first_batch
-            and not self._resume_offset
-            and all(isinstance(result, RequestError) for _, result in first_batch)
-        ):
-            _, first_error = first_batch[0]
-            raise SettingsError(f"no entry of the file can be imported; the first one: {first_error}")
+        first_batches = [] if self._resume_offset else _read_until_valid(batches)
         self._save_progress()
 
         def finish_batch(failures: list[tuple[Record, KvcoreError]]) -> None:
@@ -295,7 +288,7 @@ class Importer:
             self._save_progress()
             on_progress(self.summary)
 
-        write_batches(chain([first_batch], batches), write, self.summary, finish_batch)
+        write_batches(chain(first_batches, batches), write, self.summary, finish_batch)
         if self._progress_path:
             self._progress_path.unlink()
         return self.summary
@@ -368,6 +361,24 @@ class Importer:
                 " options, or start again without --resume"
             )
         return progress
+
+
+def _read_until_valid(batches: Iterator[Batch[Record]]) -> list[Batch[Record]]:
+    """Return the batches up to the first valid entry. One batch proves nothing, because a large entry fills it alone.
+
+    Raises:
+        SettingsError: the first batches have only invalid entries, so the file probably has the wrong format.
+    """
+    first_batches = []
+    for batch in islice(batches, _MAX_INVALID_FIRST_BATCHES):
+        first_batches.append(batch)
+        if not all(isinstance(result, RequestError) for _, result in batch):
+            return first_batches
+
+    if not first_batches:
+        return []
+    _, first_error = first_batches[0][0]
+    raise SettingsError(f"no entry of the file can be imported; the first one: {first_error}")
 
 
 class FailedEntry(msgspec.Struct, frozen=True):

@@ -49,6 +49,10 @@ _ETCD_KEYS: Final = re.compile(r'"kvs"\s*:\s*\[')
 _ETCD_MORE: Final = re.compile(r'"more"\s*:\s*true')
 _ETCD_COUNT: Final = re.compile(r'"count"\s*:\s*"?[1-9]')
 _INDENTED: Final = re.compile(r"\{\s*\n")
+_BRACKETS_BEFORE_LINES: Final = re.compile(r"\[[^{\]\n]*\][^{\n]*(?<![,\s])[ \r]*\n\s*\{")
+"""JSON lines whose first line only looks like an array, such as `[INFO] exporting`."""
+_STRING_OR_BRACKET: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]', re.DOTALL)
+_CLOSING_BRACKETS: Final = {"{": "}", "[": "]"}
 _decoder: Final = json.JSONDecoder()
 
 TextStream: TypeAlias = "io.TextIOWrapper[Any]"
@@ -138,7 +142,7 @@ def _report_damage(records: Iterator[Record]) -> Iterator[Record]:
 
 def _read_any_format(text: TextStream) -> Iterator[Record]:
     start = text.buffer.peek(1).decode(text.encoding, "ignore").lstrip(_SPACE)
-    if start.startswith("["):
+    if start.startswith("[") and not _BRACKETS_BEFORE_LINES.match(start):
         yield from _read_array(text, _ARRAY)
     elif _ETCD.match(start) and not _begins_with_entry(start):
         yield from _read_array(text, _ETCD_KEYS)
@@ -238,8 +242,23 @@ def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator
 
 
 def _end_of_element(buffer: str, position: int) -> int | None:
-    """Return where the JSON value at a position ends, or None if it is incomplete or invalid."""
+    """Return where the JSON value at a position ends, or None if it is incomplete or has no clear end."""
     try:
         return _decoder.raw_decode(buffer, position)[1]
     except (ValueError, RecursionError):
-        return None
+        return _match_brackets(buffer, position) if buffer.startswith("{", position) else None
+
+
+def _match_brackets(buffer: str, position: int) -> int | None:
+    """Return where an invalid object such as {"value": False,} ends, or None if its brackets do not match."""
+    expected = []
+    for token in _STRING_OR_BRACKET.finditer(buffer, position):
+        character = buffer[token.start()]
+        if character in _CLOSING_BRACKETS:
+            expected.append(_CLOSING_BRACKETS[character])
+        elif character != '"' and character != expected.pop():
+            return None
+
+        if not expected:
+            return token.end()
+    return None

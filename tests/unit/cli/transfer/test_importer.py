@@ -111,6 +111,32 @@ def test_a_failed_line_is_kept_and_affects_no_other(node: MemoryNode, run: Impor
         run(line("a"))  # it would replace the failed lines
 
 
+@pytest.mark.parametrize("layout", [b"%s%s\n%s", b"[%s,%s,%s]"], ids=["lines", "array"])
+@pytest.mark.parametrize(
+    "entry",
+    [
+        line("bad", expires_at="9999-12-31T23:59:59-05:00").strip(),
+        b'{"key":"bad","value":[False,"\\"}",{"key":"inner","value":1}],}',
+        b'{"key":"bad","value":"a\tb"}',
+        b'{"key":%s}' % (b"9" * 5000),
+    ],
+    ids=["end of the calendar", "syntax", "tab", "long number"],
+)
+def test_a_bad_entry_fails_alone(node: MemoryNode, run: ImportRunner, layout: bytes, entry: bytes) -> None:
+    """The entries after it are imported, and nothing inside it is taken for an entry."""
+    run(layout % (line("a"), entry, line("b")))
+    assert sorted(node.entries) == ["a", "b"]
+    assert run.failures() == [2]
+
+
+@pytest.mark.parametrize("entry", [b"[1]", b"[INFO] exporting", b"x" * (3 << 20)], ids=["array", "log", "large"])
+def test_a_bad_first_line_fails_alone(node: MemoryNode, run: ImportRunner, entry: bytes) -> None:
+    """The file does not count as an array, or as a file of another format."""
+    run(entry + b"\n" + line("a"))
+    assert list(node.entries) == ["a"]
+    assert run.failures() == [1]
+
+
 def test_failed_lines_can_be_imported(node: MemoryNode, run: ImportRunner) -> None:
     """The file of failed lines can be imported like any other, whatever format the lines had."""
     node.invalid_keys = {"e"}
