@@ -80,7 +80,16 @@ class NumberCommand(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Take a negative number for an argument. A mistyped option is then refused as one argument too many."""
         ctx.ignore_unknown_options = any(map(_NEGATIVE_NUMBER.fullmatch, args))
-        ctx.help_option_names = ["--help"]  # `kvctl put key -h` must not exit with 0 without having written
+
+        # In `kvctl put key "$value"`, the value may be -h. The script must not get exit code 0 without a write.
+        given, _, _ = self.make_parser(ctx).parse_args(list(args))
+        help_option = self.get_help_option(ctx)
+        has_short_help = help_option is not None and help_option.name in given and "--help" not in args
+        if has_short_help and isinstance(given.get("key"), str):
+            typer.echo(ctx.get_help(), err=True)
+            print_message("nothing was written, because -h asks for help. If -h is a key or a value, put -- before it")
+            raise typer.Exit(ExitCode.USAGE)
+
         return super().parse_args(ctx, args)
 
 

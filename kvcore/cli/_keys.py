@@ -22,6 +22,7 @@ from kvcore.cli._options import (
     check_conditions,
     check_version,
     describe_write,
+    looks_like_literal,
     parse_ttl,
     read_key,
     refuse_options,
@@ -177,9 +178,7 @@ def put(
     ] = None,
     ttl: Annotated[
         int | None,
-        typer.Option(
-            metavar="TIME", parser=parse_ttl, help="Delete the key after this time: 3600, 45s, 30m, 12h or 90d."
-        ),
+        typer.Option(metavar="TIME", parser=parse_ttl, help="Delete the key after this time: 3600, 45s, 1h30m or 90d."),
     ] = None,
     ack: Ack = None,
     if_match: IfMatch = None,
@@ -227,7 +226,7 @@ def put(
         )
 
     show(*describe_write(result, "stored"), as_json=as_json)
-    if isinstance(data, str) and not as_json:
+    if isinstance(data, str):
         _hint_at_json_value(data)
 
 
@@ -473,12 +472,18 @@ def _parse_value(text: str, *, json_value: bool) -> Any:
 
 
 def _hint_at_json_value(text: str) -> None:
-    """Print a hint if text is also JSON, because a program that reads the string "false" takes it for true."""
+    """Print a hint if text looks like JSON, because a program that reads the string "false" takes it for true."""
     import msgspec
 
     with suppress(msgspec.DecodeError, RecursionError):
         json_decoder().decode(text.encode())
         print_message("the value was stored as a string. To store a boolean, a number or other JSON, add --json-value")
+        return
+
+    if looks_like_literal(text):
+        print_message(
+            "the value was stored as a string. To store JSON, write true, false or null, and add --json-value"
+        )
 
 
 def _read_file(file: str) -> bytes:

@@ -35,6 +35,7 @@ __all__ = (
     "confirm",
     "describe_write",
     "has_terminal",
+    "looks_like_literal",
     "parse_duration",
     "parse_ttl",
     "read_key",
@@ -43,8 +44,8 @@ __all__ = (
 )
 
 
-_DURATION: Final = re.compile(r"([1-9][0-9]{0,10})([smhd]?)", re.ASCII)
-_UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_DURATION: Final = re.compile(r"(?:(\d{1,11})d)?(?:(\d{1,11})h)?(?:(\d{1,11})m)?(?:(\d{1,11})s)?", re.ASCII)
+_UNITS_S: Final = (86400, 3600, 60, 1)
 
 
 def read_key(argument: str) -> str:
@@ -61,9 +62,18 @@ def read_key(argument: str) -> str:
 
 
 def parse_duration(text: str) -> int | None:
-    """Return the seconds of a duration such as 90d, 12h, 30m, 45s or 45, or None if the text is not a duration."""
-    match = _DURATION.fullmatch(text)
-    return int(match[1]) * _UNITS_S[match[2]] if match else None
+    """Return the seconds of a duration such as 90d, 1h30m, 45s or 45, or None if it is not a positive duration."""
+    match = _DURATION.fullmatch(f"{text}s" if text.isdecimal() else text)
+    if match is None:
+        return None
+
+    seconds = sum(int(number) * unit_s for number, unit_s in zip(match.groups("0"), _UNITS_S, strict=True))
+    return seconds or None
+
+
+def looks_like_literal(text: str) -> bool:
+    """Return True for true, false and null, also as other languages spell them, such as False or None."""
+    return text.strip().lower() in ("true", "false", "null", "none", "nil")
 
 
 def confirm(question: str | Callable[[], str], *, yes: bool) -> None:
@@ -104,7 +114,7 @@ def parse_ttl(text: str | int) -> int:
     """Return the seconds of a time to live. The argument is an int if Typer passes the option's default."""
     seconds = parse_duration(str(text))
     if seconds is None:
-        raise typer.BadParameter(f"{text!r} is not a time to live, such as 3600 (seconds), 45s, 30m, 12h or 90d")
+        raise typer.BadParameter(f"{text!r} is not a time to live, such as 3600 (seconds), 45s, 1h30m or 90d")
     return seconds
 
 

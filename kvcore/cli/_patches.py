@@ -146,7 +146,7 @@ def merge(
 def expire(
     connection: Connection,
     key: Key,
-    ttl: Annotated[str, typer.Argument(metavar="TIME", show_default=False, help="3600, 45s, 30m, 12h, 90d or never.")],
+    ttl: Annotated[str, typer.Argument(metavar="TIME", show_default=False, help="3600, 45s, 1h30m, 90d or never.")],
     if_match: IfMatch = None,
     idempotency_key: IdempotencyKey = None,
     as_json: AsJson = False,

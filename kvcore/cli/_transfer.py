@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import typer
 
 from kvcore.cli._connection import Connection, connected, long_retries
-from kvcore.cli._options import refuse_options
+from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, refuse_options
 from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, print_message, progress_bar, show, write_json_lines
 from kvcore.cli.files import is_stdout, is_stream
 from kvcore.errors import AccessError, KvcoreError, RequestError, SettingsError
@@ -35,7 +35,8 @@ _LARGEST_VALUE_BYTES: Final = 64 << 20
 @connected
 def export(
     connection: Connection,
-    prefix: Annotated[str, typer.Option(metavar="TEXT", help="Export only keys that begin with this text.")] = "",
+    prefix: Prefix = "",
+    prefix_option: PrefixOption = None,
     output: Annotated[
         Path | None,
         typer.Option(
@@ -57,14 +58,17 @@ def export(
     or new value. A regular FILE is called FILE.part until it is complete.
 
     A value that the node cannot read is left out and named. The exit code is then 1, and if FILE exists, the export
-    goes to FILE.incomplete instead.
+    goes to FILE.incomplete instead. An export of no keys does not replace FILE either, and then exits with 1.
 
     \b
-    kvctl export --prefix session/ > sessions.jsonl
+    kvctl export session/ > sessions.jsonl
     kvctl export --output backup.jsonl.zst
     """
     from kvcore.cli.transfer.exporter import export as export_keys
     from kvcore.cli.transfer.exporter import export_file
+
+    may_mean_file = output is None and prefix.endswith((".json", ".jsonl", ".gz", ".zst"))
+    prefix = choose_prefix(prefix, prefix_option)
 
     uses_stdout = output is None or is_stdout(output)  # then the summary must not go there too
     # Treat a name for stdout like no --output, unless the name asks for compression.
@@ -76,7 +80,13 @@ def export(
         )
 
     with connection.open() as client:
-        client.page(prefix, limit=1)  # fail early if the URL is wrong
+        first_page = client.page(prefix, limit=1)  # fails early if the URL is wrong
+
+    if not first_page.items and first_page.cursor is None:
+        if may_mean_file:
+            raise typer.BadParameter(f"no key begins with {prefix!r}. For a file, use --output", param_hint="PREFIX")
+        print_message(f"no key begins with {prefix!r}" if prefix else "there are no keys")
+        hint_at_pattern(prefix)
 
     with (
         connection.open(retries=long_retries()) as client,
@@ -95,8 +105,6 @@ def export(
     if summary.unreadable:
         print_message(f"the export is incomplete. Unreadable values: {summary.unreadable:,}")
         raise typer.Exit(ExitCode.FAILED)
-    if not summary.keys:
-        hint_at_pattern(prefix)
 
 
 def _format_export_summary(summary: ExportSummary) -> str:

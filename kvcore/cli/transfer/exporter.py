@@ -70,11 +70,14 @@ def export_file(
 
     Raises:
         KvcoreError: the node is unavailable, or refuses the request.
-        SettingsError: the file cannot be written, or the saved progress does not match it.
+        SettingsError: the file cannot be written, the saved progress does not match it, or an export of no keys would
+            replace it.
     """
     if not can_replace(path):
         if resume:
             raise SettingsError(f"--resume needs a regular file in a folder that you can write to, and {path} is not")
+        if _has_content(path) and next(client.keys(prefix), None) is None:
+            raise _no_keys_error(path)
         with translate_write_errors(path), open_output(path) as output:
             return export(client, prefix, lambda data: output.write(_compress(data, path.suffix)), on_progress)
 
@@ -101,11 +104,25 @@ def export_file(
         summary = _export(client, progress, write, on_progress)
         progress_path.unlink(missing_ok=True)
 
-        if summary.unreadable and target.exists() and target.stat().st_size:
+        if summary.unreadable and _has_content(target):
             target = Path(f"{target}.incomplete")
             print_message(f"{path} was not replaced, because it may have the missing values. The export is in {target}")
+        elif not summary.keys and _has_content(target):
+            part_path.unlink()
+            raise _no_keys_error(path)
         move_into_place(part_path, target)
     return summary
+
+
+def _has_content(path: Path) -> bool:
+    with translate_write_errors(path):
+        return path.is_file() and path.stat().st_size > 0
+
+
+def _no_keys_error(path: Path) -> SettingsError:
+    return SettingsError(
+        f"{path} was not replaced, because the export has no keys. Check the prefix and the URL, or delete the file"
+    )
 
 
 def _export(

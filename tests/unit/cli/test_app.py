@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from importlib.metadata import EntryPoint
+from typing import Any
 
 import pytest
 import typer
@@ -38,6 +39,27 @@ def test_a_command_loads_only_what_it_needs(argument: str, unwanted: set[str]) -
     loaded = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stderr.split()
     assert "kvcore.cli" in loaded
     assert not {"litestar", "uvicorn", "httpx", *unwanted} & set(loaded)
+
+
+def test_each_command_has_short_help(capsys: pytest.CaptureFixture[str]) -> None:
+    """This includes subcommands, the commands of plugins, and those that take negative numbers."""
+    root = get_command(app)
+    commands: list[tuple[list[str], Any]] = [([], root)]
+    while commands:
+        path, command = commands.pop()
+        assert root.main([*path, "-h"], "kvctl", standalone_mode=False) == 0
+        assert capsys.readouterr().out.startswith(" ".join(["Usage: kvctl", *path]))
+
+        if hasattr(command, "list_commands"):
+            commands += [([*path, name], command.get_command(None, name)) for name in command.list_commands(None)]
+
+
+@pytest.mark.parametrize("line", ["put k -h", "put -h v", "put k v -h host", "increment k -5 -h"])
+def test_short_help_does_not_pass_for_a_write(line: str) -> None:
+    """A person gets the help, and a script whose value is -h gets a failure."""
+    result = kvctl(*line.split())
+    assert result.exit_code == 2
+    assert "--if-match" in result.stderr
 
 
 def test_ctrl_c_has_exit_code_130(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -87,7 +87,10 @@ def test_a_merge_with_if_match_creates_no_key(node: FakeNode) -> None:
     assert (kvctl("merge", "k", "{}", "--if-match", "*").exit_code, node.last_request.method) == (4, "GET")
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("7", 7), ("45s", 45), ("30m", 1800), ("1h", 3600), ("90d", 7_776_000)])
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [("7", 7), ("45s", 45), ("30m", 1800), ("1h", 3600), ("90d", 7_776_000), ("1h30m", 5400), ("1d0h2s", 86_402)],
+)
 @pytest.mark.parametrize("line", ["put k v --ttl {}", "expire k {}", "lock k --ttl {} -- true"])
 def test_a_duration_is_sent_in_seconds(node: FakeNode, line: str, text: str, seconds: int) -> None:
     """Each unit has its usual length."""
@@ -104,6 +107,7 @@ def test_a_duration_is_sent_in_seconds(node: FakeNode, line: str, text: str, sec
         ("incr k -5", "increment k -5"),
         ("ls a/", "list a/"),
         ("list --prefix a/", "list a/"),
+        ("export --prefix a/", "export a/"),
         ("du --prefix a/", "du a/"),
         ("watch --prefix a/", "watch a/"),
         ("set k -1.5e3 --ttl 5", "put --ttl 5 -- k -1.5e3"),
@@ -138,7 +142,7 @@ def test_two_forms_send_the_same_requests(node: FakeNode, line: str, meaning: st
         "get k --wait 11",
         "put k --file - --json-value",
         "del a b --idempotency-key i",
-        *(f"expire k {duration}" for duration in ("0", "1.5h", "5ms", "1w", "1h30m")),
+        *(f"expire k {duration}" for duration in ("0", "1.5h", "5ms", "1w", "1h30", "30m1h", "1h1h", "0h0m")),
         f"revert k {VERSION} --if-match * --if-none-match",
         "undo --dry-run",
         "erase-history -y",
@@ -151,6 +155,7 @@ def test_two_forms_send_the_same_requests(node: FakeNode, line: str, meaning: st
         "dead-letters discard --all",
         "dead-letters discard 1 --all -y",
         "export --resume",
+        "export a/ --prefix b/",
         "import 127.0.0.1:6379",
         "import :hunter2@redis:6379/0 --match a*",
         "watch --exec=",
@@ -194,3 +199,12 @@ def test_a_ca_file_needs_tls(node: FakeNode) -> None:
     """The user expects TLS, but the token would go out in clear text."""
     result = kvctl("get", "k", "--url", "node:1", "--ca-file", "ca.crt")
     assert (result.exit_code, "https://" in result.stderr, node.requests) == (1, True, [])
+
+
+@pytest.mark.parametrize(("prefix", "exit_code"), [("confg/", 0), ("backup.jsonl", 2)])
+def test_an_export_of_no_keys_says_so(node: FakeNode, prefix: str, exit_code: int) -> None:
+    """`kvctl export backup.jsonl` writes no file, so it must not look like a backup."""
+    node.respond_with(data_response([], cursor=None))
+    result = kvctl("export", prefix)
+    assert result.exit_code == exit_code
+    assert "no key begins with" in result.stderr

@@ -59,6 +59,25 @@ def test_other_programs_can_read_the_file(node: MemoryNode, tmp_path: Path, name
         assert process.stdout == export_bytes(node, "k/")
         assert [path.name for path in tmp_path.iterdir()] == [name]
         node.entries.clear()
+        (tmp_path / name).unlink()
+
+
+@pytest.mark.parametrize("name", ["out.jsonl", "out.gz"])
+@pytest.mark.parametrize("can_replace", [True, False], ids=["renamed", "written in place"])
+def test_an_export_of_no_keys_leaves_the_old_file(
+    node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, can_replace: bool
+) -> None:
+    """A mistyped prefix does not cost the backup. An export with keys replaces the file."""
+    monkeypatch.setattr("kvcore.cli.transfer.exporter.can_replace", lambda path: can_replace)
+    path = tmp_path / name
+    path.write_bytes(b"old")
+    with pytest.raises(SettingsError, match="has no keys"):
+        export_to(path, node, "mistyped/")
+    assert path.read_bytes() == b"old"
+    assert list(tmp_path.iterdir()) == [path]
+
+    export_to(path, node, "other")
+    assert path.read_bytes() != b"old"
 
 
 def test_a_failed_export_leaves_the_old_file(node: MemoryNode, tmp_path: Path) -> None:
