@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from codecs import BOM_UTF8
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -19,7 +20,7 @@ import msgspec
 import typer
 
 from kvcore.cli._connection import READ_FIRST_HINT, Connection, connected
-from kvcore.cli._options import Key, describe_write, has_terminal
+from kvcore.cli._options import Key, describe_write, has_terminal, looks_like_literal
 from kvcore.cli._output import AsJson, print_message, show
 from kvcore.cli.files import open_output, translate_write_errors
 from kvcore.errors import ConditionFailedError, RequestError, SettingsError, UnavailableError
@@ -36,6 +37,7 @@ _MIN_EDIT_S: Final = 2
 """An editor that returns sooner has probably only opened a window."""
 _SECTION_HEADER: Final = re.compile(rb"\s*\[+[A-Za-z][^,\n]*\]")
 """The start of an INI or TOML file, such as `[db]`."""
+_OTHER_CHARSET: Final = re.compile(r';\s*charset="?+(?!utf-?8)', re.IGNORECASE)
 
 
 @connected
@@ -138,11 +140,16 @@ def _draft_file(name: str, original: bytes) -> Iterator[Path]:
 
 
 def _read_draft(path: Path, original: bytes) -> bytes:
-    """Return the edited text, without the final newline that many editors add by themselves."""
+    """Return the edited text, without the byte order mark and the final newline that editors add by themselves."""
     try:
         text = path.read_bytes()
     except OSError as error:
         raise SettingsError(f"cannot read {path}: {error.strerror}") from None
+
+    if not original.startswith(BOM_UTF8):
+        text = text.removeprefix(BOM_UTF8)
+    if original.endswith(b"\r"):
+        return text.removesuffix(b"\n")
     return text if original.endswith(b"\n") else re.sub(rb"\r?\n\Z", b"", text)
 
 
@@ -190,27 +197,56 @@ def _from_text(text: bytes, old: Value | None) -> bytes:
     """Return the value to store, in the form of the old value. Raise RequestError if the text is not valid."""
     from kvcore.wire.validation.strict_json import check_json
 
-    # A new key becomes JSON if the text is JSON, and otherwise a JSON string.
-    if old is None:
-        try:
-            check_json(text)
-        except RequestError as error:
-            is_mistyped_json = text.lstrip().startswith((b"{", b"[")) and not _SECTION_HEADER.match(text)
-            if is_mistyped_json:
-                raise error.with_message(f"{error}. To store it as text, use `kvctl put KEY - < FILE`") from None
-        else:
-            return text
-    elif not old.is_json:
-        return text
-    elif _is_edited_as_json(old):
-        check_json(text)
-        # If the JSON was on one line, it was indented only for the editor. `indent=-1` makes it compact again.
-        old_json = old.data.rstrip()
-        line_end = old.data.removeprefix(old_json)
-        return text if b"\n" in old_json else msgspec.json.format(text, indent=-1) + line_end
-
     try:
-        # The old value was a JSON string, or a new key gets plain text.
-        return msgspec.json.encode(text.decode())
+        string = text.decode()
     except UnicodeDecodeError:
         raise RequestError("the text is not valid UTF-8: choose that encoding in your editor") from None
+
+    if old is None:
+        return _to_new_value(text)
+    if not old.is_json:
+        _check_media_type(text, old)
+        return text
+
+    old_json = old.data.rstrip()
+    line_end = old.data.removeprefix(old_json)
+    if not _is_edited_as_json(old):
+        return msgspec.json.encode(string) + line_end
+
+    check_json(text)
+    if b"\n" in old_json:
+        return text
+
+    # The JSON was indented only for the editor. An indent of -1 gives {"a":1}, and an indent of 0 gives {"a": 1}.
+    was_compact = msgspec.json.format(old_json, indent=-1) == old_json.lstrip()
+    return msgspec.json.format(text, indent=-1 if was_compact else 0) + line_end
+
+
+def _to_new_value(text: bytes) -> bytes:
+    """Return JSON as it is, and other text as a JSON string. Raise RequestError if the text is mistyped JSON."""
+    from kvcore.wire.validation.strict_json import check_json
+
+    try:
+        check_json(text)
+    except RequestError as error:
+        begins_like_json = text.lstrip().startswith((b"{", b"[")) and not _SECTION_HEADER.match(text)
+        if begins_like_json or looks_like_literal(text.decode()):
+            raise error.with_message(f"{error}. To store it as text, use `kvctl put KEY - < FILE`") from None
+        return msgspec.json.encode(text.decode())
+    return text
+
+
+def _check_media_type(text: bytes, old: Value) -> None:
+    """Raise RequestError if the edited text no longer fits its media type. The node checks only application/json."""
+    from kvcore.wire.validation.strict_json import check_json
+
+    remedy = "use `kvctl put KEY --file FILE --media-type TYPE`"
+    if _OTHER_CHARSET.search(old.media_type) and not text.isascii():
+        raise RequestError(f"the text needs UTF-8, but the media type is {old.media_type}. Keep to ASCII, or {remedy}")
+
+    essence = old.media_type.partition(";")[0].strip().lower()
+    if essence.endswith("+json"):
+        try:
+            check_json(text.removeprefix(BOM_UTF8))
+        except RequestError as error:
+            raise error.with_message(f"{error}. To store it anyway, {remedy}") from None

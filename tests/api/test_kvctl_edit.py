@@ -52,6 +52,9 @@ def read_draft(result: Result, folder: Path) -> str:
         (b'{"old":[1.0,12345678901234567890123]}', JSON),
         (b'{\n\t"old": 1\n}\n', JSON),
         (b'{"old":1}\n', JSON),
+        (b'{"old": [1, 2]}', JSON),
+        (b'"old\\r"\n', JSON),
+        (b'\xef\xbb\xbf{"old":1}', 'application/ld+json; charset="UTF-8"'),
         (b"old", "text/plain"),
         (b"a\r\nold\r\n", "text/csv"),
     ],
@@ -143,3 +146,30 @@ def test_new_text_that_looks_like_json_has_a_way_out(kv: Client, key: str) -> No
     """The error names the command that stores it."""
     assert "kvctl put KEY -" in edit(key, 'echo "{{ name }}" > "$0"').stderr
     assert kv.get(key) is None
+
+
+@pytest.mark.parametrize(
+    ("media_type", "text", "remedy"),
+    [
+        ("text/plain", r"\351", "choose that encoding"),
+        ("text/plain; charset=iso-8859-1", "é", "--media-type"),
+        ("application/ld+json", "{oops", "--media-type"),
+        (None, "False", "kvctl put KEY -"),
+    ],
+)
+def test_text_that_readers_would_misread_is_refused(
+    kv: Client, key: str, media_type: str | None, text: str, remedy: str
+) -> None:
+    """The node would accept each of these values."""
+    if media_type:
+        kv.put(key, b"1", media_type=media_type)
+    old = kv.get(key)
+    assert remedy in edit(key, f"printf '{text}' > \"$0\"").stderr
+    assert kv.get(key) == old
+
+
+def test_a_byte_order_mark_of_the_editor_is_not_stored(kv: Client, key: str) -> None:
+    """The mark would become an invisible first character of the string."""
+    kv.put(key, "old")
+    edit(key, r"""printf '\357\273\277new' > "$0" """)
+    assert kv.get_json(key) == "new"
