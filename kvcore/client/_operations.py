@@ -431,8 +431,8 @@ class Operations:
         `delimiter`: keys that have it after the prefix are left out, and their folders are in the `prefixes` of the
         page.
 
-        Pass the `cursor` of a page to get the next one. It is None on the last page, works on every node, and does not
-        expire. A page can be empty and not be the last.
+        The keys are in the `items` of the page. Pass its `cursor` to get the next page. The cursor is None on the last
+        page, works on every node, and does not expire. A page can be empty and not be the last.
         """
         query = build_query(
             prefix=to_str("prefix", prefix),

@@ -17,11 +17,14 @@ from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hi
 import msgspec
 
 from kvcore import client, errors, plugin
+from kvcore.config import ResolvedSettings
+from kvcore.registry import PluginRegistry
 
 _NOTICE: Final = "<!-- Made by scripts/docs/generate.py from the docstrings: change those. -->"
 _CLIENT_INTRO: Final = (
     "Import these names from `kvcore.client`. [The Python client](../../use/client.md) has examples,"
-    " and [Errors](errors.md) has the exceptions."
+    " and [Errors](errors.md) has the exceptions. `Raw` (JSON that is not decoded yet) and `UnsetType` (a missing member)"
+    " come from msgspec."
 )
 _ERRORS_INTRO: Final = (
     "Import these names from `kvcore.errors`. [Problems](../problems.md) lists the responses of the HTTP API."
@@ -67,7 +70,15 @@ _TASK_INTRODUCTIONS: Final = {
     "Log the changes of a store": "kvcore.backends.changelog",
 }
 """The module whose docstring has the rules for a task."""
+_UNEXPORTED_RESULTS: Final = {"load_settings": (ResolvedSettings, PluginRegistry)}
+"""The classes that a function of `kvcore.plugin` returns, but that a plugin does not import."""
 _FIRST_NAMES: Final = ("Client", "AsyncClient", "Memoized", "Retries", "Value")
+_PUBLIC_RESULTS: Final = {
+    "Done_co": "None",  # `Memoized` of a sync function
+    "KeyPage": "Page",
+    "MemoizeDecorator": "Callable[[Callable], Memoized]",
+}
+"""What the reference shows for a result whose name in the source cannot be imported from `kvcore.client`."""
 _LINE_WIDTH: Final = 100
 _PARAMETER: Final = re.compile(r"(?:^|(?<=\.) )(?=`\w+`(?:(?:,| and) `\w+`)*:)")
 
@@ -121,6 +132,8 @@ def plugins_page() -> str:
             blocks += _format_text(ast.get_docstring(_parse(_TASK_INTRODUCTIONS[task])))
         for name in names.split():
             blocks += [f"### {name}", *_quote("kvcore.plugin", name)]
+            for result in _UNEXPORTED_RESULTS.get(name, ()):
+                blocks += [f"#### {result.__name__}", *_format_docstring(result)]
 
     links = [f"[`{name}`](errors.md#{name.lower()})" for name in plugin.__all__ if name in errors.__all__]
     blocks += ["## Raise and handle errors", ", ".join(links)]
@@ -232,6 +245,8 @@ def _describe_class(name: str, class_: Any) -> Iterator[str]:
     elif constructor and name not in ("Admin", "Lock", "Memoized"):  # only a client creates these
         yield _format_signature(name, constructor)
     yield from _format_docstring(class_)
+    if class_.__name__ != name:
+        yield f"`repr` and type checkers call this class `{class_.__name__}`."
 
     # Each error has its own section, so it does not repeat what it inherits.
     owners = [class_] if issubclass(class_, Exception) else reversed(class_.__mro__)
@@ -280,7 +295,7 @@ def _format_signature(name: str, function: Any, hints: dict[str, Any] | None = N
     # The client runs the steps of an operation, so its method returns their result.
     is_constructor = name[0].isupper()
     result = "" if is_constructor else " -> " + re.sub(r"^Steps\[(.*)\]$", r"\1", signature.return_annotation)
-    result = result.replace("Done_co", "None")  # `Memoized` of a sync function
+    result = re.sub(r"\w+", lambda word: _PUBLIC_RESULTS.get(word[0], word[0]), result)
     text = f"{name}({', '.join(parts)}){result}"
     if len(text) > _LINE_WIDTH:
         text = "\n".join([f"{name}(", *(f"    {part}," for part in parts), f"){result}"])

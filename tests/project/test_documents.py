@@ -7,6 +7,7 @@ import re
 import shlex
 import subprocess
 import textwrap
+import typing
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -77,6 +78,49 @@ def test_the_reference_has_each_method_with_its_parameters(name: str) -> None:
             assert f"{method}(" in text
             assert [parameter for parameter in parameters if f"{parameter}:" not in text] == []
     assert "Steps" not in page
+
+
+@pytest.mark.parametrize("name", ["client", "frameworks", "plugins"])
+def test_the_reference_describes_each_result(name: str) -> None:
+    """Each type that a method or a property returns has a section, unless it comes from Python or a library."""
+    pages = [DOCUMENTS[f"docs/reference/python/{page}.md"] for page in (name, "client", "errors")]
+    sections = re.findall(r"^#+ (?:\w+\.)?(\w+)$", "\n".join(pages), re.MULTILINE)
+    foreign = {
+        *typing.__all__,
+        "None",
+        "Raw",
+        "UnsetType",
+        "SSLContext",
+        "AbstractAsyncContextManager",
+        "ControllerRouterHandler",
+    }
+
+    results = re.findall(r"(?:\) -> |^```python\n[a-z_]+: )(.+)", pages[0], re.MULTILINE)
+    if name == "client":  # the fields of a result can have further types
+        structs = [name for name in client.__all__ if hasattr(getattr(client, name), "__struct_fields__")]
+        results += re.findall(rf"^(?:{'|'.join(structs)})\(([^`]*)", pages[0], re.MULTILINE)
+
+    types = set(re.findall(r"(?<![\w.])(?<!= )_?[A-Z]\w+", " ".join(results)))
+    assert types
+    assert types - {*sections, *foreign} == set()
+
+
+def test_the_typescript_guide_describes_each_result() -> None:
+    """Each type of the package that a method of the client returns has a row with all its members."""
+    folder = ROOT / "clients/typescript/src"
+    definitions = (folder / "types.ts").read_text(encoding="utf-8")
+    results = re.findall(r"\): (?:Promise|AsyncGenerator)<(.+)", (folder / "client.ts").read_text(encoding="utf-8"))
+    rows = dict(re.findall(r"^\| `(\w+)` (.+)", DOCUMENTS["docs/use/typescript.md"], re.MULTILINE))
+
+    exported = set(re.findall(r"^export \w+ (\w+)", definitions, re.MULTILINE))
+    returned = exported.intersection(re.findall(r"\w+", " ".join(results)))
+    assert "KeyPage" in returned
+    assert returned <= rows.keys()
+
+    for name, row in rows.items():
+        body = definitions.partition(f"interface {name} {{")[2].partition("\n}")[0]
+        members = re.findall(r"^  (\w+)\??:", body, re.MULTILINE)
+        assert [member for member in members if f"`{member}`" not in row] == []
 
 
 def test_each_name_for_plugins_is_documented() -> None:
