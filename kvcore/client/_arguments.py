@@ -6,6 +6,7 @@ import math
 import re
 from collections import UserString
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from numbers import Integral, Real
@@ -14,13 +15,15 @@ from urllib.parse import quote
 
 import msgspec
 
+from kvcore.client._state import find_change
 from kvcore.errors import InvalidKeyError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import embed_value
-from kvcore.wire.records import encode_model, get_fields, is_model_class
+from kvcore.wire.records import decode_value, encode_model, get_fields, is_model_class, walk
 
 __all__ = (
+    "HOW_TO_KEEP_VALUES",
     "build_embedded_value",
     "build_headers",
     "build_query",
@@ -35,6 +38,8 @@ __all__ = (
     "to_str",
     "to_whole_seconds",
 )
+
+HOW_TO_KEEP_VALUES: Final = "Declare the exact type of each part, convert times to UTC, exclude no field that you set"
 
 _VISIBLE_ASCII: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
 _is_safe_in_query: Final = re.compile(r"[A-Za-z0-9/:_.~-]*").fullmatch
@@ -166,7 +171,10 @@ def encode_body(value: Any, media_type: str | None) -> tuple[bytes, str]:
 
 
 def encode_value(value: Any, *, is_typed: bool) -> bytes:
-    """Return a value as JSON, or raise RequestError. `is_typed`: the reader has a type that restores dates and sets."""
+    """Return a value as JSON, or raise RequestError.
+
+    `is_typed`: the reader has a type that restores dates and sets, and the caller checks that it does.
+    """
     try:
         _check_json(value, is_typed=is_typed)
         return _encode_json(value)
@@ -196,11 +204,36 @@ def _check_json(value: Any, *, is_typed: bool) -> None:
         if fields is None:
             _check_scalar(value, is_typed=is_typed)
             return
+        if not is_typed:
+            _check_record(value)
+            return
         members = fields.values()
-        is_typed = True
 
     for member in members:
         _check_json(member, is_typed=is_typed)
+
+
+def _check_record(record: Any) -> None:
+    """Raise an error unless the class of a record restores all its fields from JSON."""
+    _check_json(record, is_typed=True)
+    try:
+        change = _find_change_in_record(record, _encode_json(record))
+    except msgspec.ValidationError as error:
+        change = f"{type(record).__name__} could not be read back ({error})"
+
+    if change:
+        raise ValueError(f"{change}. {HOW_TO_KEEP_VALUES}, or pass a dict of plain JSON")
+
+
+def _find_change_in_record(record: Any, data: bytes) -> str | None:
+    class_ = type(record)
+    if not getattr(class_, "__parameters__", None):  # only the reader knows the `T` of a `Box[T]`
+        with suppress(TypeError, NameError):  # an annotation is not supported, or is only for type checkers
+            return find_change(record, decode_value(data, class_), as_declared=True, path=class_.__name__)
+
+    # The reader's type is unknown, but no type restores the zone of a time.
+    times = [part for _, part in walk(record) if type(part) is datetime]
+    return find_change(times, decode_value(_encode_json(times), list[datetime]), path="times")
 
 
 def _check_scalar(value: Any, *, is_typed: bool) -> None:
@@ -208,9 +241,11 @@ def _check_scalar(value: Any, *, is_typed: bool) -> None:
         return
     if isinstance(value, (float, Decimal, Real)):
         if not math.isfinite(value):
-            raise ValueError(f"JSON has no {value}")
+            raise ValueError(f"JSON has no {value}: use None or a string")
+        if not (is_typed or isinstance(value, Decimal) or float(value) == value):
+            raise ValueError(f"this {type(value).__name__} would be rounded: convert it to a float or a string")
     elif not is_typed:
-        raise TypeError(f"JSON has no {type(value).__name__}")
+        raise TypeError(f"JSON has no {type(value).__name__}: convert it, or make it a field of a dataclass or a model")
 
 
 def _to_builtin(value: Any) -> object:

@@ -212,7 +212,8 @@ class Operations:
     ) -> Steps[Written]:
         """Write a value. Bytes are stored unchanged, with `media_type`. Everything else is stored as JSON.
 
-        This includes dataclasses, Pydantic models and msgspec Structs. `Value.json` reads them back by type.
+        This includes dataclasses, Pydantic models and msgspec Structs. `Value.json` reads them back by type. If a field
+        would come back changed, such as a time in a named zone, this raises `RequestError`.
 
         `ttl_s`: the key expires after this number of seconds, rounded up to whole ones. `expires_at`: the key expires
         at this time instead, which needs a time zone. `ack`: return as soon as a durable queue has the write

@@ -20,11 +20,11 @@ import msgspec
 
 from kvcore.wire.decoding import json_decoder
 
-__all__ = ("decode_value", "encode_model", "get_fields", "is_model_class")
+__all__ = ("SCALAR_TYPES", "decode_value", "encode_model", "get_aliases", "get_fields", "is_model_class", "walk")
 
 _MASKED_SECRET: Final = '"**********"'  # noqa: S105 - what Pydantic writes instead of a secret
 _OLD_PYDANTIC: Final = re.compile(r"2\.(\d|10)(?!\d)")
-_SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None)))
+SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None)))
 
 
 def is_model_class(type_: object) -> bool:
@@ -46,6 +46,33 @@ def get_fields(value: Any) -> dict[str, Any] | None:
     return None
 
 
+def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[object, ...], Any]]:
+    """Yield a value and everything in it, except for the scalars of JSON, each with the names that lead to it."""
+    if type(value) in SCALAR_TYPES:
+        return
+    yield path, value
+
+    members = get_fields(value) or value
+    if isinstance(members, Mapping):
+        for name, member in members.items():
+            yield from walk(member, (*path, name))
+    elif isinstance(members, list | tuple | set | frozenset | deque):
+        for member in members:
+            yield from walk(member, path)
+
+
+def get_aliases(value: object) -> dict[str, list[str]]:
+    """Return, for each name of a field of the Pydantic models in a value, all names under which the field is read."""
+    aliases: dict[str, list[str]] = {}
+    for class_ in filter(is_model_class, dict.fromkeys(type(part) for _, part in walk(value))):
+        for field_name, field in class_.model_fields.items():
+            choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+            names = [name for name in (*choices, field_name) if isinstance(name, str)]
+            for name in names:
+                aliases.setdefault(name, []).extend(names)
+    return aliases
+
+
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 
@@ -56,27 +83,15 @@ def encode_model(model: Any) -> msgspec.Raw:
         ValueError: the model cannot be written, or would lose a secret.
     """
     # `by_alias` applies to nested models too. So write aliases only if each of these models can read them back.
-    classes = set(_list_classes(model))
+    classes = {type(part) for _, part in walk(model)}
     by_alias = all(_reads_own_aliases(class_) for class_ in classes if is_model_class(class_))
     text = model.model_dump_json(by_alias=by_alias, round_trip=True)
 
     has_secret = any(hasattr(class_, "get_secret_value") for class_ in classes)
     if has_secret and _MASKED_SECRET in text:
         name = type(model).__name__
-        raise ValueError(f"Pydantic writes a secret in {name} as asterisks: exclude the field, or give it a serializer")
+        raise ValueError(f"Pydantic writes a secret in {name} as asterisks: give the field a serializer")
     return msgspec.Raw(text.encode())
-
-
-def _list_classes(value: object) -> Iterator[Any]:
-    """Yield the classes of a value and of everything in it, except for the scalars of JSON."""
-    if type(value) in _SCALAR_TYPES:
-        return
-    yield type(value)
-
-    members = get_fields(value) or value
-    if isinstance(members, Mapping | list | tuple | set | frozenset | deque):
-        for member in members.values() if isinstance(members, Mapping) else members:
-            yield from _list_classes(member)
 
 
 def _reads_own_aliases(model_class: Any) -> bool:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import date, timedelta
+from dataclasses import dataclass, make_dataclass
+from datetime import date, datetime, timedelta
 from decimal import Decimal
+from fractions import Fraction
 from typing import Annotated, Any, Generic, Literal, TypeVar
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -123,6 +125,29 @@ def test_a_model_that_would_lose_data_is_refused(node: FakeNode, item: object) -
     with pytest.raises(RequestError, match="cannot be written as JSON"):
         Client("http://node").put("k", Box(item=item))
     assert not node.requests
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        (Box[datetime](item=datetime(2030, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo"))), "item.tzinfo would not be kept"),
+        (Box(item=datetime(2030, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo"))), "convert times to UTC"),
+        ([make_dataclass("Offer", [("prices", list)])([Decimal("19.50")])], "from Decimal to float"),
+        (make_dataclass("Offer", [("price", int)])(None), "could not be read back"),
+        (Fraction(1, 3), "would be rounded"),
+    ],
+)
+def test_a_value_that_would_come_back_changed_is_refused(node: FakeNode, value: object, message: str) -> None:
+    """The error names the part."""
+    with pytest.raises(RequestError, match=message):
+        Client("http://node").put("k", value)
+    assert not node.requests
+
+
+def test_a_float_field_can_have_an_integer(node: FakeNode) -> None:
+    """Type checkers allow that too."""
+    Client("http://node").put("k", make_dataclass("Offer", [("price", float)])(0))
+    assert node.last_request.content == b'{"price":0}'
 
 
 @pytest.mark.parametrize(

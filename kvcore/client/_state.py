@@ -1,0 +1,191 @@
+"""The state of an application's values, and whether two values are the same.
+
+`==` cannot tell whether a value has survived JSON: `Decimal("19.50") == 19.5`, and a time in New York equals the same
+moment with a fixed offset. `repr` can leave out state. So `get_state` knows each type that it accepts.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from numbers import Number
+from pathlib import PurePath
+from types import MemberDescriptorType
+from typing import Any, Final
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from kvcore.wire.records import SCALAR_TYPES, get_fields
+
+__all__ = ("find_change", "get_state")
+
+_CONTENT: Final = ""
+"""The name under which a state has what is not an attribute, such as the items of a list."""
+_TYPES_WITH_EXACT_REPR: Final[tuple[Any, ...]] = (str, int, float, complex, Decimal, Fraction, timedelta, range)
+_TYPES_WITH_EXACT_STR: Final[tuple[Any, ...]] = (UUID, PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network)
+
+
+# --- state ------------------------------------------------------------------------------------------------------------
+
+
+def get_state(value: Any) -> dict[str, Any] | None:
+    """Return all that a value carries besides its class, by name. Return None if that is unknown, as for a connection.
+
+    The caller handles the scalars of JSON and the exact types `list`, `dict` and `set`, to which all states lead.
+    """
+    if isinstance(value, Enum):
+        return {_CONTENT: value.name or value.value}  # a combination of flags may have no name
+    if isinstance(value, _TYPES_WITH_EXACT_STR) and _is_standard(type(value)):
+        return {_CONTENT: str(value)}  # their attributes are caches
+    if hasattr(type(value), "unicode_string"):  # a URL of Pydantic
+        return {_CONTENT: str(value)}
+
+    content = _get_items(value) or _get_scalar(value)
+    fields = get_fields(value)
+    if content is None and fields is None:
+        return None
+    return _get_attributes(value) | (fields or {}) | (content or {})
+
+
+def _get_items(value: Any) -> dict[str, Any] | None:
+    if isinstance(value, defaultdict):
+        return {_CONTENT: dict(value), "default_factory": value.default_factory}
+    if isinstance(value, dict) and not isinstance(value, OrderedDict):
+        # For the query `tag=a&tag=b`, the `items` of the subclasses in Django and Flask have only one of the values.
+        return {_CONTENT: dict(dict.items(value))}
+    if isinstance(value, Mapping):
+        return {_CONTENT: list(map(list, value.items()))}
+
+    if isinstance(value, set | frozenset):
+        return {_CONTENT: set(value)}
+    if isinstance(value, deque):
+        return {_CONTENT: list(value), "maxlen": value.maxlen}
+    return {_CONTENT: list(value)} if isinstance(value, list | tuple) else None
+
+
+def _get_scalar(value: Any) -> dict[str, Any] | None:
+    if isinstance(value, datetime | time):
+        return {"tzinfo": _get_zone(value.tzinfo), "fold": value.fold, _CONTENT: value.isoformat()}
+    if isinstance(value, date):
+        return {_CONTENT: value.isoformat()}
+    if isinstance(value, bytes | bytearray):
+        return {_CONTENT: value.hex()}
+
+    # Use the method of the base class, because a subclass may hide its content, as a class for passwords does.
+    for class_ in type(value).__mro__:
+        if class_ in _TYPES_WITH_EXACT_REPR:
+            return {_CONTENT: class_.__repr__(value)}
+        if class_ in _TYPES_WITH_EXACT_STR:
+            return {_CONTENT: class_.__str__(value)}
+    return {_CONTENT: str(value)} if isinstance(value, Number) else None
+
+
+def _get_zone(zone: Any) -> object:
+    """Return the name of a time zone, or the zone itself if its class is unknown."""
+    if isinstance(zone, ZoneInfo) and zone.key:
+        return f"ZoneInfo({zone.key})"
+    if type(zone).__module__.startswith("pydantic_core"):  # Pydantic has its own class for a fixed offset
+        zone = timezone(zone.utcoffset(None))
+    return zone.tzname(None) if isinstance(zone, timezone) else zone
+
+
+def _get_attributes(value: Any) -> dict[str, Any]:
+    """Return the attributes of an object, including those that a subclass or `__post_init__` has added."""
+    attributes = dict(getattr(value, "__dict__", {}))
+    attributes.pop("__orig_class__", None)  # `Box[int](1)` records its type argument here
+
+    class_: type = type(value)
+    for name in _list_slots(class_):
+        with suppress(AttributeError):  # the slot is empty
+            attributes[name] = getattr(value, name)
+    return attributes
+
+
+@lru_cache(maxsize=512)
+def _list_slots(class_: type) -> list[str]:
+    return [
+        name
+        for base in class_.__mro__
+        if not _is_standard(base)
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType) and name not in ("__pydantic_fields_set__", "_attrs_cached_hash")
+    ]
+
+
+def _is_standard(class_: type) -> bool:
+    return class_.__module__.partition(".")[0] in sys.stdlib_module_names
+
+
+# --- comparing --------------------------------------------------------------------------------------------------------
+
+
+def find_change(value: Any, copy: Any, *, as_declared: bool = False, path: str = "value") -> str | None:
+    """Return a sentence about the first part that has another type or content in `copy`, or None if there is none.
+
+    The sentence quotes neither values nor the keys of dicts, because they may be secret.
+
+    `as_declared`: compare only the fields of records, and accept that a declared type turns 0 into 0.0 or `Decimal(0)`.
+    """
+    if type(value) is not type(copy):
+        is_widened = as_declared and type(value) is int and type(copy) in (float, Decimal) and value == copy
+        return None if is_widened else f"{path} would change from {type(value).__name__} to {type(copy).__name__}"
+
+    parts = _pair_parts(value, copy, as_declared=as_declared)
+    if parts is None:
+        return f"{path} would not be kept"
+
+    for step, part, copied_part in parts:
+        if change := find_change(part, copied_part, as_declared=as_declared, path=path + step):
+            return change
+    return None
+
+
+def _pair_parts(value: Any, copy: Any, *, as_declared: bool) -> list[tuple[str, Any, Any]] | None:
+    """Return the matching parts of two values of one class, each with its step in a path. None means a mismatch."""
+    if type(value) in SCALAR_TYPES:
+        return [] if value == copy else None
+    if type(value) in (list, dict, set):
+        return _pair_items(value, copy)
+
+    read_state = get_fields if as_declared and get_fields(value) is not None else get_state
+    state = read_state(value)
+    copied_state = read_state(copy)
+    if state is None or copied_state is None:
+        return [] if _are_equal(value, copy) else None
+
+    if state.keys() != copied_state.keys():
+        return None
+    return [("" if name == _CONTENT else f".{name}", part, copied_state[name]) for name, part in state.items()]
+
+
+def _pair_items(value: Any, copy: Any) -> list[tuple[str, Any, Any]] | None:
+    if len(value) != len(copy):
+        return None
+    if isinstance(value, list):
+        return [(f"[{index}]", item, copy[index]) for index, item in enumerate(value)]
+
+    copied_keys = {key: key for key in copy}  # finds the 1 that has replaced an equal member of an enum
+    if any(key not in copied_keys for key in value):
+        return None
+
+    parts = [("{...}", key, copied_keys[key]) for key in value]
+    if isinstance(value, dict):
+        parts += [("[...]", member, copy[key]) for key, member in value.items()]
+    return parts
+
+
+def _are_equal(value: Any, copy: Any) -> bool:
+    """Compare objects of a class that only an application's own serializer knows."""
+    if type(value).__eq__ is object.__eq__ and (attributes := _get_attributes(value)):
+        return value is copy or find_change(attributes, _get_attributes(copy)) is None
+    if hasattr(value, "dtype") and hasattr(value, "tolist"):  # NumPy's `==` returns an array
+        return bool(value.dtype == copy.dtype and value.tolist() == copy.tolist())
+    return (value == copy) is True
