@@ -1,7 +1,7 @@
 """Names and digests for the keys of memoized functions. They are the same in every process.
 
-`hash` and the order of a set differ between processes, `repr` can contain an address or leave out state, and JSON does
-not tell the dict key 1 from "1". So `describe` knows each type that it accepts, and refuses all others.
+`hash` and the order of a set differ between processes, and JSON does not tell the dict key 1 from "1". So a digest is
+made from a *description*, which has the class and the whole state of a value as lists and scalars.
 """
 
 from __future__ import annotations
@@ -9,101 +9,175 @@ from __future__ import annotations
 import inspect
 import json
 import sys
-from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, time, timedelta
 from enum import Enum
+from functools import lru_cache
 from hashlib import sha256
-from ipaddress import IPv4Address, IPv6Address
-from numbers import Number
 from pathlib import PurePath
-from typing import Any, Final
-from uuid import UUID
+from types import CodeType, FunctionType
+from typing import Any
 
-from kvcore.wire.records import get_fields
+from kvcore.client._state import get_state
+from kvcore.wire.records import SCALAR_TYPES, is_model_class
 
-__all__ = ("describe", "digest", "get_captured_variables", "get_full_name")
-
-_JSON_SCALARS: Final = frozenset((type(None), bool, int, float, str))
-_TYPES_WITH_EXACT_TEXT: Final = (str, Number, timedelta, UUID, PurePath, IPv4Address, IPv6Address, range)
+__all__ = ("derive_name", "digest", "get_captured_variables")
 
 
 def digest(value: object) -> str:
-    """Return 32 hex digits that identify a value. It fails as `describe` does."""
-    return sha256(json.dumps(describe(value)).encode()).hexdigest()[:32]
-
-
-def describe(value: object) -> object:
-    """Return the type and the content of a value, as lists and scalars.
+    """Return 32 hex digits that identify a value.
 
     Raises:
-        TypeError: the value has a part whose content is unknown, such as a connection.
+        TypeError: the value has a part whose state is unknown, such as a connection.
         RecursionError: the value contains itself.
     """
-    if type(value) in _JSON_SCALARS:
+    return _hash(_describe(value))
+
+
+def derive_name(function: Callable[..., object]) -> str:
+    """Return a name that only callables with the same code and the same state have, or raise TypeError.
+
+    The closures from `make_converter("EUR")` and `make_converter("USD")` have the same `__name__`, and so have all
+    wrappers of one function. So the name ends with a digest.
+    """
+    if getattr(function, "__name__", "<lambda>") == "<lambda>":
+        raise TypeError("this function has no name: pass a unique `name` to memoize")
+
+    try:
+        # The defaults of the memoized function itself count as arguments, so that `key` can leave them out.
+        description = _describe_function(function) if inspect.isfunction(function) else _describe(function)
+    except (TypeError, RecursionError) as error:
+        raise TypeError(
+            f"{function.__name__} carries state that memoize cannot identify ({error}): pass a unique `name`"
+            " that includes whatever decides the results, such as the tenant"
+        ) from None
+    return f"{_get_full_name(function)}-{_hash(description)}"
+
+
+def get_captured_variables(function: Any) -> dict[str, Any]:
+    """Return the variables of enclosing functions that a function uses, except those that have no value yet."""
+    variables = {}
+    for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
+        with suppress(ValueError):
+            variables[function.__code__.co_freevars[index]] = cell.cell_contents
+    return variables
+
+
+def _hash(description: object) -> str:
+    return sha256(json.dumps(description).encode()).hexdigest()[:32]
+
+
+# --- data -------------------------------------------------------------------------------------------------------------
+
+
+def _describe(value: Any) -> object:
+    if type(value) in SCALAR_TYPES:
         return value
-    return [get_full_name(type(value)), _describe_content(value)]
+    if type(value) is list:
+        return ["builtins.list", list(map(_describe, value))]
+    if type(value) is set:
+        return ["builtins.set", sorted(map(_describe, value), key=json.dumps)]
+    if type(value) is dict:
+        pairs = [[_describe(name), _describe(member)] for name, member in value.items()]
+        return ["builtins.dict", sorted(pairs, key=lambda pair: json.dumps(pair[0]))]
+
+    state = get_state(value)
+    if state is None:
+        return _describe_definition(value)
+    if is_model_class(type(value)):  # in the body of a PATCH request, an absent field differs from a null
+        state["model_fields_set"] = value.model_fields_set
+    return [_describe_class(type(value)), _describe(state)]
 
 
-def _describe_content(value: Any) -> object:
-    """Return the content of a value as lists and scalars. Sets and mappings are sorted, except an `OrderedDict`."""
-    if isinstance(value, Mapping):
-        # For the query `tag=a&tag=b`, the `items` of Django, Flask, Starlette and HTTPX have only one of the values.
-        get_list = getattr(type(value), "getlist", None) or getattr(type(value), "get_list", None)
-        items = [(name, get_list(value, name)) for name in value] if get_list else value.items()
-        pairs = [[describe(name), describe(member)] for name, member in items]
-        return pairs if isinstance(value, OrderedDict) else sorted(pairs, key=lambda pair: json.dumps(pair[0]))
-
-    if isinstance(value, set | frozenset):
-        return sorted(map(describe, value), key=json.dumps)
-    if isinstance(value, list | tuple | deque):
-        return list(map(describe, value))
-
-    fields = get_fields(value)
-    if fields is not None:
-        private_fields = getattr(value, "__pydantic_private__", None) or {}
-        return _describe_content(fields | private_fields)
-    return _describe_scalar(value)
+# --- functions and classes --------------------------------------------------------------------------------------------
 
 
-def _describe_scalar(value: Any) -> object:
-    """Return JSON data that identifies a value without members, or raise TypeError if its type is unknown."""
-    if isinstance(value, Enum):
-        return value.name or describe(value.value)  # a combination of flags may have no name
-    if isinstance(value, bytes | bytearray):
-        return sha256(value).hexdigest()
-    if isinstance(value, date | time):
-        zone_name = getattr(getattr(value, "tzinfo", None), "key", None)
-        return [value.isoformat(), zone_name]
-    if isinstance(value, type):
-        return get_full_name(value)
-
-    is_pydantic_url = hasattr(type(value), "unicode_string")
-    if isinstance(value, _TYPES_WITH_EXACT_TEXT) or is_pydantic_url:
-        # A subclass of `str` may override `__str__`, so take its characters directly.
-        return str.__str__(value) if isinstance(value, str) else str(value)
+def _describe_definition(value: Any) -> object:
+    if inspect.isfunction(value):
+        return ["function", _describe_function(value), _describe([value.__defaults__, value.__kwdefaults__])]
+    if inspect.ismethod(value):
+        return ["method", _describe(value.__func__), _describe(value.__self__)]
+    if inspect.isbuiltin(value):
+        return ["builtin", value.__qualname__, _describe(value.__self__)]
+    if inspect.isclass(value):
+        return ["class", _describe_class(value)]
+    if inspect.ismodule(value):
+        return ["module", value.__name__]
     raise TypeError(f"an object of the class {type(value).__name__} cannot be part of a key")
 
 
-def get_full_name(definition: Any) -> str:
-    """Return the module and the name of a function or a class. A script has the name under which it is imported."""
-    module_name = definition.__module__
-    if module_name in ("__main__", "__mp_main__"):  # multiprocessing uses the second name
-        module = sys.modules.get(module_name)
-        spec = getattr(module, "__spec__", None)
-        module_name = spec.name if spec else PurePath(getattr(module, "__file__", "__main__")).stem
-    return f"{module_name}.{definition.__qualname__.replace('.<locals>', '')}"
+def _describe_function(function: FunctionType) -> object:
+    """Return the code of a function, its attributes, and what it has captured, such as the function that it wraps."""
+    code = function.__code__
+    captured = get_captured_variables(function)
+
+    variables = {}
+    for name in code.co_freevars:
+        # A function that calls itself or `super()` captures a variable that is assigned only after the decoration.
+        if name == "__class__" or code.co_qualname.endswith(f"<locals>.{name}"):
+            continue
+        if name not in captured:
+            raise TypeError(f"the variable {name} has no value yet")
+        variables[name] = captured[name]
+
+    # `functools.wraps` overwrites `__module__`, but not the globals.
+    module_name = _get_import_name(function.__globals__.get("__name__"))
+    return [module_name, code.co_qualname, _digest_code(code, code.co_filename), _describe([variables, vars(function)])]
 
 
-def get_captured_variables(function: Callable[..., object]) -> dict[str, Any]:
-    """Return the variables of enclosing functions that a function uses, and the object of a bound method."""
-    variables: dict[str, Any] = {"self": function.__self__} if inspect.ismethod(function) else {}
+@lru_cache(maxsize=1024)
+def _digest_code(code: CodeType, filename: str) -> str:
+    """Prefer the source, which is the same in all versions of Python. Equal code of two files is cached separately."""
+    has_own_lines = code.co_name != "<lambda>" and not filename.startswith("<")
+    if has_own_lines:
+        with suppress(OSError):
+            return _hash(inspect.getsource(code))
 
-    original = inspect.unwrap(function)
-    cells = getattr(original, "__closure__", None)
-    if cells:
-        for name, cell in zip(original.__code__.co_freevars, cells, strict=True):
-            with suppress(ValueError):  # not assigned yet, like the name of a recursive function
-                variables[name] = cell.cell_contents
-    return variables
+    constants = [_digest_code(item, filename) if inspect.iscode(item) else item for item in code.co_consts]
+    # The `repr` of a set differs between processes.
+    constants = [item if isinstance(item, frozenset) else repr(item) for item in constants]
+    return digest([code.co_code, code.co_names, code.co_varnames, constants])
+
+
+def _describe_class(class_: type) -> object:
+    """Return the name of a global class. The classes from one factory share a name, so their members count too."""
+    found: object = sys.modules.get(class_.__module__)
+    for name in class_.__qualname__.split("."):
+        found = getattr(found, name, None)
+
+    if found is class_:
+        return _get_full_name(class_)
+    return [_get_full_name(class_), _describe([class_.__bases__, _get_own_members(class_)])]
+
+
+def _get_own_members(class_: type) -> dict[str, object]:
+    """Return the constants and methods of a class, without those that Python or a library has generated."""
+    members: dict[str, object] = {}
+    for name, member in vars(class_).items():
+        function = member.fget if isinstance(member, property) else inspect.unwrap(member)
+        is_reserved = name[0] == name[-1] == "_" or name in ("_abc_impl", "model_config")
+
+        if inspect.isfunction(function):
+            is_in_class_body = function.__code__.co_qualname == f"{class_.__qualname__}.{name}"
+            if is_in_class_body or not name.startswith("_"):
+                members[name] = function
+        elif not (is_reserved or hasattr(member, "__get__")):
+            members[name] = member
+
+    if issubclass(class_, Enum):
+        members |= {name: member.value for name, member in class_.__members__.items()}
+    return members
+
+
+def _get_full_name(definition: Any) -> str:
+    return f"{_get_import_name(definition.__module__)}.{definition.__qualname__.replace('.<locals>', '')}"
+
+
+def _get_import_name(module_name: str | None) -> str | None:
+    """Return the name of a module. A script has the name under which it is imported."""
+    if module_name not in ("__main__", "__mp_main__"):  # multiprocessing uses the second name
+        return module_name
+
+    module = sys.modules.get(module_name)
+    spec = getattr(module, "__spec__", None)
+    return spec.name if spec else PurePath(getattr(module, "__file__", "__main__")).stem

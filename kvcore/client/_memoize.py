@@ -12,25 +12,25 @@ from __future__ import annotations
 
 import inspect
 import logging
-import operator
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import cached_property, lru_cache, update_wrapper
+from functools import cached_property, update_wrapper
 from types import SimpleNamespace
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, get_type_hints, overload
 from urllib.parse import quote
 
 import msgspec
 
-from kvcore.client._arguments import encode_value, to_str, to_whole_seconds
-from kvcore.client._memo_keys import describe, digest, get_captured_variables, get_full_name
+from kvcore.client._arguments import HOW_TO_KEEP_VALUES, encode_value, to_str, to_whole_seconds
+from kvcore.client._memo_keys import derive_name, digest, get_captured_variables
 from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Steps, Wait
+from kvcore.client._state import find_change
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON, MAX_TTL_S
@@ -116,42 +116,35 @@ class Memoizer:
         self.clock = clock
 
         self.flights: PerProcess[dict[str, Future[_Outcome | None]]] = PerProcess(dict)
-        self._get_captured_objects: Callable[[str], list[object]] = lru_cache(maxsize=256)(lambda _: [])
-
-    def choose_name(self, function: Callable[..., object]) -> str:
-        """Return a name that no other function has, or raise TypeError.
-
-        The closures from `make_converter("EUR")` and `make_converter("USD")` have the same name, so the name gets a
-        digest of their variables. If they differ only in an object such as a connection, the second one is refused.
-        """
-        if getattr(function, "__name__", "<lambda>") == "<lambda>":
-            raise TypeError("this function has no name: pass a unique `name` to memoize")
-
-        contents = {}
-        objects = []  # the captured values that have no digest
-        for variable, value in get_captured_variables(function).items():
-            try:
-                contents[variable] = digest(value)
-            except (TypeError, RecursionError):
-                contents[variable] = get_full_name(value if inspect.isfunction(value) else type(value))
-                objects.append(value)
-
-        if "<locals>" in function.__qualname__:  # two branches of a function can define the same name
-            with suppress(OSError, TypeError):
-                contents["<source>"] = inspect.getsource(function)
-        name = get_full_name(function) + (f"-{digest(contents)}" if contents else "")
-
-        if objects:
-            # The name does not tell two such objects apart. So they must be the very objects that were captured under
-            # this name before. The list is cached by name, and is empty the first time.
-            earlier_objects = self._get_captured_objects(name)
-            if not all(map(operator.is_, earlier_objects, objects)):
-                raise TypeError(f"another function is memoized as {function.__qualname__}: pass a unique `name`")
-            earlier_objects[:] = objects
-        return name
 
 
 # --- a function -------------------------------------------------------------------------------------------------------
+
+
+def _find_signature(function: Callable[..., object]) -> tuple[inspect.Signature, bool]:
+    """Return the signature of a function, and whether it is certain.
+
+    A wrapper that takes only `*args` and `**kwargs` gets the signature of the function below it. That is a guess,
+    because the wrapper may supply an argument or another default.
+    """
+    inner = inspect.signature(function)
+    try:
+        own = inspect.signature(function, follow_wrapped=False)
+    except ValueError:  # a wrapper that is written in C, such as `lru_cache`
+        return inner, False
+
+    kinds = {parameter.kind for parameter in own.parameters.values()}
+    if kinds and kinds <= {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}:
+        return inner, False
+    return own.replace(return_annotation=inner.return_annotation), True
+
+
+def _accepts(function: Callable[..., object], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    try:
+        inspect.signature(function).bind(*args, **kwargs)
+    except (TypeError, ValueError):
+        return False
+    return True
 
 
 class Memo:
@@ -180,9 +173,10 @@ class Memo:
 
         self._memoizer = memoizer
         self._function = function
-        self._signature = inspect.signature(function)
+        self._signature, self._is_signature_certain = _find_signature(function)
         self._select_arguments = key
-        self._name = memoizer.choose_name(function) if name is None else to_str("name", name)
+        self._name = derive_name(function) if name is None else to_str("name", name)
+        self._is_name_derived = name is None
         self._prefix = f"{to_str('prefix', prefix)}{quote(self._name, safe=':')}/"
         self._has_warned = False
 
@@ -194,6 +188,9 @@ class Memo:
             raise TypeError("memoize an async function with an AsyncClient, because a Client blocks the event loop")
 
         def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if not self._check_name():
+                return self._function(*args, **kwargs)
+
             with _MemoCall(self._memoizer, self, self._build_key(args, kwargs)) as call:
                 result = run_steps(call.find())
                 if result is _MISSING:
@@ -208,6 +205,9 @@ class Memo:
             raise TypeError("an AsyncClient memoizes only async functions: use a Client for this function")
 
         async def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if not self._check_name():
+                return await self._function(*args, **kwargs)
+
             with _MemoCall(self._memoizer, self, self._build_key(args, kwargs)) as call:
                 result = await run_steps(call.find())
                 if result is _MISSING:
@@ -221,6 +221,18 @@ class Memo:
         wrapper.invalidate = lambda *args, **kwargs: run_steps(self._invalidate(args, kwargs))
         wrapper.invalidate_all = lambda: run_steps(self._invalidate_all())
         return wrapper
+
+    def _check_name(self) -> bool:
+        """Return True if the name still stands for the state of the function. Otherwise warn.
+
+        After `price = memoize(...)(shop.price)` and `shop.currency = "USD"`, the cached prices are those in euros.
+        """
+        with suppress(TypeError, RuntimeError):  # RuntimeError: another thread is changing a captured dict
+            if not self._is_name_derived or derive_name(self._function) == self._name:
+                return True
+
+        self.warn("its object or a variable that it captures has changed. If the results stay the same, pass `name`")
+        return False
 
     def _check_receiver(self, args: tuple[Any, ...]) -> None:
         """Refuse `shop.price.invalidate("tea")`, which could take "tea" for `self` and silently delete nothing."""
@@ -252,14 +264,7 @@ class Memo:
 
     def _build_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return the key for the arguments of a call. `f(1)` and `f(x=1)` have the same key."""
-        try:
-            bound = self._signature.bind(*args, **kwargs)
-        except TypeError as error:
-            raise TypeError(f"{self._name}({', '.join(self._signature.parameters)}): {error}") from None
-        bound.apply_defaults()
-
-        select = self._select_arguments
-        arguments = bound.arguments if select is None else select(*bound.args, **bound.kwargs)
+        arguments = self._get_deciding_values(args, kwargs)
         try:
             return self._prefix + digest(arguments)
         except (TypeError, RecursionError) as error:
@@ -267,6 +272,25 @@ class Memo:
             raise TypeError(
                 f"{self._name}: {error}. Pass `{example}` to memoize, and return the values that decide the result"
             ) from None
+
+    def _get_deciding_values(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+        """Return the arguments of a call by name, or what `key` selects from them."""
+        select = self._select_arguments
+        if not self._is_signature_certain:
+            if select is None:
+                with suppress(TypeError):
+                    return self._signature.bind(*args, **kwargs).arguments
+                return [args, kwargs]
+            if _accepts(select, args, kwargs) or not _accepts(self._function, args, kwargs):
+                return select(*args, **kwargs)
+
+        try:
+            bound = self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"{self._name}({', '.join(self._signature.parameters)}): {error}") from None
+
+        bound.apply_defaults()
+        return bound.arguments if select is None else select(*bound.args, **bound.kwargs)
 
     @cached_property  # at the first call, because the annotation may name a class that is defined later
     def _result_type(self) -> Any:
@@ -277,9 +301,10 @@ class Memo:
 
         # The types of the parameters are left out, because they may be imported only for the type checker.
         holder = SimpleNamespace(__annotations__={"return": annotation})
-        global_names = getattr(inspect.unwrap(self._function), "__globals__", {})
+        original = inspect.unwrap(self._function)
+        global_names = getattr(original, "__globals__", {})
         try:
-            hints = get_type_hints(holder, global_names, get_captured_variables(self._function), include_extras=True)
+            hints = get_type_hints(holder, global_names, get_captured_variables(original), include_extras=True)
         except (NameError, AttributeError, TypeError):
             return Any
         return hints["return"]
@@ -291,21 +316,23 @@ class Memo:
         except Exception:  # noqa: BLE001 - the validators of an application can raise anything
             return _MISSING
 
-    def encode(self, result: object) -> tuple[bytes | None, Any]:
-        """Return the JSON of a result, and the result as a hit returns it. The JSON is None if a hit would differ."""
+    def encode(self, result: object) -> bytes | None:
+        """Return the JSON of a result, or None if the result must not be cached."""
+        if not self._check_name():  # the state can change while the function runs
+            return None
+
         try:
             data = encode_value(result, is_typed=True)
-            decoded = decode_value(data, self._result_type)
-            # Only an annotation may change a type, as `-> float` does with 0.
-            is_same = describe(decoded) == describe(result) if self._result_type is Any else bool(decoded == result)
+            change = find_change(result, decode_value(data, self._result_type), path="result")
         except Exception as error:  # noqa: BLE001 - a cache must not fail a call that has succeeded
             self.warn(error)
-            return None, result
+            return None
 
-        if not is_same:
-            self.warn(f"this {type(result).__name__} would come back changed from JSON; annotate the exact return type")
-            return None, result
-        return data, decoded
+        if change:
+            remedy = "Annotate the exact return type" if self._result_type is Any else HOW_TO_KEEP_VALUES
+            self.warn(f"{change}. {remedy}, or return plain JSON")
+            return None
+        return data
 
     def warn(self, reason: object) -> None:
         """Log once why a result is not cached. The breakers log outages."""
@@ -422,7 +449,7 @@ class _MemoCall:
 
     def save(self, result: object) -> Steps[Any]:
         """Cache the result of the function if that is possible, and return the result."""
-        data, result = self._memo.encode(result)
+        data = self._memo.encode(result)
 
         has_lost_lease = False
         # The write succeeds only if the key still has the lease, so it cannot undo an invalidation.

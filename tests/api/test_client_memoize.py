@@ -13,12 +13,13 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import date, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from functools import partial
+from functools import partial, wraps
 from itertools import count
 from pathlib import Path
 from typing import Any, assert_type
+from zoneinfo import ZoneInfo
 
 import httpx
 import pytest
@@ -93,7 +94,7 @@ def test_equal_calls_share_a_result(client: Client, key: str) -> None:
     """Types count. The way of passing an argument, and the order in a dict or a set, do not."""
     numbers = count()
 
-    @client.memoize(ttl_s=timedelta(minutes=1), prefix=key)
+    @client.memoize(ttl_s=timedelta(minutes=1), name="number", prefix=key)
     def number(first: object, second: int = 2) -> int:
         return next(numbers)
 
@@ -125,6 +126,10 @@ def test_equal_calls_share_a_result(client: Client, key: str) -> None:
         (Any, Counter("a"), 2),
         (Any, object(), 2),
         (int, None, 2),
+        (float, 0, 2),
+        (dict, {"price": Decimal("19.50")}, 2),
+        (datetime, datetime(2030, 1, 1, tzinfo=UTC), 1),
+        (datetime, datetime(2030, 1, 1, tzinfo=ZoneInfo("America/New_York")), 2),
         pytest.param(str, "x" * (1 << 20), 2, id="too large"),
     ],
 )
@@ -158,7 +163,7 @@ def test_a_result_of_an_earlier_return_type_is_replaced(client: Client, key: str
 
 def test_methods(client: Client) -> None:
     """The object is an argument like any other, so an object with a connection needs `key`."""
-    numbers = count()
+    numbers = [1, 0]
 
     @dataclass
     class Shop:
@@ -169,9 +174,9 @@ def test_methods(client: Client) -> None:
         def plain(self) -> str:
             return self.name
 
-        @client.memoize(ttl_s=60, key=lambda self, item: (self.name, item))
+        @client.memoize(ttl_s=60, name="price", key=lambda self, item: (self.name, item))
         def price(self, item: str = "tea") -> int:
-            return next(numbers)
+            return numbers.pop()
 
     assert (Shop("a").plain(), Shop("b").plain()) == ("a", "b")
     shop = Shop("a", object())
@@ -207,7 +212,6 @@ def test_functions_with_equal_names_share_nothing(client: Client) -> None:
 
     assert client.memoize(ttl_s=60)(version)() == 2
 
-    make(object())
     with pytest.raises(TypeError, match="unique `name`"):
         make(object())
     with pytest.raises(TypeError, match="unique `name`"):
@@ -216,11 +220,44 @@ def test_functions_with_equal_names_share_nothing(client: Client) -> None:
         client.memoize(ttl_s=60)(asyncio.sleep)
 
 
+@pytest.mark.parametrize("select", [None, lambda item, amount=1: (item, amount)])
+def test_a_decorator_below_can_supply_an_argument(client: Client, key: str, select: Any) -> None:
+    """The signature of the inner function then does not describe the calls."""
+
+    def price(rate: int, item: int, amount: int = 1) -> int:
+        return rate * item * amount
+
+    def with_rate(rate: int) -> Any:
+        wrapper = wraps(price)(lambda *args, **kwargs: price(rate, *args, **kwargs))
+        return client.memoize(ttl_s=60, key=select, prefix=key)(wrapper)
+
+    assert with_rate(1)(4) == 4
+    assert with_rate(100)(4) == 400
+    assert with_rate(100)(4, 2) == 800
+    assert len(list(client.keys(key))) == 3
+
+
+def test_a_changed_variable_turns_the_cache_off(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """The results for the earlier value would be wrong."""
+    tenant = "a"
+
+    @client.memoize(ttl_s=60)
+    def repeat(times: int) -> str:
+        return tenant + repeat(times - 1) if times else ""
+
+    assert repeat(2) == "aa"
+    assert not caplog.text
+
+    tenant = "b"
+    assert repeat(2) == "bb"
+    assert caplog.text.count("pass `name`") == 1
+
+
 def test_a_function_can_call_itself_with_the_same_arguments(client: Client) -> None:
     """A function that retries in this way does not wait for itself."""
     attempts = count()
 
-    @client.memoize(ttl_s=60)
+    @client.memoize(ttl_s=60, name="fetch")
     def fetch() -> int:
         return next(attempts) or fetch()
 
@@ -231,7 +268,7 @@ def test_threads_share_one_run(client: Client, waiters: threading.Semaphore) -> 
     """They share an exception too, which is not cached. Each thread gets its own copy of a result."""
     runs = count()
 
-    @client.memoize(ttl_s=60)
+    @client.memoize(ttl_s=60, name="divide")
     def divide() -> list[float]:
         assert all(waiters.acquire(timeout=20) for _ in range(3))
         return [1 / next(runs)]
