@@ -363,7 +363,7 @@ class Client(_BaseClient[Connections]):
         """Return the value of a key, decoded from JSON, or `default` if the key does not exist.
 
         `type`: the type to check and return, such as `bool`, `list[int]`, a dataclass or a Pydantic model. If `default`
-        is an instance of a dataclass or a model, you can leave out `type`.
+        is a dataclass, a model, a Decimal, a time, a UUID, an enum, a tuple or a set, its class is the default type.
         `from_store`: read from the store, not from a cache.
 
         Raises:
@@ -414,12 +414,15 @@ class Client(_BaseClient[Connections]):
         If the key changes meanwhile, `function` runs again, so it should have no side effects. Conflicts and outages
         are retried for `Retries.deadline_s`, however many tries that takes.
 
-        `type`: as in `get_json`. Members of the stored value that the type lacks are dropped.
+        `type`: as in `get_json`. Members that `function` does not change keep their stored JSON, even if the type lacks
+        or excludes them.
         `default`: if the key does not exist, `function` gets a copy of this value.
         `ttl_s`: applies only if this creates the key.
 
         Raises:
             KeyNotFoundError: the key does not exist, and there is no `default`.
+            RequestError: the result or `default` would be read back with another value or type, or `function` has
+                changed a list or moved an object that has members which the type lacks. Nothing was changed.
             ConditionFailedError: others kept changing the key until the deadline. Nothing was changed.
             UnavailableError: an outage has outlasted the deadline. Call again only if `outcome` is "not-applied".
             msgspec.DecodeError: the stored value is not JSON, or does not match `type`.
@@ -446,12 +449,14 @@ class Client(_BaseClient[Connections]):
 
         `key`: a function that gets the same arguments, and returns the values that decide the result. By default, all
         arguments count, with their types. The order in a dict or a set does not count.
-        `name`: identifies the function. The default is its module and name, and for a nested function also its source
-        and the values that it has captured when it is decorated. A lambda needs a name.
+        `name`: identifies the function. The default is derived from its module, name and source, its decorators, the
+        variables that it captures, and the object of a bound method. While that state differs from the state at the
+        decoration, nothing is cached. A lambda needs a name.
         `prefix`: the keys are `<prefix><name>/<digest of the arguments>`.
 
         Raises:
-            TypeError: on a call, if an argument is not data, such as a connection. Pass `key`.
+            TypeError: at the decoration, if the function carries something that is not data, such as a connection: pass
+                `name`. On a call, if an argument does: pass `key`.
         """
 
         def decorate(function: Any) -> Any:

@@ -12,25 +12,29 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager
-from copy import deepcopy
-from datetime import timedelta
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from typing import Any, Final, cast
+from uuid import UUID
 
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvcore.client._arguments import encode_value, to_key, to_whole_seconds
+from kvcore.client._arguments import HOW_TO_KEEP_VALUES, encode_value, to_key, to_whole_seconds
 from kvcore.client._batch_operations import Get
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait
+from kvcore.client._state import find_change
+from kvcore.client._three_way_merge import ThreeWayMerge
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.kv import Value
-from kvcore.wire.records import decode_value, get_fields
+from kvcore.wire.records import decode_value, get_aliases, get_fields, walk
 
 __all__ = ("Updater", "decode_or_default")
 
@@ -38,6 +42,7 @@ _MIN_ROUND_S: Final = 0.002
 _MAX_PAUSE_ROUNDS: Final = 16
 """The longest pause, in durations of a round. With longer pauses, a caller that has lost often would rarely try."""
 _PLAIN_TYPES: Final = frozenset((type(None), bool, int, float, str, list, dict))
+_IMPLIED_TYPES: Final = (Decimal, date, time, timedelta, UUID, Enum, tuple, set, frozenset)
 
 
 def decode_or_default(key: str, value: Value | None, type_: Any, default: Any) -> Any:
@@ -55,9 +60,11 @@ def decode_or_default(key: str, value: Value | None, type_: Any, default: Any) -
 
 def _choose_type(type_: Any, default: object) -> Any:
     """With `default=Cart()` and no type, the caller expects a `Cart` from an existing key too, not a dict."""
-    if type_ is Any and type(default) not in _PLAIN_TYPES and get_fields(default) is not None:
-        return type(default)
-    return type_
+    if type_ is not Any or type(default) in _PLAIN_TYPES:
+        return type_
+
+    implies_type = isinstance(default, _IMPLIED_TYPES) or get_fields(default) is not None
+    return type(default) if implies_type else Any
 
 
 class Updater:
@@ -143,6 +150,13 @@ class Updater:
                 last_turns.pop(key, None)
 
 
+def _has_moved_records(old_parts: list[tuple[tuple[object, ...], Any]], new_value: object) -> bool:
+    """Return True if a record or a dict, which may be a `TypedDict`, is now at a path where it was not before."""
+    old_places = {(id(part), path) for path, part in old_parts}
+    record_ids = {id(part) for _, part in old_parts if isinstance(part, dict) or get_fields(part) is not None}
+    return any(id(part) in record_ids and (id(part), path) not in old_places for path, part in walk(new_value))
+
+
 class _Update(msgspec.Struct, frozen=True):
     """The arguments of one update."""
 
@@ -180,13 +194,45 @@ class _Update(msgspec.Struct, frozen=True):
 
     def _call_function(self, current: Value | None) -> tuple[bytes, Any]:
         """Return the new value as JSON, and as a later read would return it."""
-        if current is not None:
-            old_value = decode_or_default(self.key, current, self.type_, None)
-        elif self.default is not UNSET:
-            old_value = deepcopy(self.default)  # the function may change its argument, and may run again
-        else:
-            raise KeyNotFoundError(f"{self.key!r} does not exist: pass `default` to create it")
+        # Check the default even if the key exists, so that a mistake shows at every call.
+        default = self._copy_default()
+        if current is None:
+            if default is UNSET:
+                raise KeyNotFoundError(f"{self.key!r} does not exist: pass `default` to create it")
+            new_value = self._compute(default)
+            data = encode_value(new_value, is_typed=True)
+            return data, self._read_back(data, new_value, "result")
 
+        argument = decode_or_default(self.key, current, self.type_, None)
+        old_parts = list(walk(argument))
+
+        new_value = self._compute(argument)
+        after = encode_value(new_value, is_typed=True)
+        has_moved_records = _has_moved_records(old_parts, new_value)
+        return self._merge(current.data, after, new_value, has_moved_records=has_moved_records)
+
+    def _merge(self, stored: bytes, after: bytes, new_value: Any, *, has_moved_records: bool) -> tuple[bytes, Any]:
+        # Decode again, because the function may have changed its argument. A generated default, such as a random id,
+        # then counts as a change, and is stored.
+        old_value = decode_value(stored, self.type_)
+        before = encode_value(old_value, is_typed=True)
+        merge = ThreeWayMerge(aliases=get_aliases(old_value), has_moved_records=has_moved_records, keeps_elements=True)
+
+        data = merge.apply(stored, before, after)
+        with suppress(RequestError):
+            return data, self._read_back(data, new_value, "result")
+
+        # A set has another order than its stored list, so the merge may have kept the wrong elements.
+        data = replace(merge, keeps_elements=False).apply(stored, before, after)
+        return data, self._read_back(data, new_value, "result")
+
+    def _copy_default(self) -> Any:
+        """Return the default as a read would return it. The function may change its argument, and may run again."""
+        if self.default is UNSET or self.default is None:
+            return self.default
+        return self._read_back(encode_value(self.default, is_typed=True), self.default, "default")
+
+    def _compute(self, old_value: Any) -> Any:
         new_value = self.function(old_value)
         # `lambda items: items.append(1)` would replace the whole list with null.
         if new_value is None and self.type_ is Any and isinstance(old_value, list | dict):
@@ -194,9 +240,16 @@ class _Update(msgspec.Struct, frozen=True):
                 "the function must return the new value, but has returned None."
                 " To store null, pass a type that allows it, such as `type=dict | None`"
             )
+        return new_value
 
-        data = encode_value(new_value, is_typed=self.type_ is not Any)
+    def _read_back(self, data: bytes, value: Any, name: str) -> Any:
+        """Return `data` as the next update would get it. Raise RequestError unless that is the same as `value`."""
         try:
-            return data, decode_value(data, self.type_)
+            copy = decode_value(data, self.type_)
         except msgspec.ValidationError as error:
-            raise RequestError(f"the function must return a new value that matches the type: {error}") from None
+            raise RequestError(f"the {name} of the update must match the type: {error}") from None
+
+        if change := find_change(value, copy, as_declared=True, path=name):
+            remedy = "Pass the exact `type`" if self.type_ is Any else HOW_TO_KEEP_VALUES
+            raise RequestError(f"{self.key!r} was not updated, because {change}. {remedy}, or use plain JSON")
+        return copy

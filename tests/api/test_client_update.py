@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from typing import Any, assert_type
+from uuid import UUID, uuid4
 
 import httpx
 import msgspec
@@ -28,6 +30,29 @@ class Cart(BaseModel):
     def add_tea(self) -> Cart:
         self.items.append("tea")
         return self
+
+
+class Address(BaseModel):
+    """A nested object."""
+
+    city: str = ""
+
+
+class User(BaseModel):
+    """A class that knows only a part of the stored value."""
+
+    visits: int = Field(default=0, validation_alias="visitCount")
+    secret: str = Field(default="", exclude=True)
+    home: Address = Address()
+    earlier: list[Address] = []
+    places: dict[str, Address] = {}
+    rates: list[float] = []
+    codes: set[int] = set()
+
+
+def assign(**members: object) -> Callable[[User], User]:
+    """Return a function that changes some members."""
+    return lambda user: user.model_copy(update=members)
 
 
 @pytest.fixture
@@ -83,6 +108,72 @@ def test_mistakes_change_nothing(client: Client, key: str) -> None:
     client.put(key, b"hello", media_type="text/plain")
     with pytest.raises(msgspec.DecodeError, match="text/plain, not JSON"):
         client.update(key, str.upper)
+
+
+@pytest.mark.parametrize(
+    ("stored", "function", "expected"),
+    [
+        (
+            '{"secret":"s","visits":1,"new":[1.50, 1e2]}',
+            assign(visits=2),
+            '{"secret":"s","visits":2,"new":[1.50, 1e2]}',
+        ),
+        (' {"visitCount": 1}', assign(visits=2), '{"visitCount":2}'),
+        ('{"home":{"zip":1,"city":"a"}}', assign(home=Address(city="b")), '{"home":{"zip":1,"city":"b"}}'),
+        ('{"earlier":[{"zip":1}]}', assign(visits=1), '{"earlier":[{"zip":1}],"visits":1}'),
+        ('{"places":{"a":{"zip":1},"b":{"zip":2}}}', assign(places={"b": Address()}), '{"places":{"b":{"zip":2}}}'),
+        ('{"places":{"a":{},"b":{}}}', assign(places=dict.fromkeys("ba", Address())), '{"places":{"b":{},"a":{}}}'),
+        ('{"rates":[1,0.10000000000000000001]}', assign(rates=[0.1, 2.5]), '{"rates":[0.10000000000000000001,2.5]}'),
+        ('{"codes":[3,2,1,1]}', assign(codes={1, 2}), '{"codes":[1,2]}'),
+    ],
+)
+def test_only_what_the_function_changes_is_changed(
+    kvcore_client: Client, stored: str, function: Callable[[User], User], expected: str
+) -> None:
+    """All other members keep their stored text, and defaults are not added."""
+    kvcore_client.put("user", stored.encode(), media_type="application/json")
+    kvcore_client.update("user", function, type=User)
+    assert kvcore_client.get_many(["user"])["user"].text() == expected
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (assign(secret=""), r"result\.secret would not be kept"),
+        (assign(earlier=[Address(), Address()]), "changed a list that contains the member 'zip'"),
+        (lambda user: assign(places={"b": user.places["a"]})(user), "moved an object that contains the member 'zip'"),
+        (lambda user: user.model_dump(), "from dict to User"),
+    ],
+)
+def test_an_update_that_would_lose_data_is_refused(kvcore_client: Client, function: Any, message: str) -> None:
+    """The value stays as it is."""
+    stored = {"secret": "s", "earlier": [{"zip": 1}], "places": {"a": {"zip": 2}}}
+    kvcore_client.put("user", stored)
+    with pytest.raises(RequestError, match=message):
+        kvcore_client.update("user", function, type=User)
+    assert kvcore_client.get_json("user") == stored
+
+
+def test_a_generated_default_is_stored(kvcore_client: Client) -> None:
+    """Otherwise the next read would have another id than the result."""
+
+    class Order(BaseModel):
+        id: UUID = Field(default_factory=uuid4)
+
+    kvcore_client.put("order", {})
+    assert kvcore_client.update("order", lambda order: order, type=Order) == kvcore_client.get_json("order", type=Order)
+
+
+def test_the_second_update_gets_the_same_type(kvcore_client: Client) -> None:
+    """A default implies its own class, but not the classes of its members."""
+    for expected in ("0.10", "0.20"):
+        assert str(kvcore_client.update("sum", lambda total: total + Decimal("0.10"), default=Decimal(0))) == expected
+    assert kvcore_client.get_json("sum", default=Decimal(0)) == Decimal("0.20")
+
+    with pytest.raises(RequestError, match="Pass the exact `type`"):
+        kvcore_client.update("new", lambda totals: totals, default=[Decimal(0)])
+    with pytest.raises(RequestError, match="from Decimal to float"):
+        kvcore_client.update("new", lambda total: total + Decimal("0.5"), default=0)
 
 
 def test_the_expiry_and_the_media_type_stay(client: Client, key: str) -> None:

@@ -1,0 +1,209 @@
+"""`put`, `memoize` and `update` keep generated values and their types exactly, or refuse them."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections import OrderedDict
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, IntEnum
+from typing import Any, NamedTuple
+from uuid import uuid4
+from zoneinfo import ZoneInfo
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from pydantic import BaseModel, Field, create_model
+
+from deploy.servers.nodes import NodeProcess
+from kvcore.client import Client
+from kvcore.client._memo_keys import digest
+from kvcore.errors import RequestError
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")]
+many_examples = settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+
+Color = Enum("Color", {"RED": "red", "BLUE": "blue"})
+Level = IntEnum("Level", {"LOW": 0, "HIGH": 1})
+
+
+class Text(str):
+    """A subclass of a scalar."""
+
+    __slots__ = ()
+
+
+class Account(BaseModel):
+    """A model that does not write all its fields."""
+
+    balance: Decimal
+    secret: str = Field(default="", exclude=True)
+
+
+class Savings(Account):
+    """A subclass of a model."""
+
+
+class Sample(NamedTuple):
+    """A value with its declared type. `is_safe` means that a refusal would be a fault."""
+
+    value: Any
+    type_: Any
+    is_safe: bool
+
+
+def samples(values: st.SearchStrategy[Any], type_: Any, *, is_safe: bool = True) -> st.SearchStrategy[Sample]:
+    """Give each value a type."""
+    return values.map(lambda value: Sample(value, type_, is_safe))
+
+
+def wrap(sample: Sample, container: str) -> Sample:
+    """Put a sample into a container."""
+    value, type_, is_safe = sample
+    if container == "dataclass":
+        class_ = dataclasses.make_dataclass("Record", [("item", type_)])
+        return Sample(class_(value), class_, is_safe)
+    if container == "model":
+        model = create_model("Model", item=(type_, ...))
+        return Sample(model.model_construct(item=value), model, is_safe)
+
+    return {
+        "list": Sample([value, value], list[type_], is_safe),
+        "tuple": Sample((1, value), tuple[int, type_], is_safe),
+        "dict": Sample({1: value}, dict[int, type_], is_safe),
+        "ordered": Sample(OrderedDict(a=value), dict[str, type_], is_safe=False),
+        "untyped": Sample(value, Any, is_safe=False),
+    }[container]
+
+
+DECIMALS = st.decimals(allow_nan=False, allow_infinity=False)
+OFFSETS = st.sampled_from([None, UTC, timezone(timedelta(hours=-5))])
+ZONES = st.sampled_from([None, ZoneInfo("America/New_York"), ZoneInfo("UTC"), timezone(timedelta(hours=1), "CET")])
+LEAVES = st.one_of(
+    samples(st.booleans(), bool),
+    samples(st.integers(), int),
+    samples(st.floats(allow_nan=False, allow_infinity=False), float),
+    samples(st.text(max_size=3), str),
+    samples(DECIMALS.filter(bool), Decimal),
+    samples(st.sampled_from(Color), Color),
+    samples(st.datetimes(timezones=OFFSETS).map(lambda time: time.replace(fold=0)), datetime),
+    samples(st.sets(st.integers(0, 40)), set[int]),
+    samples(st.frozensets(st.sampled_from(Level)), frozenset[Level]),
+    samples(st.builds(Account, balance=DECIMALS), Account),
+    samples(st.floats() | st.decimals(), float, is_safe=False),
+    samples(st.sets(st.sampled_from(Level)), set[int], is_safe=False),
+    samples(st.text(max_size=1).map(Text), str, is_safe=False),
+    samples(st.datetimes(timezones=ZONES), datetime, is_safe=False),
+    samples(st.builds(Savings, balance=DECIMALS), Account, is_safe=False),
+    samples(st.builds(Account, balance=DECIMALS, secret=st.just("hash")), Account, is_safe=False),
+)
+CONTAINERS = st.sampled_from(["dataclass", "model", "list", "tuple", "dict", "ordered", "untyped"])
+SAMPLES = st.recursive(LEAVES, lambda inner: st.builds(wrap, inner, CONTAINERS), max_leaves=4)
+RECORDS = st.builds(wrap, SAMPLES, st.sampled_from(["dataclass", "model"]))
+
+
+def spell_out(value: Any) -> object:
+    """Return the type and the content at every level, independently of the client's own comparison."""
+    content: object
+    if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
+        content = spell_out(vars(value))
+    elif isinstance(value, dict):
+        content = list(map(spell_out, value.items()))
+    elif isinstance(value, list | tuple | set | frozenset):
+        content = list(map(spell_out, sorted(value) if isinstance(value, set | frozenset) else value))
+    elif isinstance(value, datetime):
+        content = [value.isoformat(), value.fold, str(value.tzinfo).removeprefix("UTC"), hasattr(value.tzinfo, "key")]
+    else:
+        content = repr(value)
+    return [type(value).__name__, content]
+
+
+@pytest.fixture(scope="module")
+def client(embedded: NodeProcess) -> Iterator[Client]:
+    """Provide a client of the node. On a busy machine, a slow response must not count as an outage."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr("kvcore.client._memoize.FALLBACK_WAIT_S", 10)
+        with Client(embedded.url) as client:
+            yield client
+
+
+@many_examples
+@given(st.lists(SAMPLES, max_size=8))
+def test_different_arguments_have_different_keys(arguments: list[Sample]) -> None:
+    """None of them is refused."""
+    keys = {digest(sample.value) for sample in arguments}
+    assert len(keys) == len({repr(spell_out(sample.value)) for sample in arguments})
+
+
+@many_examples
+@given(SAMPLES)
+def test_a_memoized_call_is_like_a_direct_call(client: Client, sample: Sample) -> None:
+    """The value is both the argument and the result."""
+    runs = []
+
+    def echo(value: object) -> object:
+        runs.append(value)
+        return value
+
+    echo.__annotations__["return"] = sample.type_
+    memoized = client.memoize(ttl_s=60, name=uuid4().hex)(echo)
+
+    assert memoized(sample.value) is sample.value
+    assert spell_out(memoized(sample.value)) == spell_out(sample.value)
+    assert len(runs) == 1 or not sample.is_safe
+
+
+@many_examples
+@given(SAMPLES, st.booleans())
+def test_each_update_gets_the_same_value(client: Client, sample: Sample, has_type: bool) -> None:
+    """Otherwise the first update is refused, and stores nothing."""
+    key = uuid4().hex
+    type_ = sample.type_ if has_type else Any
+
+    def check(value: object) -> object:
+        assert spell_out(value) == spell_out(sample.value)
+        return value
+
+    try:
+        check(client.update(key, check, type=type_, default=sample.value))
+    except RequestError:
+        assert not (sample.is_safe and has_type)
+        assert client.get(key) is None
+    else:
+        check(client.update(key, check, type=type_, default=sample.value))
+
+
+@many_examples
+@given(RECORDS)
+def test_a_record_comes_back_from_put(client: Client, sample: Sample) -> None:
+    """Otherwise it is refused."""
+    key = uuid4().hex
+    try:
+        client.put(key, sample.value)
+    except RequestError:
+        assert not sample.is_safe
+    else:
+        assert spell_out(client.get_json(key, type=sample.type_)) == spell_out(sample.value)
+
+
+@many_examples
+@given(SAMPLES, st.sampled_from(["dataclass", "model"]), DECIMALS)
+def test_an_update_keeps_an_unknown_member(client: Client, sample: Sample, container: str, number: Decimal) -> None:
+    """Its neighbour gets the new value exactly, or the update is refused."""
+    key = uuid4().hex
+    new = wrap(wrap(sample._replace(type_=sample.type_ | None), container), container)
+    client.put(key, f'{{"item": {{"item": null, "new": {number}}}}}'.encode(), media_type="application/json")
+
+    try:
+        client.update(key, lambda _: new.value, type=new.type_)
+    except RequestError:
+        assert not sample.is_safe
+    else:
+        assert spell_out(client.get_json(key, type=new.type_)) == spell_out(new.value)
+
+    stored = client.get(key)
+    assert stored is not None
+    assert json.loads(stored.data, parse_float=str, parse_int=str)["item"]["new"] == str(number)
