@@ -107,6 +107,7 @@ export class Client {
 
   /**
    * Write a value. A typed array or an `ArrayBuffer` is stored unchanged, and everything else as JSON.
+   * @throws TypeError if JSON would change the value, such as a Date, a Map or an instance of a class.
    * @throws ConditionFailedError if the key has another version.
    */
   async put(key: string, value: unknown, options: PutOptions & Acknowledged & Abortable = {}): Promise<Written> {
@@ -136,6 +137,7 @@ export class Client {
    * If the key changes meanwhile, `change` runs again. Conflicts and outages are retried for `retries.deadlineMs`.
    * @throws RequestError with the type "/problems/key-not-found" if the key does not exist and there is no `default`.
    * @throws ConditionFailedError if others kept changing the key until the deadline.
+   * @throws TypeError if the result or `default` is not plain JSON, such as a Date or a bigint.
    * @throws SyntaxError if the value is not JSON, and RangeError if it has an integer that a number would round.
    */
   async update<T>(key: string, change: (value: T) => T | Promise<T>, options: UpdateOptions<T> = {}): Promise<T> {

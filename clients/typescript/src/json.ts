@@ -1,4 +1,13 @@
 const MAX_DEPTH = 100; // above the limit of a node; it only stops cycles
+const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|[-\d][-+.\deE]*/g;
+const REMEDIES: Record<string, string> = {
+  Date: "use toISOString() or getTime()",
+  Map: "use Object.fromEntries(map)",
+  Set: "use [...set]",
+  Number: "use null or a string",
+  Undefined: "use null",
+  BigInt: "use a number or a string, or increment() for a counter",
+};
 
 /** Return the name of a value's type, such as "Map". Unlike `instanceof`, this works across frames and test sandboxes. */
 export function getTypeName(value: unknown): string {
@@ -12,24 +21,71 @@ export function checkText(name: string, text: unknown): string {
   return text;
 }
 
-/** Like `JSON.stringify`, but write bigints, and throw TypeError where it would change NaN to null, or a Map to {}. */
-export function stringify(value: unknown, depth = 0): string {
+/**
+ * Like `JSON.stringify`, but throw TypeError where that would change NaN to null, a Date to a string, or a Map to {}.
+ * Turn `bigints` off if the reader cannot ask for a bigint.
+ */
+export function stringify(value: unknown, { bigints = true, depth = 0 } = {}): string {
   if (depth > MAX_DEPTH) throw new TypeError("the value contains itself, or is nested too deeply");
   if (typeof value === "string") return JSON.stringify(checkText("a string in the value", value));
-  if (value === null || typeof value === "boolean" || typeof value === "bigint" || Number.isFinite(value)) {
-    return String(value);
+  if (Object.is(value, -0)) return "-0";
+  if (value === null || typeof value === "boolean" || Number.isFinite(value)) return String(value);
+  if (typeof value === "bigint" && bigints) return String(value);
+
+  const nested = { bigints, depth: depth + 1 };
+  if (Array.isArray(value)) return `[${Array.from(value, (item) => stringify(item, nested)).join()}]`;
+  if (isPlainObject(value)) {
+    const members = Object.entries(value).filter(([, member]) => member !== undefined);
+    return `{${members.map(([name, member]) => `${stringify(name)}:${stringify(member, nested)}`).join()}}`;
   }
-  const type = getTypeName(value);
-  const isInvalidDate = type === "Date" && Number.isNaN(Number(value));
-  if (typeof value === "object" && !ArrayBuffer.isView(value) && !isInvalidDate) {
-    if ("toJSON" in value && typeof value.toJSON === "function") return stringify(value.toJSON(), depth + 1);
-    if (Array.isArray(value)) return `[${Array.from(value, (item) => stringify(item, depth + 1)).join()}]`;
-    if (type === "Object") {
-      const members = Object.entries(value).filter(([, member]) => member !== undefined);
-      return `{${members.map(([name, member]) => `${stringify(name)}:${stringify(member, depth + 1)}`).join()}}`;
+
+  const name = typeof value === "number" ? value : value?.constructor?.name;
+  const remedy = REMEDIES[getTypeName(value)] ?? "convert it to a plain object, an array or a string";
+  throw new TypeError(`${name} would not come back from JSON: ${remedy}`);
+}
+
+/** Return false for an instance of a class. Each frame has its own `Object.prototype`, so count the prototypes. */
+function isPlainObject(value: unknown): value is object {
+  if (getTypeName(value) !== "Object") return false;
+  const prototype: unknown = Object.getPrototypeOf(value);
+  return prototype === null || Object.getPrototypeOf(prototype) === null;
+}
+
+/** Parse JSON. Throw RangeError if that would round an integer, such as an id of 64 bits, or would give Infinity. */
+export function parseExactly(text: string, remedy: string): unknown {
+  const value: unknown = JSON.parse(text);
+  const mayHaveLargeNumber = /\d{16}|\d[eE]\+?\d{3}/.test(text);
+  if (!mayHaveLargeNumber) return value;
+
+  for (const [token] of text.matchAll(STRING_OR_NUMBER)) {
+    const isRounded = /^-?\d{16,}$/.test(token) && String(Number(token)) !== token;
+    if (isRounded || Math.abs(Number(token)) === Infinity) {
+      throw new RangeError(`the value has a number that is too large for JavaScript; ${remedy}`);
     }
   }
-  throw new TypeError(`JSON cannot represent ${typeof value === "number" || isInvalidDate ? value : type}`);
+  return value;
+}
+
+/** Return the text of each element of a JSON array, or of each `"name": value` of an object. */
+export function splitItems(text: string): string[] {
+  const inner = text.trim().slice(1, -1).trim();
+  const items = [];
+  for (let start = 0; start < inner.length;) {
+    const end = skipValue(inner, start);
+    items.push(inner.slice(start, end).trim());
+    start = end + 1;
+  }
+  return items;
+}
+
+/** Return the text of each member of a JSON object, by name. */
+export function splitMembers(text: string): Map<string, string> {
+  const members = new Map<string, string>();
+  for (const item of splitItems(text)) {
+    const colon = item.indexOf(":", skipString(item, 0));
+    members.set(JSON.parse(item.slice(0, colon)), item.slice(colon + 1).trim());
+  }
+  return members;
 }
 
 /** Parse a response of a node, but leave each member `value` as JSON text. `JSON.parse` would round its numbers. */

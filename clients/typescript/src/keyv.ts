@@ -2,7 +2,7 @@
 
 import { Client } from "./client.js";
 import { ConditionFailedError, KvcoreError, UnavailableError } from "./errors.js";
-import { checkText } from "./json.js";
+import { checkText, stringify } from "./json.js";
 import { resolveRetries } from "./retry.js";
 import type { ClientOptions, Operation } from "./types.js";
 import type { Value } from "./value.js";
@@ -106,6 +106,7 @@ export class KeyvStore {
   /** If the write fails, delete the key, so that no old value stays, and throw. */
   async set(key: string, value: unknown, ttlMs?: number): Promise<boolean> {
     const put = this.#buildPut(key, value, ttlMs);
+    await this.#checkValues([put]);
     await this.#withDeadline("unknown", (signal) =>
       this.#client
         .put(put.key, put.value, { ttlSeconds: put.ttlSeconds, ...STORED, signal })
@@ -117,6 +118,7 @@ export class KeyvStore {
   /** If writes fail, delete their keys, and throw the first error. */
   async setMany(entries: { key: string; value: unknown; ttl?: number | undefined }[]): Promise<any> {
     const puts = entries.map(({ key, value, ttl }) => this.#buildPut(key, value, ttl));
+    await this.#checkValues(puts);
     return this.#withDeadline("unknown", async (signal) => {
       const results = await this.#client
         .batch(puts, { ...STORED, signal })
@@ -190,6 +192,17 @@ export class KeyvStore {
       return await work(controller.signal);
     } finally {
       cancel();
+    }
+  }
+
+  /** Keyv passes strings unless its serializer is off. The client would write a bigint, but `get` returns numbers. */
+  async #checkValues(puts: { key: string; value: Entry }[]): Promise<void> {
+    try {
+      for (const { value: entry } of puts) {
+        if (typeof entry.value !== "string") stringify(entry, { bigints: false });
+      }
+    } catch (error) {
+      await this.#withDeadline("unknown", (signal) => this.#deleteAndThrow(puts, error, signal));
     }
   }
 

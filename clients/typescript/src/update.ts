@@ -7,7 +7,7 @@
 
 import { buildTransactionCall } from "./batch.js";
 import { ConditionFailedError, RequestError } from "./errors.js";
-import { checkText, stringify } from "./json.js";
+import { checkText, parseExactly, splitItems, splitMembers, stringify } from "./json.js";
 import { buildQuery, checkOptions, formatExpiry, JSON_TYPE, resolveIdempotencyKey } from "./requests.js";
 import { parseWritten } from "./responses.js";
 import type { Transport } from "./transport.js";
@@ -18,7 +18,6 @@ import { Semaphore, sleep } from "./waiting.js";
 const MIN_ROUND_MS = 2;
 /** The longest pause, in durations of a round. With longer pauses, a caller that has lost often would rarely try. */
 const MAX_PAUSE_ROUNDS = 16;
-const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|[-\d][-+.\deE]*/g;
 
 /** See `Client.update`. */
 export async function update<T>(
@@ -30,6 +29,8 @@ export async function update<T>(
   checkText("key", key);
   checkOptions(options, "default", "ttlSeconds", "signal");
   if (typeof change !== "function") throw new TypeError("pass a function that returns the new value");
+  // Check the default even if the key exists, so that a mistake shows at every call.
+  if (options.default !== undefined) stringify(options.default, { bigints: false });
 
   // This deadline never cuts a request short, because the outcome of a write would then be unknown.
   const deadline = performance.now() + transport.retries.deadlineMs;
@@ -82,8 +83,10 @@ async function runRound<T>(
   }
 
   // Parsing copies the default, because the function may change its argument, and may run again.
-  const newValue = await change(parseExactly(current ? current.text() : stringify(options.default)) as T);
+  const stored = current ? current.text() : stringify(options.default);
+  const newValue = await change(parseExactly(stored, "use merge() or increment()") as T);
   if (newValue === undefined) throw new TypeError("the function must return the new value");
+  const body = keepUnchanged(stored, stringify(newValue, { bigints: false }));
 
   const expiry = current ? { expires_at: formatExpiry(current.expiresAt) } : { ttl: options.ttlSeconds };
   const headers = {
@@ -92,7 +95,7 @@ async function runRound<T>(
     ...(current ? { "If-Match": `"${current.version}"` } : { "If-None-Match": "*" }),
   };
   const target = `/raw${buildQuery({ key, ...expiry, ack: "stored" })}`;
-  const write = { method: "PUT", target, headers, body: stringify(newValue), parse: parseWritten };
+  const write = { method: "PUT", target, headers, body, parse: parseWritten };
   try {
     await transport.run(write, "briefly-idempotent", options.signal, retries);
   } catch (error) {
@@ -102,13 +105,44 @@ async function runRound<T>(
   return newValue;
 }
 
-/** Parse JSON. Throw RangeError if writing it back would round an integer, such as an id of 64 bits. */
-function parseExactly(text: string): unknown {
-  const value: unknown = JSON.parse(text);
-  for (const [token] of text.matchAll(STRING_OR_NUMBER)) {
-    if (/^-?\d{16,}$/.test(token) && String(Number(token)) !== token) {
-      throw new RangeError("the value has an integer that is too large for a number; use merge() or increment()");
-    }
+/**
+ * Return the JSON `changed`, with the stored text of each part that is unchanged.
+ *
+ * JavaScript would write 1.0 as 1, which Python reads as another type, and would round a long decimal number.
+ */
+function keepUnchanged(stored: string, changed: string): string {
+  const before = normalize(stored);
+  if (before === changed) return stored;
+  if (before === stored || before[0] !== changed[0]) return changed;
+
+  if (changed.startsWith("[")) return `[${keepElements(splitItems(stored), splitItems(changed)).join()}]`;
+  if (!changed.startsWith("{")) return changed;
+
+  const storedMembers = splitMembers(stored);
+  const members = Array.from(splitMembers(changed), ([name, member]) => {
+    return `${stringify(name)}:${keepUnchanged(storedMembers.get(name) ?? member, member)}`;
+  });
+  return `{${members.join()}}`;
+}
+
+/** Match each new element with an equal stored element, or else with the next stored element that is left over. */
+function keepElements(stored: string[], changed: string[]): string[] {
+  const positions = new Map<string, number[]>();
+  for (const [index, element] of stored.map(normalize).entries()) {
+    if (!positions.has(element)) positions.set(element, []);
+    positions.get(element)!.push(index);
   }
-  return value;
+
+  const matches = changed.map((element) => positions.get(element)?.shift());
+  const matched = new Set(matches);
+  const leftOver = stored.filter((_, index) => !matched.has(index)).values();
+  return changed.map((element, index) => {
+    const match = matches[index];
+    return match === undefined ? keepUnchanged(leftOver.next().value ?? element, element) : stored[match]!;
+  });
+}
+
+/** Return JSON as this client would write it. */
+function normalize(text: string): string {
+  return stringify(JSON.parse(text));
 }

@@ -1,3 +1,5 @@
+import { parseExactly } from "./json.js";
+
 /** `Uint8Array<ArrayBuffer>`, written so that TypeScript before 5.7 understands it. */
 export type Bytes = ReturnType<Uint8Array["slice"]>;
 
@@ -23,15 +25,10 @@ export class Value {
 
   /**
    * Return the value, decoded from JSON. Nothing checks that it has the type `T`.
-   * @throws SyntaxError if the value is not JSON, and RangeError if it is a counter that a number would round.
+   * @throws SyntaxError if the value is not JSON, and RangeError if it has an integer that a number would round.
    */
   json<T = unknown>(): T {
-    const text = this.text().trim();
-    const value: unknown = JSON.parse(text);
-    if (typeof value === "number" && !Number.isSafeInteger(value) && INTEGER.test(text) && `${value}` !== text) {
-      throw new RangeError("the value is too large for a number; use bigint()");
-    }
-    return value as T;
+    return parseExactly(this.text().trim(), "use bigint() for a counter, or else text()") as T;
   }
 
   /**

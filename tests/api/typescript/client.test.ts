@@ -62,7 +62,7 @@ test("JSON inside a response keeps its exact text", async () => {
     expect((await collect(client.keys(key, { values: true })))[0]?.value?.text()).toBe(text);
   }
   await client.put(key, JSON.parse('{"__proto__":1}'), STORED);
-  expect((await client.merge(key, { at: new Date(0) })).text()).toBe('{"__proto__":1,"at":"1970-01-01T00:00:00.000Z"}');
+  expect((await client.merge(key, { at: 0 })).text()).toBe('{"__proto__":1,"at":0}');
 });
 
 test("a counter beyond 2^53 is exact, and is never rounded silently", async () => {
@@ -293,4 +293,48 @@ test.each(["/api", "/kv"])("an error shows a URL with the wrong path %s", async 
     expect(error).toBeInstanceOf(RequestError);
     expect(error.message).toContain(url + path);
   }
+});
+
+class Point {
+  x = 1;
+}
+
+test.each([new Date(0), new Set([1]), new Map(), new Point(), new URL("http://a"), NaN])(
+  "%o is refused with a remedy, because it would come back as something else",
+  async (member) => {
+    const key = newKey();
+    const remedy = /from JSON: (use|convert)/;
+    await expect(client.put(key, { member })).rejects.toThrow(remedy);
+    await expect(client.merge(key, { member })).rejects.toThrow(remedy);
+    await expect(client.update(key, (old) => old, { default: { member } })).rejects.toThrow(remedy);
+    await expect(client.update<object>(key, () => ({ member }), { default: {} })).rejects.toThrow(remedy);
+    expect(await client.get(key)).toBeUndefined();
+  },
+);
+
+test("numbers are exact at any depth, or are refused", async () => {
+  const key = newKey();
+  await expect(client.update(key, (old) => old + 1n, { default: 0n })).rejects.toThrow("increment()");
+  await expect(client.update<unknown>(key, () => 1n, { default: 0 })).rejects.toThrow("increment()");
+  expect((await client.increment(key, -0)).json()).toBe(0);
+
+  const exact = [-0, 1e20, 1e300, 0.1 + 0.2, "12345678901234567891"];
+  await client.put(key, exact, STORED);
+  expect((await client.get(key))?.json()).toStrictEqual(exact);
+
+  await client.put(key, { id: 2n ** 63n - 1n }, STORED);
+  const value = await client.get(key);
+  expect(() => value?.json()).toThrow(RangeError);
+});
+
+test("an update keeps the text of all that it does not change", async () => {
+  const key = newKey();
+  const kept = '"a\\":,":[ ],"__proto__":1.0,"rate":0.10000000000000000001';
+  const text = ` {${kept}, "gone" : 1, "rows": [1.0, {"n": 1, "price": 19.50}, 1e2]}\n`;
+  await client.put(key, Buffer.from(text), { mediaType: "application/json", ...STORED });
+
+  await client.update<any>(key, ({ gone, rows: [first, row, last], ...others }) => {
+    return { ...others, rows: [last, { ...row, n: 2 }, first, gone] };
+  });
+  expect((await client.get(key))?.text()).toBe(`{${kept},"rows":[1e2,{"n":2,"price":19.50},1.0,1]}`);
 });

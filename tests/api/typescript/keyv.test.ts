@@ -51,6 +51,14 @@ test("namespaces of Keyv 5 on one store see only their own entries, or throw", a
   await expect(unprefixed.get("k")).rejects.toThrow(/a KeyvStore for each Keyv/);
 });
 
+test.each([1n, new Date(0)])("without Keyv's serializer, %o is refused and leaves no old value", async (value) => {
+  const store = new KeyvStore(url, { prefix: newKey() });
+  await store.set("k", "old");
+  await expect(store.set("k", { value })).rejects.toThrow(TypeError);
+  await expect(store.setMany([{ key: "k", value }])).rejects.toThrow(TypeError);
+  expect(await store.get("k")).toBeUndefined();
+});
+
 describe.each(Object.entries(VERSIONS))("Keyv %s", (version, create) => {
   const open = (namespace?: string, prefix = newKey()): any => create(new KeyvStore(url, { prefix }), namespace);
 
