@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Literal
 from urllib.parse import unquote
 
+from key_value.aio.errors import SerializationError
 from key_value.aio.stores.base import (  # type: ignore[attr-defined]  # only 0.5 and later declare ManagedEntry here
     BaseDestroyCollectionStore,
     BaseDestroyStore,
@@ -103,7 +105,9 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
 
     def _encode(self, collection: str, key: str, entry: ManagedEntry) -> bytes:
         """Return the library's JSON document, which has the value, the exact time of its expiry, and both names."""
-        return self._serialization_adapter.dump_json(entry, key=key, collection=collection).encode()
+        document = self._serialization_adapter.dump_json(entry, key=key, collection=collection)
+        _check_plain_json(dict(entry.value))
+        return document.encode()
 
     def _decode(self, value: Value | None) -> ManagedEntry | None:
         return None if value is None else self._serialization_adapter.load_json(value.text())
@@ -132,6 +136,20 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
                 break
 
         return names[:limit]
+
+
+def _check_plain_json(value: object) -> None:
+    """Raise SerializationError where the library would write a tuple as a list, or the dict key 1 as "1"."""
+    if type(value) is dict and all(type(name) is str for name in value):
+        _check_plain_json(list(value.values()))
+    elif type(value) is list:
+        for item in value:
+            _check_plain_json(item)
+    elif type(value) not in (str, int, bool, type(None)) and not (type(value) is float and math.isfinite(value)):
+        raise SerializationError(
+            f"this {type(value).__name__} would not come back from JSON:"
+            " use dicts with string keys, lists, strings, finite numbers, booleans and None"
+        )
 
 
 def _round_ttl(seconds: float | None) -> int | None:

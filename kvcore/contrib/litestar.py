@@ -105,7 +105,7 @@ class KvcoreStore(NamespacedStore):
 
         client = self._get_client().with_time_budget(self._deadline_s)
         try:
-            data = value.encode() if isinstance(value, str) else value
+            data = value.encode() if isinstance(value, str) else memoryview(value)  # refuses all but bytes
             await client.put(self._build_key(key), data, ttl_s=ttl_s)
         except Exception as error:  # also text that cannot be encoded; raised again
             with suppress(type(error)):  # the same failure again says nothing new

@@ -78,8 +78,9 @@ async def test_entries_expire(kvcore_async_client: AsyncClient) -> None:
 async def test_a_bad_value_raises_an_error(kvcore_async_client: AsyncClient) -> None:
     """It is neither dropped nor reported as a miss."""
     store = KvcoreStore(kvcore_async_client, namespace="app", default_collection="c")
-    with pytest.raises(SerializationError):
-        await store.put("a", {"set": {1}})
+    for member in ({1}, (1, 2), {1: "a"}, float("nan")):
+        with pytest.raises(SerializationError):
+            await store.put("a", {"member": member})
     with pytest.raises(ValueTooLargeError):
         await store.put_many(["a"], [{"text": "x" * (1 << 20)}])
     await kvcore_async_client.put("app/c/a", {"not": "an entry"})

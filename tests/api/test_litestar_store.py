@@ -211,3 +211,9 @@ def test_applications_share_responses_and_rate_limits(node: Endpoint) -> None:
     with TestClient(build_app()) as first, TestClient(build_app()) as second:
         assert [client.get("/page", params={"q": "x" * 3000}).json() for client in (first, second)] == [1, 1]
         assert [client.get("/page").status_code for client in (first, second)] == [200, 429]
+
+
+async def test_a_value_must_be_bytes_or_text(store: KvcoreStore) -> None:
+    """A dict would come back as the bytes of its JSON."""
+    with pytest.raises(TypeError, match="bytes"):
+        await store.set("key", {"a": 1})  # type: ignore[arg-type]  # the mistake under test
