@@ -40,7 +40,7 @@ from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._memoize import AsyncMemoizeDecorator, Memo, MemoizeDecorator, Memoizer
 from kvcore.client._near_cache import NearCache, NearCacheStats
 from kvcore.client._operations import Operations
-from kvcore.client._outages import Breakers, TimeBudget
+from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._responses import ReceivedResponse, raise_for_status
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retrier, Retries, Steps, Wait, async_method, sync_method
@@ -65,6 +65,8 @@ Pool = TypeVar("Pool", Connections, AsyncConnections)
 DEFAULT_WAIT_S: Final = 20
 DEFAULT_LOCK_TTL_S: Final = 15
 _DEFAULT_CACHE_BYTES: Final = 64 << 20
+_SHORT_FILL_TIMEOUT_S: Final = 0.9
+"""By default, a node reports a store that hangs after 0.8 s. The rest of the second is for asking the node's cache."""
 _MAX_LOCK_WATCHES: Final = 50
 """The most locks that wait on the change feed. Each of them takes a connection, and is woken by every release."""
 _SSL_CONTEXT_BASE: Final = SSLContext.__mro__[-2]
@@ -183,7 +185,12 @@ class _BaseClient(Generic[Pool]):
 
         # A fill, which reads missing keys from the store, gets one attempt. If that fails, the near cache makes an
         # ordinary read, which has all its retries.
-        timeout_s = min(self._retries.try_timeout_s, self._retries.deadline_s / 2, MAX_ATTEMPT_S)
+        deadline_s = self._retries.deadline_s
+        timeout_s = min(self._retries.try_timeout_s, deadline_s / 2, MAX_ATTEMPT_S)
+        if stale_if_error_s:
+            deadline_s = min(deadline_s, FALLBACK_WAIT_S)
+            timeout_s = min(timeout_s, _SHORT_FILL_TIMEOUT_S)
+
         once = self._retrier.with_retries(replace(self._retries, tries=1, deadline_s=timeout_s))
         return NearCache(
             prefixes,
@@ -191,7 +198,7 @@ class _BaseClient(Generic[Pool]):
             operations=Operations(self._retrier, Tracker()),
             fills=Operations(once, Tracker()),
             fill_timeout_s=timeout_s,
-            deadline_s=self._retries.deadline_s,
+            deadline_s=deadline_s,
             stale_if_error_s=stale_if_error_s,
             breakers=self._breakers,
             start=self._start_steps,
@@ -461,7 +468,7 @@ class Client(_BaseClient[Connections]):
 
         def decorate(function: Any) -> Any:
             memo = Memo(self._memoizer, function, ttl_s=ttl_s, key=key, name=name, prefix=prefix)
-            return memo.wrap(self._run_unlimited)
+            return memo.wrap(self._run_without_budgets)
 
         return decorate
 
@@ -542,7 +549,7 @@ class Client(_BaseClient[Connections]):
             LockTimeoutError: on entering the block, if another holder has kept the lock.
             LockLostError: on leaving the block, if the lock was lost and the block has raised no error of its own.
         """
-        return Lock(self._build_lock_state(name, ttl_s, timeout_s), self._run_unlimited)
+        return Lock(self._build_lock_state(name, ttl_s, timeout_s), self._run_without_budgets)
 
     @property
     def admin(self) -> Admin:
@@ -577,9 +584,9 @@ class Client(_BaseClient[Connections]):
         return (self._sleep or time.sleep)(step)
 
     def _run_steps(self, steps: Steps[T]) -> T:
-        return self._run_unlimited(self._limit(steps))
+        return self._run_without_budgets(self._limit(steps))
 
-    def _run_unlimited(self, steps: Steps[T]) -> T:
+    def _run_without_budgets(self, steps: Steps[T]) -> T:
         """Carry out each step of an operation, and pass the reply or the error back to it. Return its result."""
         try:
             step = next(steps)
@@ -701,7 +708,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
 
         def decorate(function: Any) -> Any:
             memo = Memo(self._memoizer, function, ttl_s=ttl_s, key=key, name=name, prefix=prefix)
-            return memo.wrap_async(self._run_unlimited)
+            return memo.wrap_async(self._run_without_budgets)
 
         return decorate
 
@@ -760,7 +767,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         self, name: str, *, ttl_s: float | timedelta = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None
     ) -> AsyncLock:
         """Return a lock for one `async with` block. See `Client.lock`."""
-        return AsyncLock(self._build_lock_state(name, ttl_s, timeout_s), self._run_unlimited)
+        return AsyncLock(self._build_lock_state(name, ttl_s, timeout_s), self._run_without_budgets)
 
     @property
     def admin(self) -> AsyncAdmin:
@@ -793,9 +800,9 @@ class AsyncClient(_BaseClient[AsyncConnections]):
             await (self._sleep or asyncio.sleep)(step)
 
     def _run_steps(self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
-        return self._run_unlimited(self._limit(steps))
+        return self._run_without_budgets(self._limit(steps))
 
-    async def _run_unlimited(self, steps: Steps[T]) -> T:
+    async def _run_without_budgets(self, steps: Steps[T]) -> T:
         """Carry out each step of an operation, and pass the reply or the error back to it. Return its result."""
         try:
             step = next(steps)

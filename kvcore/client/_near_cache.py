@@ -25,7 +25,7 @@ from kvcore.client._near_memory import (
     PrefixFeed,
     get_expiry_unix_s,
 )
-from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
+from kvcore.client._outages import Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import Attempt, Retries, Steps, Wait, backoff_s
 from kvcore.client._watch import build_changes_call
@@ -58,6 +58,8 @@ _MAX_READS_AT_ONCE: Final = 1000
 """After this many reads, one read lets other tasks or greenlets run. A loop of hits would starve them otherwise."""
 _MAX_SILENCE_S: Final = 30.0
 """A follower that has not polled for this long is replaced. It may never have started, or its loop may be stopped."""
+_RECOVERY_S: Final = 60.0
+"""Reads can fail while the feed works. Such an outage has ended when no read has needed a fallback for this long."""
 _MAX_VERSION_DIGITS: Final = 48
 
 _logger: Final = logging.getLogger("kvcore.client")
@@ -120,7 +122,7 @@ class NearCache:
         self._operations = operations
         self._fills = fills
         self._fill_timeout_s = fill_timeout_s
-        self._deadline_s = min(deadline_s, FALLBACK_WAIT_S) if stale_if_error_s else deadline_s
+        self._deadline_s = deadline_s
         self._stale_if_error_s = stale_if_error_s
         self._breakers = breakers
         self._start = start
@@ -201,8 +203,12 @@ class NearCache:
         if not self._stale_if_error_s:
             return False
 
-        feeds = {memory.get_feed(key) for key in keys if not memory.find_fallback(key, self._stale_if_error_s)}
-        return all(feed.is_in_outage and not feed.is_fresh() for feed in feeds)
+        for key in keys:
+            feed = memory.get_feed(key)
+            is_down = feed.is_in_outage and not feed.is_fresh()
+            if not is_down and memory.find_fallback(key, self._stale_if_error_s) is None:
+                return False
+        return True
 
     def _read_missed(
         self, memory: NearMemory, keys: Sequence[str], wait_s: float, is_too_old: _IsTooOld
@@ -213,7 +219,7 @@ class NearCache:
             values = yield from self._find_or_fill(memory, keys)
             yield from self._add_from_node(memory, values, [key for key in keys if key not in values], wait_s)
         except AccessError:
-            self._drop_feeds(memory, keys)
+            self._invalidate_prefixes(memory, keys)
             raise
         except UnavailableError as error:
             values |= self._serve_stale(memory, [key for key in keys if key not in values], is_too_old, error)
@@ -285,7 +291,7 @@ class NearCache:
             self._begin_outage(memory, feed, error)
         return values
 
-    def _drop_feeds(self, memory: NearMemory, keys: Iterable[str]) -> None:
+    def _invalidate_prefixes(self, memory: NearMemory, keys: Iterable[str]) -> None:
         """Drop all entries that share a prefix with keys that the token may no longer read."""
         for feed in set(map(memory.get_feed, keys)):
             memory.invalidate_prefix(feed.prefix)
@@ -350,6 +356,7 @@ class NearCache:
             if value is not None and not seen.admits(value, from_store=False):
                 value = yield from self._confirm(key, value, seen, wait_s)
         except VersionNotReachedError:
+            # Short waits add up. For example, twenty reads of 0.5 s give a queued write the usual 10 s.
             awaited_s = seen.awaited_s + wait_s
             if awaited_s < full_wait_s:
                 memory.replace_last_seen(key, seen, replace(seen, awaited_s=awaited_s))
@@ -395,7 +402,7 @@ class NearCache:
                 is_stored = from_store or not isinstance(operation, Get)
                 memory.advance_last_seen(key, LastSeen(result.version, is_stored=is_stored))
             elif isinstance(result, AccessError) and isinstance(operation, Get):
-                self._drop_feeds(memory, [key])
+                self._invalidate_prefixes(memory, [key])
             elif _may_be_outdated(memory.entries.get(key), operation, result):
                 memory.unversioned_changes += 1
                 memory.invalidate(key)
@@ -557,8 +564,7 @@ class NearCache:
             if feed.follower is follower and feed.cursor == cursor:
                 memory.apply_page(feed, page, sent_at, sent_at_unix_s)
 
-        # Reads can fail while the feed works. Such an outage has ended when they have needed no fallback for a while.
-        if not was_fresh or self._clock() - feed.served_stale_at > FRESH_S:
+        if not was_fresh or self._clock() - feed.served_stale_at > _RECOVERY_S:
             self._end_outage(memory, feed)
         return page
 

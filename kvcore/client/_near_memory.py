@@ -1,17 +1,16 @@
 """The state of a near cache: entries, last seen states, fills in progress, and its place in the change feed.
 
-An *entry* is a value or a miss that was read from the store while the feed had a cursor. So the feed reports every
-later write. Three rules keep an outdated entry from being served:
+An *entry* is a value or a miss. It gives hits only if it was read from the store while the feed had a cursor, because
+the feed then reports every later write. Three rules keep an outdated entry from being a hit:
 
 * A change drops the entry of its key, and cancels its fill. Otherwise a slow fill would bring the old value back after
   the only change that could have dropped it.
-* An entry is served only while its feed is *fresh*: a poll that was sent in the last `FRESH_S` has returned all
+* An entry is a hit only while its feed is *fresh*: a poll that was sent in the last `FRESH_S` has returned all
   changes. The time at which the response arrived would prove nothing, because a proxy can delay a response.
-* If the feed has a gap, all its entries are dropped, and all its fills are cancelled.
+* If the feed has a gap, its entries give no more hits, and all its fills are cancelled.
 
 With `stale_if_error_s`, each entry is also the *fallback* of its key: the state to serve while kvcore is unavailable.
-A fallback need not be current. So entries then outlive a gap, and what the node's cache returns gets an entry too, but
-neither kind is ever a hit. Every change that the client knows of still drops the entry.
+Entries that give no hits are then worth keeping: those from before a gap, and those from the node's cache.
 """
 
 from __future__ import annotations
@@ -108,7 +107,7 @@ class PrefixFeed:
         self.is_in_outage = False
         self.served_stale_at = _NEVER
         self._clock = clock
-        self._fresh_until = self._fresh_until_unix_s = _NEVER
+        self._fresh_until = self._fresh_until_unix_s = _NEVER  # computed in advance, because each hit checks them
 
     def is_fresh(self) -> bool:
         """Return True if entries may be served. The monotonic clock alone would stop while the machine sleeps."""

@@ -33,7 +33,7 @@ _WARNING_INTERVAL_S: Final = 60.0
 _logger: Final = logging.getLogger("kvcore.client")
 
 
-class BudgetSpentError(UnavailableError):
+class _BudgetSpentError(UnavailableError):
     """A step was not carried out, because the call has no time left."""
 
     default_outcome = "not-applied"
@@ -60,7 +60,7 @@ class _Breaker:
 
         try:
             reply = yield replace(attempt, has_passed_breaker=True)
-        except BudgetSpentError:  # an outer budget has sent nothing, so this says nothing about kvcore
+        except _BudgetSpentError:  # an outer budget has sent nothing, so this says nothing about kvcore
             self._probe_at = min(self._probe_at, started_at)
             raise
         except UnavailableError as error:
@@ -109,7 +109,8 @@ class Breakers:
 
         `is_rushed`: earlier steps have used most of the caller's time, so a timeout does not show an outage.
         """
-        # Budgets can be nested. If both asked the breaker, the outer one would refuse each probe of the inner one.
+        # Budgets can be nested: Django's `ignore_errors` puts a budget around the near cache, which has its own. If
+        # both asked the breaker, the outer budget would refuse each probe that the inner budget has let pass.
         if attempt.has_passed_breaker:
             return (yield attempt)
 
@@ -198,4 +199,4 @@ class TimeBudget:
             case float() | int() if step < remaining_s and self._breakers is None:
                 return step
 
-        raise BudgetSpentError(f"the call may not wait any longer: {self._last_failure}")
+        raise _BudgetSpentError(f"the call may not wait any longer: {self._last_failure}")

@@ -48,6 +48,10 @@ _OPTIONS: Final = (
 _IGNORED_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
 """Django allows these for every backend."""
 _FALLBACK_WAIT_S: Final = 1.0
+_CACHED_SESSION_ENGINES: Final = (
+    "django.contrib.sessions.backends.cache",
+    "django.contrib.sessions.backends.cached_db",
+)
 _MISSING: Final = object()
 
 
@@ -139,7 +143,7 @@ class KvcoreCache(BaseCache):
         self, key: Any, default: Any, timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
         """Return the value of a key. If the key does not exist, add `default`, or its result if it is callable."""
-        cache = self._bind(self._begin_call(may_skip=True))
+        cache = self._bind(self._begin_call(may_ignore_errors=True))
         with suppress(*self._ignored_errors):
             value = cache.get(key, _MISSING, version)
             if value is not _MISSING:
@@ -161,7 +165,7 @@ class KvcoreCache(BaseCache):
         """
         full_key = self._build_key(key, version)
         ttl_s = self.get_backend_timeout(timeout)
-        client = self._begin_call(may_skip=True)
+        client = self._begin_call(may_ignore_errors=True)
 
         with suppress(*self._ignored_errors):
             if ttl_s == 0:
@@ -185,7 +189,7 @@ class KvcoreCache(BaseCache):
 
     def _set_many(self, data: Mapping[Any, Any], ttl_s: int | None, version: int | None) -> list[Any]:
         full_keys = {key: self._build_key(key, version) for key in data}
-        client = self._begin_call(may_skip=True)
+        client = self._begin_call(may_ignore_errors=True)
         if ttl_s == 0:
             client.delete_many(full_keys.values())
             return []
@@ -328,9 +332,9 @@ class KvcoreCache(BaseCache):
     def _build_key(self, key: Any, version: int | None) -> str:
         return self._prefix + escape(self.make_and_validate_key(key, version))
 
-    def _begin_call(self, *, may_skip: bool = False) -> Client:
-        """Return a client for all requests of one call. `may_skip`: the option `ignore_errors` covers the call."""
-        if may_skip and self._ignores_errors:
+    def _begin_call(self, *, may_ignore_errors: bool = False) -> Client:
+        """Return a client with one time budget for all requests of a call."""
+        if may_ignore_errors and self._ignores_errors:
             return self._client.with_time_budget(_FALLBACK_WAIT_S, has_fallback=True)
         return self._client.with_time_budget(self._deadline_s)
 
@@ -346,12 +350,12 @@ class KvcoreCache(BaseCache):
 
     def _get_or_miss(self, full_key: str) -> Value | None:
         with suppress(UnavailableError):
-            return self._begin_call(may_skip=True).get(full_key)
+            return self._begin_call(may_ignore_errors=True).get(full_key)
         return None
 
     def _get_available(self, full_keys: list[str]) -> dict[str, Value]:
         """Return the values that can be read now. `Client.get_many` fails as a whole if one key is unavailable."""
-        client = self._begin_call(may_skip=True)
+        client = self._begin_call(may_ignore_errors=True)
         near_keys = [key for key in full_keys if key.startswith(self._near_prefixes)]
         other_keys = [key for key in full_keys if not key.startswith(self._near_prefixes)]
 
@@ -479,11 +483,12 @@ def _check_ignore_errors(ignore_errors: object, params: Mapping[str, Any]) -> No
     if not isinstance(ignore_errors, bool):
         raise TypeError(f"ignore_errors must be True or False, not {type(ignore_errors).__name__}")
 
-    if ignore_errors and settings.configured and settings.SESSION_ENGINE == "django.contrib.sessions.backends.cache":
+    if ignore_errors and settings.configured and settings.SESSION_ENGINE in _CACHED_SESSION_ENGINES:
         session_params = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
         if session_params.get("OPTIONS") is params["OPTIONS"]:
             raise ImproperlyConfigured(
-                'ignore_errors would lose changes to sessions: set SESSION_ENGINE = "kvcore.contrib.django"'
+                'ignore_errors would lose changes to sessions: set SESSION_ENGINE = "kvcore.contrib.django",'
+                " or name another cache in SESSION_CACHE_ALIAS"
             )
 
 

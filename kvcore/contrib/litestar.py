@@ -105,8 +105,7 @@ class KvcoreStore(NamespacedStore):
 
         client = self._get_client().with_time_budget(self._deadline_s)
         try:
-            data = value.encode() if isinstance(value, str) else memoryview(value)  # refuses all but bytes
-            await client.put(self._build_key(key), data, ttl_s=ttl_s)
+            await client.put(self._build_key(key), _to_bytes(value), ttl_s=ttl_s)
         except Exception as error:  # also text that cannot be encoded; raised again
             with suppress(type(error)):  # the same failure again says nothing new
                 await client.delete(self._build_key(key))
@@ -166,6 +165,14 @@ class KvcoreStore(NamespacedStore):
 
     def _build_key(self, name: str) -> str:
         return f"{self.namespace}/{escape(name)}"
+
+
+def _to_bytes(value: object) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    raise TypeError(f"a Litestar store takes bytes or a string, not {type(value).__name__}: serialize the value first")
 
 
 async def _renew(client: AsyncClient, full_key: str, version: str, ttl_s: int) -> None:
