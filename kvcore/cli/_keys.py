@@ -467,7 +467,8 @@ def _parse_value(text: str, *, json_value: bool) -> Any:
     except UnicodeDecodeError as error:
         raise typer.BadParameter(f"this is not valid UTF-8: {error}", param_hint="VALUE") from None
     except (msgspec.DecodeError, RecursionError) as error:
-        message = f"{error}. If it is text, leave out --json-value"
+        advice = "Write true, false or null" if looks_like_literal(text) else "If it is text, leave out --json-value"
+        message = f"{error}. {advice}"
         raise typer.BadParameter(message, param_hint="VALUE") from None
 
 
@@ -484,6 +485,8 @@ def _hint_at_json_value(text: str) -> None:
         print_message(
             "the value was stored as a string. To store JSON, write true, false or null, and add --json-value"
         )
+    elif text.startswith(("{", "[")) and text.endswith(("}", "]")):
+        print_message("the value was stored as a string. To store JSON, correct its syntax, and add --json-value")
 
 
 def _read_file(file: str) -> bytes:

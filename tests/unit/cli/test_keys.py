@@ -634,7 +634,9 @@ def test_import_keeps_failed_entries_in_the_chosen_file(node: FakeNode, tmp_path
 
 
 @pytest.mark.parametrize("options", [[], ["--json"]])
-@pytest.mark.parametrize(("text", "is_warned"), [("false", True), ("[1]", True), ("False", True), ("tea", False)])
+@pytest.mark.parametrize(
+    ("text", "is_warned"), [("false", True), ("[1]", True), ("False", True), ("{a: 1}", True), ("tea", False)]
+)
 def test_put_warns_of_json_in_every_format(node: FakeNode, options: list[str], text: str, is_warned: bool) -> None:
     """People take --json for --json-value, so --json must not hide the warning."""
     node.respond_with(write_response())
