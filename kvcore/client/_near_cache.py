@@ -222,6 +222,8 @@ class NearCache:
             self._invalidate_prefixes(memory, keys)
             raise
         except UnavailableError as error:
+            if not self._stale_if_error_s:
+                raise
             values |= self._serve_stale(memory, [key for key in keys if key not in values], is_too_old, error)
         return values
 
@@ -282,7 +284,7 @@ class NearCache:
         for key in keys:
             entry = memory.find_fallback(key, self._stale_if_error_s)
             if entry is None or is_too_old(key, entry.value):
-                raise error
+                raise error.with_message(f"{error}; the near cache has no stale value that it may serve") from None
             values[key] = None if entry.value is None else replace(entry.value, is_stale=True)
 
         memory.stale_hits += len(values)
