@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvcore.client._state import find_change
+from kvcore.client._state import describe_difference
 from kvcore.errors import InvalidKeyError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.decoding import json_decoder
@@ -39,8 +39,11 @@ __all__ = (
     "to_whole_seconds",
 )
 
-HOW_TO_KEEP_VALUES: Final = "Declare the exact type of each part, convert times to UTC, exclude no field that you set"
+HOW_TO_KEEP_VALUES: Final = (
+    "Declare the exact type of each part, convert times to UTC, do not set a field that the model excludes"
+)
 
+_MASKED_SECRET: Final = b'"**********"'  # what Pydantic writes instead of a secret
 _VISIBLE_ASCII: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
 _is_safe_in_query: Final = re.compile(r"[A-Za-z0-9/:_.~-]*").fullmatch
 _ALWAYS_JSON_TYPES: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
@@ -167,84 +170,90 @@ def encode_body(value: Any, media_type: str | None) -> tuple[bytes, str]:
         return bytes(value), to_optional_str("media_type", media_type) or "application/octet-stream"
     if media_type is not None:
         raise RequestError(f"a value with a media type must be bytes, not {type(value).__name__}")
-    return encode_value(value, is_typed=False), JSON
+    return encode_value(value, is_read_back=False), JSON
 
 
-def encode_value(value: Any, *, is_typed: bool) -> bytes:
+def encode_value(value: Any, *, is_read_back: bool) -> bytes:
     """Return a value as JSON, or raise RequestError.
 
-    `is_typed`: the reader has a type that restores dates and sets, and the caller checks that it does.
+    `is_read_back`: the caller decodes the JSON and compares the copy with the value, so dates and sets are allowed.
     """
     try:
-        _check_json(value, is_typed=is_typed)
+        _check_json(value, is_read_back=is_read_back)
         return _encode_json(value)
     except (TypeError, ValueError, OverflowError, msgspec.MsgspecError, RecursionError) as error:
         raise RequestError(f"the value cannot be written as JSON: {error}") from None
 
 
-def _check_json(value: Any, *, is_typed: bool) -> None:
+def _check_json(value: Any, *, is_read_back: bool) -> None:
     """Raise an error if a value would come back from JSON as something else.
 
-    msgspec writes NaN as null, a set as a list, dates and bytes as text, and the dict key 1 as "1". Inside a record
-    (`is_typed`) only NaN is refused, because the types of the fields restore the other values.
+    msgspec writes NaN as null, a set as a list, dates and bytes as text, and the dict key 1 as "1". If the value
+    `is_read_back`, that comparison finds what a type does not restore, so only NaN and infinity are refused here.
     """
     if type(value) in _ALWAYS_JSON_TYPES or (type(value) is float and math.isfinite(value)):
         return
 
     if isinstance(value, (dict, Mapping)):
-        if not is_typed:
+        if not is_read_back:
             invalid_keys = [key for key in value if not isinstance(key, (str, UserString))]
             if invalid_keys:
                 raise TypeError(f"the keys of a dict must be str, not {type(invalid_keys[0]).__name__}")
         members: Any = value.values()
-    elif isinstance(value, (list, tuple)) or (is_typed and isinstance(value, (set, frozenset))):
+    elif isinstance(value, (list, tuple)) or (is_read_back and isinstance(value, (set, frozenset))):
         members = value
     else:
         fields = get_fields(value)
         if fields is None:
-            _check_scalar(value, is_typed=is_typed)
+            _check_scalar(value, is_read_back=is_read_back)
             return
-        if not is_typed:
+        if not is_read_back:
             _check_record(value)
             return
         members = fields.values()
 
     for member in members:
-        _check_json(member, is_typed=is_typed)
+        _check_json(member, is_read_back=is_read_back)
 
 
 def _check_record(record: Any) -> None:
     """Raise an error unless the class of a record restores all its fields from JSON."""
-    _check_json(record, is_typed=True)
+    _check_json(record, is_read_back=True)
+    data = _encode_json(record)
+    if _MASKED_SECRET in data and any(hasattr(part, "get_secret_value") for _, part in walk(record)):
+        name = type(record).__name__
+        raise ValueError(f"Pydantic writes a secret in {name} as asterisks: give the field a serializer")
+
     try:
-        change = _find_change_in_record(record, _encode_json(record))
+        difference = _describe_loss(record, data)
     except msgspec.ValidationError as error:
-        change = f"{type(record).__name__} could not be read back ({error})"
+        difference = f"{type(record).__name__} could not be read back ({error})"
 
-    if change:
-        raise ValueError(f"{change}. {HOW_TO_KEEP_VALUES}, or pass a dict of plain JSON")
+    if difference:
+        raise ValueError(f"{difference}. {HOW_TO_KEEP_VALUES}, or pass a dict of plain JSON")
 
 
-def _find_change_in_record(record: Any, data: bytes) -> str | None:
+def _describe_loss(record: Any, data: bytes) -> str | None:
     class_ = type(record)
     if not getattr(class_, "__parameters__", None):  # only the reader knows the `T` of a `Box[T]`
-        with suppress(TypeError, NameError):  # an annotation is not supported, or is only for type checkers
-            return find_change(record, decode_value(data, class_), as_declared=True, path=class_.__name__)
+        # An annotation may be unsupported, imported only for type checkers, or missing, as attrs allows.
+        with suppress(TypeError, NameError, KeyError):
+            return describe_difference(record, decode_value(data, class_), as_declared=True, path=class_.__name__)
 
     # The reader's type is unknown, but no type restores the zone of a time.
     times = [part for _, part in walk(record) if type(part) is datetime]
-    return find_change(times, decode_value(_encode_json(times), list[datetime]), path="times")
+    return describe_difference(times, decode_value(_encode_json(times), list[datetime]), as_declared=True, path="times")
 
 
-def _check_scalar(value: Any, *, is_typed: bool) -> None:
+def _check_scalar(value: Any, *, is_read_back: bool) -> None:
     if isinstance(value, (str, UserString, int, Integral)):
         return
     if isinstance(value, (float, Decimal, Real)):
         if not math.isfinite(value):
             raise ValueError(f"JSON has no {value}: use None or a string")
-        if not (is_typed or isinstance(value, Decimal) or float(value) == value):
+        if not (is_read_back or isinstance(value, Decimal) or float(value) == value):
             raise ValueError(f"this {type(value).__name__} would be rounded: convert it to a float or a string")
-    elif not is_typed:
+    elif not is_read_back:
         raise TypeError(f"JSON has no {type(value).__name__}: convert it, or make it a field of a dataclass or a model")
 
 

@@ -2,30 +2,51 @@
 
 `hash` and the order of a set differ between processes, and JSON does not tell the dict key 1 from "1". So a digest is
 made from a *description*, which has the class and the whole state of a value as lists and scalars.
+
+Reading a `cached_property` adds an attribute to an object. The attribute must count, because it can also be assigned,
+but an invalidation must find the results from before and after the read. So such attributes have a second digest, the
+*variant*, and an invalidation deletes all variants.
 """
 
 from __future__ import annotations
 
 import inspect
 import json
+import logging
+import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from enum import Enum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from hashlib import sha256
 from pathlib import PurePath
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, Final, get_args, get_origin
 
 from kvcore.client._state import get_state
-from kvcore.wire.records import SCALAR_TYPES, is_model_class
+from kvcore.wire.records import SCALAR_TYPES, is_model_class, list_declared_fields
 
-__all__ = ("derive_name", "digest", "get_captured_variables")
+__all__ = ("VARIANT_SEPARATOR", "derive_name", "digest", "get_captured_variables")
+
+VARIANT_SEPARATOR: Final = "."
+
+_LRU_CACHE_TYPE: Final[type] = type(lru_cache(abs))
+_is_class_library: Final = re.compile(
+    r"(_?abc|_?collections|attr|dataclasses|enum|msgspec|pydantic(_core)?|typing(_extensions)?|annotationlib)\b"
+).match
+
+
+@dataclass
+class _Variant:
+    """The part of a description that has the cached properties of an object. It does not affect sorting."""
+
+    description: object = field(repr=False)
 
 
 def digest(value: object) -> str:
-    """Return 32 hex digits that identify a value.
+    """Return 32 hex digits that identify a value, followed by its variant if it has cached properties.
 
     Raises:
         TypeError: the value has a part whose state is unknown, such as a connection.
@@ -44,8 +65,7 @@ def derive_name(function: Callable[..., object]) -> str:
         raise TypeError("this function has no name: pass a unique `name` to memoize")
 
     try:
-        # The defaults of the memoized function itself count as arguments, so that `key` can leave them out.
-        description = _describe_function(function) if inspect.isfunction(function) else _describe(function)
+        description = _describe(function)
     except (TypeError, RecursionError) as error:
         raise TypeError(
             f"{function.__name__} carries state that memoize cannot identify ({error}): pass a unique `name`"
@@ -64,7 +84,10 @@ def get_captured_variables(function: Any) -> dict[str, Any]:
 
 
 def _hash(description: object) -> str:
-    return sha256(json.dumps(description).encode()).hexdigest()[:32]
+    variants: list[object] = []
+    text = json.dumps(description, default=lambda variant: variants.append(variant.description))
+    stem = sha256(text.encode()).hexdigest()[:32]
+    return stem + VARIANT_SEPARATOR + _hash(variants) if variants else stem
 
 
 # --- data -------------------------------------------------------------------------------------------------------------
@@ -76,23 +99,39 @@ def _describe(value: Any) -> object:
     if type(value) is list:
         return ["builtins.list", list(map(_describe, value))]
     if type(value) is set:
-        return ["builtins.set", sorted(map(_describe, value), key=json.dumps)]
+        return ["builtins.set", sorted(map(_describe, value), key=ascii)]
     if type(value) is dict:
         pairs = [[_describe(name), _describe(member)] for name, member in value.items()]
-        return ["builtins.dict", sorted(pairs, key=lambda pair: json.dumps(pair[0]))]
+        return ["builtins.dict", sorted(pairs, key=lambda pair: ascii(pair[0]))]
 
     state = get_state(value)
     if state is None:
         return _describe_definition(value)
     if is_model_class(type(value)):  # in the body of a PATCH request, an absent field differs from a null
         state["model_fields_set"] = value.model_fields_set
-    return [_describe_class(type(value)), _describe(state)]
+
+    class_: type = type(value)
+    if names := _list_cached_properties(class_):
+        cached = {name: state.pop(name) for name in names if name in state}
+        return [_describe_class(class_), _describe(state), _Variant(_describe(cached))]
+    return [_describe_class(class_), _describe(state)]
+
+
+@lru_cache(maxsize=512)
+def _list_cached_properties(class_: type) -> list[str]:
+    """Django and Werkzeug have their own classes with the name `cached_property`."""
+    members = [item for base in class_.__mro__ for item in vars(base).items()]
+    return [name for name, member in members if type(member).__name__ == "cached_property"]
 
 
 # --- functions and classes --------------------------------------------------------------------------------------------
 
 
 def _describe_definition(value: Any) -> object:
+    if _is_cache(value):
+        return _describe(value.__wrapped__)
+    if isinstance(value, logging.Logger):
+        return ["logger", value.name]
     if inspect.isfunction(value):
         return ["function", _describe_function(value), _describe([value.__defaults__, value.__kwdefaults__])]
     if inspect.ismethod(value):
@@ -104,6 +143,12 @@ def _describe_definition(value: Any) -> object:
     if inspect.ismodule(value):
         return ["module", value.__name__]
     raise TypeError(f"an object of the class {type(value).__name__} cannot be part of a key")
+
+
+def _is_cache(value: object) -> bool:
+    """Return True for a wrapper from `lru_cache` or `memoize`, which has the results of the function below it."""
+    is_from_memoize = inspect.isfunction(value) and value.__globals__.get("__name__") == "kvcore.client._memoize"
+    return isinstance(value, _LRU_CACHE_TYPE) or (is_from_memoize and hasattr(value, "__wrapped__"))
 
 
 def _describe_function(function: FunctionType) -> object:
@@ -147,26 +192,60 @@ def _describe_class(class_: type) -> object:
 
     if found is class_:
         return _get_full_name(class_)
-    return [_get_full_name(class_), _describe([class_.__bases__, _get_own_members(class_)])]
+    return [_get_full_name(class_), _describe([class_.__bases__, _get_own_members(class_), _get_schema(class_)])]
 
 
 def _get_own_members(class_: type) -> dict[str, object]:
     """Return the constants and methods of a class, without those that Python or a library has generated."""
-    members: dict[str, object] = {}
-    for name, member in vars(class_).items():
-        function = member.fget if isinstance(member, property) else inspect.unwrap(member)
-        is_reserved = name[0] == name[-1] == "_" or name in ("_abc_impl", "model_config")
-
-        if inspect.isfunction(function):
-            is_in_class_body = function.__code__.co_qualname == f"{class_.__qualname__}.{name}"
-            if is_in_class_body or not name.startswith("_"):
-                members[name] = function
-        elif not (is_reserved or hasattr(member, "__get__")):
-            members[name] = member
-
+    members = {name: _get_code(member) for name, member in vars(class_).items() if not _is_generated(name, member)}
     if issubclass(class_, Enum):
         members |= {name: member.value for name, member in class_.__members__.items()}
     return members
+
+
+def _get_code(member: object) -> object:
+    """Return the function of a standard descriptor, or else the member itself."""
+    if isinstance(member, property):
+        return member.fget
+    if isinstance(member, cached_property):
+        return member.func
+    return member.__func__ if isinstance(member, classmethod | staticmethod) else member
+
+
+def _is_generated(name: str, member: Any) -> bool:
+    if name == "_abc_impl" or name.startswith("__annotate") or inspect.ismemberdescriptor(member):
+        return True
+
+    function = inspect.unwrap(member)
+    if not inspect.isfunction(function):
+        is_accessor = hasattr(member, "__get__") and _is_class_library(type(member).__module__)
+        return bool(is_accessor) or name[0] == name[-1] == "_"
+
+    # dataclasses and attrs compile their methods as if the application's module had them.
+    code = function.__code__
+    is_compiled = code.co_qualname.startswith("__create_fn__") or code.co_filename.startswith("<attrs")
+    return is_compiled or bool(_is_class_library(function.__globals__.get("__name__", "")))
+
+
+def _get_schema(class_: Any) -> object:
+    """Return the names, types and defaults of the fields of a class, and the constraints of a model."""
+    fields = [[item.json_names, item.factory or item.default] for item in list_declared_fields(class_)]
+    if is_model_class(class_):
+        fields += [[item.metadata, item.description] for item in class_.model_fields.values()]
+    return _spell_out([fields, list(inspect.get_annotations(class_).values())])
+
+
+def _spell_out(part: Any) -> object:
+    """Turn a type such as `list[int]`, or a library's marker such as `MISSING`, into something with a description."""
+    if type(part) is list:
+        return list(map(_spell_out, part))
+    if origin := get_origin(part):
+        return _spell_out([origin, *get_args(part)])
+
+    is_marker = part is ... or _is_class_library(type(part).__module__)
+    if is_marker and not inspect.isclass(part) and get_state(part) is None:
+        return re.sub(r" at 0x\w+", "", repr(part))  # an address differs between processes
+    return part
 
 
 def _get_full_name(definition: Any) -> str:

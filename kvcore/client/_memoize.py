@@ -24,18 +24,18 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvcore.client._arguments import HOW_TO_KEEP_VALUES, encode_value, to_str, to_whole_seconds
-from kvcore.client._memo_keys import derive_name, digest, get_captured_variables
+from kvcore.client._arguments import HOW_TO_KEEP_VALUES, to_str, to_whole_seconds
+from kvcore.client._memo_keys import VARIANT_SEPARATOR, derive_name, digest, get_captured_variables
+from kvcore.client._memo_results import decode_result, encode_result
 from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Steps, Wait
-from kvcore.client._state import find_change
+from kvcore.client._state import describe_difference
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON, MAX_TTL_S
 from kvcore.wire.kv import Value
-from kvcore.wire.records import decode_value
 
 __all__ = ("AsyncMemoizeDecorator", "Memo", "MemoizeDecorator", "Memoized", "Memoizer")
 
@@ -124,7 +124,7 @@ class Memoizer:
 def _find_signature(function: Callable[..., object]) -> tuple[inspect.Signature, bool]:
     """Return the signature of a function, and whether it is certain.
 
-    A wrapper that takes only `*args` and `**kwargs` gets the signature of the function below it. That is a guess,
+    A wrapper such as `(self, *args, **kwargs)` gets the signature of the function below it. That is a guess,
     because the wrapper may supply an argument or another default.
     """
     inner = inspect.signature(function)
@@ -133,8 +133,12 @@ def _find_signature(function: Callable[..., object]) -> tuple[inspect.Signature,
     except ValueError:  # a wrapper that is written in C, such as `lru_cache`
         return inner, False
 
-    kinds = {parameter.kind for parameter in own.parameters.values()}
-    if kinds and kinds <= {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}:
+    parameters = own.parameters.values()
+    leading_names = [item.name for item in parameters if item.kind < item.VAR_POSITIONAL]
+    is_variadic = any(item.kind in (item.VAR_POSITIONAL, item.VAR_KEYWORD) for item in parameters)
+    begins_alike = leading_names == list(inner.parameters)[: len(leading_names)]
+    has_own_defaults = any(item.default is not item.empty and item.name in inner.parameters for item in parameters)
+    if hasattr(function, "__wrapped__") and is_variadic and begins_alike and not has_own_defaults:
         return inner, False
     return own.replace(return_annotation=inner.return_annotation), True
 
@@ -188,7 +192,7 @@ class Memo:
             raise TypeError("memoize an async function with an AsyncClient, because a Client blocks the event loop")
 
         def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if not self._check_name():
+            if not self._is_state_unchanged():
                 return self._function(*args, **kwargs)
 
             with _MemoCall(self._memoizer, self, self._build_key(args, kwargs)) as call:
@@ -205,7 +209,7 @@ class Memo:
             raise TypeError("an AsyncClient memoizes only async functions: use a Client for this function")
 
         async def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if not self._check_name():
+            if not self._is_state_unchanged():
                 return await self._function(*args, **kwargs)
 
             with _MemoCall(self._memoizer, self, self._build_key(args, kwargs)) as call:
@@ -219,10 +223,10 @@ class Memo:
     def _add_methods(self, wrapper: Any, run_steps: Callable[[Steps[Any]], Any]) -> Any:
         update_wrapper(wrapper, self._function)
         wrapper.invalidate = lambda *args, **kwargs: run_steps(self._invalidate(args, kwargs))
-        wrapper.invalidate_all = lambda: run_steps(self._invalidate_all())
+        wrapper.invalidate_all = lambda: run_steps(self._invalidate_prefix(self._prefix))
         return wrapper
 
-    def _check_name(self) -> bool:
+    def _is_state_unchanged(self) -> bool:
         """Return True if the name still stands for the state of the function. Otherwise warn.
 
         After `price = memoize(...)(shop.price)` and `shop.currency = "USD"`, the cached prices are those in euros.
@@ -251,15 +255,21 @@ class Memo:
     def _invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[None]:
         self._check_receiver(args)
         key = self._build_key(args, kwargs)
+
+        stem, separator, _ = key.removeprefix(self._prefix).partition(VARIANT_SEPARATOR)
+        if separator:
+            yield from self._invalidate_prefix(self._prefix + stem + separator)
+            return
+
         yield from self._memoizer.operations.delete(key, ack="stored")
         self._memoizer.flights.get().pop(key, None)
 
-    def _invalidate_all(self) -> Steps[None]:
-        yield from self._memoizer.operations.delete_prefix(self._prefix, undo=False, ack="stored")
+    def _invalidate_prefix(self, prefix: str) -> Steps[None]:
+        yield from self._memoizer.operations.delete_prefix(prefix, undo=False, ack="stored")
 
         flights = self._memoizer.flights.get()
         for key in list(flights):
-            if key.startswith(self._prefix):
+            if key.startswith(prefix):
                 flights.pop(key, None)
 
     def _build_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -281,7 +291,10 @@ class Memo:
                 with suppress(TypeError):
                     return self._signature.bind(*args, **kwargs).arguments
                 return [args, kwargs]
-            if _accepts(select, args, kwargs) or not _accepts(self._function, args, kwargs):
+
+            key_needs_no_defaults = _accepts(select, args, kwargs)
+            wrapper_changes_arguments = not _accepts(self._function, args, kwargs)
+            if key_needs_no_defaults or wrapper_changes_arguments:
                 return select(*args, **kwargs)
 
         try:
@@ -312,25 +325,25 @@ class Memo:
     def decode(self, data: bytes) -> Any:
         """Return a result, or `_MISSING` for a lease or a result that no longer matches the return type."""
         try:
-            return decode_value(data, self._result_type)
+            return decode_result(data, self._result_type)
         except Exception:  # noqa: BLE001 - the validators of an application can raise anything
             return _MISSING
 
     def encode(self, result: object) -> bytes | None:
         """Return the JSON of a result, or None if the result must not be cached."""
-        if not self._check_name():  # the state can change while the function runs
+        if not self._is_state_unchanged():  # the state can change while the function runs
             return None
 
         try:
-            data = encode_value(result, is_typed=True)
-            change = find_change(result, decode_value(data, self._result_type), path="result")
+            data = encode_result(result)
+            difference = describe_difference(result, decode_result(data, self._result_type), path="result")
         except Exception as error:  # noqa: BLE001 - a cache must not fail a call that has succeeded
             self.warn(error)
             return None
 
-        if change:
+        if difference:
             remedy = "Annotate the exact return type" if self._result_type is Any else HOW_TO_KEEP_VALUES
-            self.warn(f"{change}. {remedy}, or return plain JSON")
+            self.warn(f"{difference}. {remedy}, or return plain JSON")
             return None
         return data
 

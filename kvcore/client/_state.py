@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -23,9 +23,9 @@ from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from kvcore.wire.records import SCALAR_TYPES, get_fields
+from kvcore.wire.records import SCALAR_TYPES, get_fields, is_model_class, list_declared_fields
 
-__all__ = ("find_change", "get_state")
+__all__ = ("describe_difference", "get_state")
 
 _CONTENT: Final = ""
 """The name under which a state has what is not an attribute, such as the items of a list."""
@@ -80,7 +80,8 @@ def _get_scalar(value: Any) -> dict[str, Any] | None:
         return {_CONTENT: value.hex()}
 
     # Use the method of the base class, because a subclass may hide its content, as a class for passwords does.
-    for class_ in type(value).__mro__:
+    classes: tuple[Any, ...] = type(value).__mro__
+    for class_ in classes:
         if class_ in _TYPES_WITH_EXACT_REPR:
             return {_CONTENT: class_.__repr__(value)}
         if class_ in _TYPES_WITH_EXACT_STR:
@@ -127,12 +128,13 @@ def _is_standard(class_: type) -> bool:
 # --- comparing --------------------------------------------------------------------------------------------------------
 
 
-def find_change(value: Any, copy: Any, *, as_declared: bool = False, path: str = "value") -> str | None:
+def describe_difference(value: Any, copy: Any, *, as_declared: bool = False, path: str = "value") -> str | None:
     """Return a sentence about the first part that has another type or content in `copy`, or None if there is none.
 
     The sentence quotes neither values nor the keys of dicts, because they may be secret.
 
-    `as_declared`: compare only the fields of records, and accept that a declared type turns 0 into 0.0 or `Decimal(0)`.
+    `as_declared`: compare only the fields of records, and accept the conversions that a class asks for and that lose
+    nothing, such as 0 to 0.0, or `ZoneInfo("UTC")` to `UTC`.
     """
     if type(value) is not type(copy):
         is_widened = as_declared and type(value) is int and type(copy) in (float, Decimal) and value == copy
@@ -140,11 +142,12 @@ def find_change(value: Any, copy: Any, *, as_declared: bool = False, path: str =
 
     parts = _pair_parts(value, copy, as_declared=as_declared)
     if parts is None:
-        return f"{path} would not be kept"
+        hint = " (a secret needs a serializer)" if hasattr(value, "get_secret_value") else ""
+        return f"{path} would not be kept{hint}"
 
     for step, part, copied_part in parts:
-        if change := find_change(part, copied_part, as_declared=as_declared, path=path + step):
-            return change
+        if difference := describe_difference(part, copied_part, as_declared=as_declared, path=path + step):
+            return difference
     return None
 
 
@@ -155,15 +158,67 @@ def _pair_parts(value: Any, copy: Any, *, as_declared: bool) -> list[tuple[str, 
     if type(value) in (list, dict, set):
         return _pair_items(value, copy)
 
-    read_state = get_fields if as_declared and get_fields(value) is not None else get_state
-    state = read_state(value)
-    copied_state = read_state(copy)
+    if as_declared and _has_fixed_offset(value):
+        return [] if value.isoformat() == copy.isoformat() else None
+
+    if as_declared and (fields := get_fields(value)) is not None:
+        state: dict[str, Any] | None = _convert_as_declared(value, fields, copy)
+        copied_state = get_fields(copy)
+    else:
+        state = get_state(value)
+        copied_state = get_state(copy)
+
     if state is None or copied_state is None:
         return [] if _are_equal(value, copy) else None
 
     if state.keys() != copied_state.keys():
         return None
     return [("" if name == _CONTENT else f".{name}", part, copied_state[name]) for name, part in state.items()]
+
+
+def _has_fixed_offset(value: object) -> bool:
+    """A zone with summer time has no offset unless it is given a date."""
+    return isinstance(value, datetime | time) and value.tzinfo is not None and value.tzinfo.utcoffset(None) is not None
+
+
+def _convert_as_declared(record: Any, fields: dict[str, Any], copy: Any) -> dict[str, Any]:
+    """Return the fields that a faithful copy has. Classes convert what they read, but not their own defaults."""
+    class_: Any = type(record)
+    if not is_model_class(class_):
+        for field in list_declared_fields(class_):
+            is_default_tuple = type(field.default) is tuple and fields[field.name] is field.default
+            if is_default_tuple and type(getattr(copy, field.name)) is list:  # as in `tags: Sequence[str] = ()`
+                fields[field.name] = list(field.default)
+        return fields
+
+    for name in class_.model_fields.keys() - record.model_fields_set:
+        fields[name] = _convert_default(class_.model_fields[name], fields[name], vars(copy).get(name))
+
+    if class_.model_config.get("use_enum_values"):
+        for name, member in fields.items():
+            if describe_difference(member, vars(copy).get(name)):
+                fields[name] = _use_enum_values(member)
+    return fields
+
+
+def _convert_default(field: Any, value: object, copy: object) -> object:
+    """Return what to expect in a field of a model that nobody has assigned. A list there may still have changed."""
+    if field.exclude:
+        is_generated_at_each_read = field.default_factory is not None and isinstance(value, Hashable)
+        return copy if is_generated_at_each_read else value
+
+    if describe_difference(value, copy) and not describe_difference(value, field.default):
+        with suppress(TypeError, ValueError, RuntimeError):  # the caller then reports the difference
+            return sys.modules["pydantic"].TypeAdapter(field.annotation).validate_python(value)
+    return value
+
+
+def _use_enum_values(value: Any) -> Any:
+    if type(value) in (list, tuple, set, frozenset):
+        return type(value)(map(_use_enum_values, value))
+    if type(value) is dict:
+        return dict(map(_use_enum_values, value.items()))
+    return value.value if isinstance(value, Enum) else value
 
 
 def _pair_items(value: Any, copy: Any) -> list[tuple[str, Any, Any]] | None:
@@ -184,8 +239,9 @@ def _pair_items(value: Any, copy: Any) -> list[tuple[str, Any, Any]] | None:
 
 def _are_equal(value: Any, copy: Any) -> bool:
     """Compare objects of a class that only an application's own serializer knows."""
-    if type(value).__eq__ is object.__eq__ and (attributes := _get_attributes(value)):
-        return value is copy or find_change(attributes, _get_attributes(copy)) is None
+    class_: Any = type(value)
+    if class_.__eq__ is object.__eq__ and (attributes := _get_attributes(value)):
+        return value is copy or describe_difference(attributes, _get_attributes(copy)) is None
     if hasattr(value, "dtype") and hasattr(value, "tolist"):  # NumPy's `==` returns an array
         return bool(value.dtype == copy.dtype and value.tolist() == copy.tolist())
     return (value == copy) is True

@@ -25,16 +25,17 @@ from msgspec.structs import replace
 
 from kvcore.client._arguments import HOW_TO_KEEP_VALUES, encode_value, to_key, to_whole_seconds
 from kvcore.client._batch_operations import Get
+from kvcore.client._moves import find_displaced_paths, list_placements
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait
-from kvcore.client._state import find_change
-from kvcore.client._three_way_merge import ThreeWayMerge
+from kvcore.client._state import describe_difference
+from kvcore.client._three_way_merge import Snapshot, ThreeWayMerge
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.kv import Value
-from kvcore.wire.records import decode_value, get_aliases, get_fields, walk
+from kvcore.wire.records import decode_value, get_fields, walk
 
 __all__ = ("Updater", "decode_or_default")
 
@@ -43,6 +44,10 @@ _MAX_PAUSE_ROUNDS: Final = 16
 """The longest pause, in durations of a round. With longer pauses, a caller that has lost often would rarely try."""
 _PLAIN_TYPES: Final = frozenset((type(None), bool, int, float, str, list, dict))
 _IMPLIED_TYPES: Final = (Decimal, date, time, timedelta, UUID, Enum, tuple, set, frozenset)
+_HOW_TO_KEEP_FIELDS: Final = (
+    f"{HOW_TO_KEEP_VALUES}. If the class derives or normalizes the field, return a new object from its constructor."
+    " If the class reads the field from another member, update the value as plain JSON, without a type"
+)
 
 
 def decode_or_default(key: str, value: Value | None, type_: Any, default: Any) -> Any:
@@ -150,13 +155,6 @@ class Updater:
                 last_turns.pop(key, None)
 
 
-def _has_moved_records(old_parts: list[tuple[tuple[object, ...], Any]], new_value: object) -> bool:
-    """Return True if a record or a dict, which may be a `TypedDict`, is now at a path where it was not before."""
-    old_places = {(id(part), path) for path, part in old_parts}
-    record_ids = {id(part) for _, part in old_parts if isinstance(part, dict) or get_fields(part) is not None}
-    return any(id(part) in record_ids and (id(part), path) not in old_places for path, part in walk(new_value))
-
-
 class _Update(msgspec.Struct, frozen=True):
     """The arguments of one update."""
 
@@ -194,35 +192,44 @@ class _Update(msgspec.Struct, frozen=True):
 
     def _call_function(self, current: Value | None) -> tuple[bytes, Any]:
         """Return the new value as JSON, and as a later read would return it."""
-        # Check the default even if the key exists, so that a mistake shows at every call.
-        default = self._copy_default()
         if current is None:
+            default = self._copy_default()
             if default is UNSET:
                 raise KeyNotFoundError(f"{self.key!r} does not exist: pass `default` to create it")
             new_value = self._compute(default)
-            data = encode_value(new_value, is_typed=True)
+            data = encode_value(new_value, is_read_back=True)
             return data, self._read_back(data, new_value, "result")
 
+        # With `default=[Decimal(0)]` and no type, the function would silently get floats. A record declares its types.
+        if get_fields(self.default) is None:
+            self._copy_default()
+
         argument = decode_or_default(self.key, current, self.type_, None)
-        old_parts = list(walk(argument))
+        old_placements = list_placements(argument)
 
         new_value = self._compute(argument)
-        after = encode_value(new_value, is_typed=True)
-        has_moved_records = _has_moved_records(old_parts, new_value)
-        return self._merge(current.data, after, new_value, has_moved_records=has_moved_records)
+        after = encode_value(new_value, is_read_back=True)
+        displaced_paths = find_displaced_paths(old_placements, list_placements(new_value))
+        return self._merge(current.data.strip(), after, new_value, displaced_paths)
 
-    def _merge(self, stored: bytes, after: bytes, new_value: Any, *, has_moved_records: bool) -> tuple[bytes, Any]:
-        # Decode again, because the function may have changed its argument. A generated default, such as a random id,
-        # then counts as a change, and is stored.
+    def _merge(
+        self, stored: bytes, new_json: bytes, new_value: Any, displaced_paths: set[tuple[object, ...]]
+    ) -> tuple[bytes, Any]:
+        # Decode again, because the function may have changed its argument.
         old_value = decode_value(stored, self.type_)
-        before = encode_value(old_value, is_typed=True)
-        merge = ThreeWayMerge(aliases=get_aliases(old_value), has_moved_records=has_moved_records, keeps_elements=True)
+        before = Snapshot(encode_value(old_value, is_read_back=True), old_value)
+        after = Snapshot(new_json, new_value)
+
+        displaced_ids = {id(part) for path, part in walk(old_value) if path in displaced_paths}
+        merge = ThreeWayMerge(displaced_ids=displaced_ids, keeps_elements=True)
 
         data = merge.apply(stored, before, after)
         with suppress(RequestError):
             return data, self._read_back(data, new_value, "result")
 
-        # A set has another order than its stored list, so the merge may have kept the wrong elements.
+        # The first merge pairs stored and decoded elements by position, which is wrong if a set or a validator has
+        # reordered them. If [3, 1] is read as {1, 3} and the function removes 3, that merge keeps the first stored
+        # element, which is 3. Reading back has revealed such a mistake, so write each changed list anew.
         data = replace(merge, keeps_elements=False).apply(stored, before, after)
         return data, self._read_back(data, new_value, "result")
 
@@ -230,7 +237,12 @@ class _Update(msgspec.Struct, frozen=True):
         """Return the default as a read would return it. The function may change its argument, and may run again."""
         if self.default is UNSET or self.default is None:
             return self.default
-        return self._read_back(encode_value(self.default, is_typed=True), self.default, "default")
+
+        data = encode_value(self.default, is_read_back=True)
+        is_plain_json = describe_difference(self.default, decode_value(data, Any)) is None
+        if is_plain_json:  # it stands for a stored value, as in `type=Cart, default={}`
+            return self._decode(data, "default")
+        return self._read_back(data, self.default, "default")
 
     def _compute(self, old_value: Any) -> Any:
         new_value = self.function(old_value)
@@ -244,12 +256,14 @@ class _Update(msgspec.Struct, frozen=True):
 
     def _read_back(self, data: bytes, value: Any, name: str) -> Any:
         """Return `data` as the next update would get it. Raise RequestError unless that is the same as `value`."""
+        copy = self._decode(data, name)
+        if difference := describe_difference(value, copy, as_declared=True, path=name):
+            remedy = "Pass the exact `type`, or use plain JSON" if self.type_ is Any else _HOW_TO_KEEP_FIELDS
+            raise RequestError(f"{self.key!r} was not updated, because {difference}. {remedy}")
+        return copy
+
+    def _decode(self, data: bytes, name: str) -> Any:
         try:
-            copy = decode_value(data, self.type_)
+            return decode_value(data, self.type_)
         except msgspec.ValidationError as error:
             raise RequestError(f"the {name} of the update must match the type: {error}") from None
-
-        if change := find_change(value, copy, as_declared=True, path=name):
-            remedy = "Pass the exact `type`" if self.type_ is Any else HOW_TO_KEEP_VALUES
-            raise RequestError(f"{self.key!r} was not updated, because {change}. {remedy}, or use plain JSON")
-        return copy

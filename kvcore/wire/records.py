@@ -20,9 +20,17 @@ import msgspec
 
 from kvcore.wire.decoding import json_decoder
 
-__all__ = ("SCALAR_TYPES", "decode_value", "encode_model", "get_aliases", "get_fields", "is_model_class", "walk")
+__all__ = (
+    "SCALAR_TYPES",
+    "DeclaredField",
+    "decode_value",
+    "encode_model",
+    "get_fields",
+    "is_model_class",
+    "list_declared_fields",
+    "walk",
+)
 
-_MASKED_SECRET: Final = '"**********"'  # noqa: S105 - what Pydantic writes instead of a secret
 _OLD_PYDANTIC: Final = re.compile(r"2\.(\d|10)(?!\d)")
 SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None)))
 
@@ -47,7 +55,10 @@ def get_fields(value: Any) -> dict[str, Any] | None:
 
 
 def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[object, ...], Any]]:
-    """Yield a value and everything in it, except for the scalars of JSON, each with the names that lead to it."""
+    """Yield a value and everything in it, except for the scalars of JSON, each with the names that lead to it.
+
+    A path has the names of fields and the keys of dicts, but no list indexes. So a list and its elements share a path.
+    """
     if type(value) in SCALAR_TYPES:
         return
     yield path, value
@@ -61,36 +72,60 @@ def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[o
             yield from walk(member, path)
 
 
-def get_aliases(value: object) -> dict[str, list[str]]:
-    """Return, for each name of a field of the Pydantic models in a value, all names under which the field is read."""
-    aliases: dict[str, list[str]] = {}
-    for class_ in filter(is_model_class, dict.fromkeys(type(part) for _, part in walk(value))):
-        for field_name, field in class_.model_fields.items():
-            choices = getattr(field.validation_alias, "choices", [field.validation_alias])
-            names = [name for name in (*choices, field_name) if isinstance(name, str)]
-            for name in names:
-                aliases.setdefault(name, []).extend(names)
-    return aliases
+class DeclaredField(msgspec.Struct, frozen=True):
+    """What the class of a record says about a field."""
+
+    name: str
+    json_names: list[str]
+    """The names under which the field is read."""
+    default: Any
+    """A field without a default has the marker of its library, such as `dataclasses.MISSING`."""
+    factory: Callable[..., object] | None
+
+
+@lru_cache(maxsize=512)
+def list_declared_fields(class_: Any) -> list[DeclaredField]:
+    """Return the fields of a class of records. Any other class has none."""
+    if is_model_class(class_):
+        return [_declare_model_field(name, field) for name, field in class_.model_fields.items()]
+
+    if dataclasses.is_dataclass(class_):
+        return [_declare_dataclass_field(field) for field in dataclasses.fields(class_)]
+
+    if issubclass(class_, msgspec.Struct):
+        names = class_.__struct_fields__
+        defaults = [msgspec.NODEFAULT] * (len(names) - len(class_.__struct_defaults__)) + [*class_.__struct_defaults__]
+        rows = list(zip(names, class_.__struct_encode_fields__, defaults, strict=True))
+    else:
+        rows = [(field.name, field.name, field.default) for field in getattr(class_, "__attrs_attrs__", ())]
+    # Both msgspec and attrs wrap a factory in an object that takes the place of the default.
+    return [DeclaredField(name, [alias], default, getattr(default, "factory", None)) for name, alias, default in rows]
+
+
+def _declare_model_field(name: str, field: Any) -> DeclaredField:
+    choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+    json_names = [choice for choice in (*choices, name) if isinstance(choice, str)]
+    return DeclaredField(name, json_names, field.default, field.default_factory)
+
+
+def _declare_dataclass_field(field: dataclasses.Field[Any]) -> DeclaredField:
+    factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
+    return DeclaredField(field.name, [field.name], field.default, factory)
 
 
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 
 def encode_model(model: Any) -> msgspec.Raw:
-    """Return JSON from which `decode_value` restores a Pydantic model.
+    """Return a Pydantic model as JSON. The caller must check that nothing is lost, such as a secret.
 
     Raises:
-        ValueError: the model cannot be written, or would lose a secret.
+        ValueError: the model cannot be written.
     """
     # `by_alias` applies to nested models too. So write aliases only if each of these models can read them back.
     classes = {type(part) for _, part in walk(model)}
     by_alias = all(_reads_own_aliases(class_) for class_ in classes if is_model_class(class_))
     text = model.model_dump_json(by_alias=by_alias, round_trip=True)
-
-    has_secret = any(hasattr(class_, "get_secret_value") for class_ in classes)
-    if has_secret and _MASKED_SECRET in text:
-        name = type(model).__name__
-        raise ValueError(f"Pydantic writes a secret in {name} as asterisks: give the field a serializer")
     return msgspec.Raw(text.encode())
 
 

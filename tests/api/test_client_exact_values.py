@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum
+from types import GenericAlias
 from typing import Any, NamedTuple
 from uuid import uuid4
 from zoneinfo import ZoneInfo
@@ -71,17 +72,17 @@ def wrap(sample: Sample, container: str) -> Sample:
         return Sample(model.model_construct(item=value), model, is_safe)
 
     return {
-        "list": Sample([value, value], list[type_], is_safe),
-        "tuple": Sample((1, value), tuple[int, type_], is_safe),
-        "dict": Sample({1: value}, dict[int, type_], is_safe),
-        "ordered": Sample(OrderedDict(a=value), dict[str, type_], is_safe=False),
+        "list": Sample([value, value], GenericAlias(list, type_), is_safe),
+        "tuple": Sample((1, value), GenericAlias(tuple, (int, type_)), is_safe),
+        "dict": Sample({1: value}, GenericAlias(dict, (int, type_)), is_safe),
+        "ordered": Sample(OrderedDict(a=value), GenericAlias(dict, (str, type_)), is_safe=False),
         "untyped": Sample(value, Any, is_safe=False),
     }[container]
 
 
 DECIMALS = st.decimals(allow_nan=False, allow_infinity=False)
 OFFSETS = st.sampled_from([None, UTC, timezone(timedelta(hours=-5))])
-ZONES = st.sampled_from([None, ZoneInfo("America/New_York"), ZoneInfo("UTC"), timezone(timedelta(hours=1), "CET")])
+ZONES = st.sampled_from([None, ZoneInfo("America/New_York"), ZoneInfo("Europe/London"), ZoneInfo("Asia/Tokyo")])
 LEAVES = st.one_of(
     samples(st.booleans(), bool),
     samples(st.integers(), int),

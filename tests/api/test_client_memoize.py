@@ -15,15 +15,16 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from itertools import count
 from pathlib import Path
 from typing import Any, assert_type
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import httpx
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from starlette.datastructures import QueryParams
 
 from deploy.servers.nodes import NodeProcess
@@ -130,6 +131,7 @@ def test_equal_calls_share_a_result(client: Client, key: str) -> None:
         (dict, {"price": Decimal("19.50")}, 2),
         (datetime, datetime(2030, 1, 1, tzinfo=UTC), 1),
         (datetime, datetime(2030, 1, 1, tzinfo=ZoneInfo("America/New_York")), 2),
+        (datetime, datetime(2030, 1, 1, tzinfo=ZoneInfo("UTC")), 2),
         pytest.param(str, "x" * (1 << 20), 2, id="too large"),
     ],
 )
@@ -235,6 +237,60 @@ def test_a_decorator_below_can_supply_an_argument(client: Client, key: str, sele
     assert with_rate(100)(4) == 400
     assert with_rate(100)(4, 2) == 800
     assert len(list(client.keys(key))) == 3
+
+
+@pytest.mark.parametrize("select", [None, lambda _, item, amount: (item, amount)])
+def test_invalidation_above_a_wrapper_that_names_self(client: Client, key: str, select: Any) -> None:
+    """An argument can be passed by position or by name."""
+
+    def price(self: object, item: str, amount: int = 1) -> str:
+        return f"{self}{item}{amount}{uuid4()}"
+
+    wrapper = wraps(price)(lambda self, *args, **kwargs: price(self, *args, **kwargs))
+    memoized: Any = client.memoize(ttl_s=60, key=select, prefix=key)(wrapper)
+
+    first = memoized(None, "tea")
+    assert memoized(None, item="tea") == first
+    memoized.invalidate(None, item="tea")
+    assert memoized(None, "tea") != first
+
+
+def test_invalidation_ignores_cached_properties(client: Client, key: str) -> None:
+    """The key does not, because such a property can be assigned."""
+    rate = 1
+
+    @dataclass
+    class Order:
+        @cached_property
+        def total(self) -> int:
+            return 2
+
+    price = client.memoize(ttl_s=60, name=key)(lambda order: order.total * rate)
+    order = Order()
+    assert price(order) == price(order) == 2
+
+    rate = 5
+    assert price(order) == 2
+    price.invalidate(order)
+    assert price(Order()) == price(order) == 10
+
+    order.total = 3
+    assert price(order) == 15
+
+
+def test_a_hit_knows_which_fields_were_set(client: Client, key: str) -> None:
+    """A generated default keeps its value too."""
+
+    class Order(BaseModel):
+        id: UUID = Field(default_factory=uuid4)
+        amount: int = 1
+
+    @client.memoize(ttl_s=60, name=key)
+    def list_orders() -> list[Order]:
+        return [Order(), Order(amount=1)]
+
+    assert list_orders() == list_orders()
+    assert [order.model_fields_set for order in list_orders()] == [set(), {"amount"}]
 
 
 def test_a_changed_variable_turns_the_cache_off(client: Client, caplog: pytest.LogCaptureFixture) -> None:

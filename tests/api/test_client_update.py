@@ -13,7 +13,7 @@ from uuid import UUID, uuid4
 import httpx
 import msgspec
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, SecretStr, computed_field
 
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import AsyncClient, Client, Retries
@@ -48,6 +48,30 @@ class User(BaseModel):
     places: dict[str, Address] = {}
     rates: list[float] = []
     codes: set[int] = set()
+
+
+class Depot(BaseModel):
+    """An alternative to an address."""
+
+    number: int
+
+
+class Line(msgspec.Struct, omit_defaults=True):
+    """A class that does not write all that it knows."""
+
+    amount: int = 1
+
+
+class Invoice(BaseModel):
+    """A model whose JSON differs from its fields."""
+
+    net: Decimal
+    token: SecretStr
+    owner: str = Field(exclude=True)
+
+    @computed_field
+    def gross(self) -> int:
+        return int(self.net * 2)
 
 
 def assign(**members: object) -> Callable[[User], User]:
@@ -124,6 +148,8 @@ def test_mistakes_change_nothing(client: Client, key: str) -> None:
         ('{"places":{"a":{"zip":1},"b":{"zip":2}}}', assign(places={"b": Address()}), '{"places":{"b":{"zip":2}}}'),
         ('{"places":{"a":{},"b":{}}}', assign(places=dict.fromkeys("ba", Address())), '{"places":{"b":{},"a":{}}}'),
         ('{"rates":[1,0.10000000000000000001]}', assign(rates=[0.1, 2.5]), '{"rates":[0.10000000000000000001,2.5]}'),
+        ("{}", assign(visits=0), '{"visits":0}'),
+        ("{}", assign(home=Address(city="")), '{"home":{"city":""}}'),
         ('{"codes":[3,2,1,1]}', assign(codes={1, 2}), '{"codes":[1,2]}'),
     ],
 )
@@ -154,14 +180,78 @@ def test_an_update_that_would_lose_data_is_refused(kvcore_client: Client, functi
     assert kvcore_client.get_json("user") == stored
 
 
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda old: old | {"a": Depot(number=1)},
+        lambda old: old | {"a": old["b"].model_copy()},
+        lambda old: {"a": old["b"], "b": old["a"]},
+        lambda old: {"b": old["b"], "c": old["a"].model_copy(update={"city": "c"})},
+        lambda old: old | {"a": Address(), "c": old["a"].model_copy()},
+    ],
+)
+def test_unknown_members_stay_with_their_object(kvcore_client: Client, function: Any) -> None:
+    """Neither another class nor a copy hides a move."""
+    kvcore_client.put("places", {"a": {"city": "a", "zip": 1}, "b": {"city": "b", "zip": 2}})
+    with pytest.raises(RequestError, match="the member 'zip'"):
+        kvcore_client.update("places", function, type=dict[str, Address | Depot])
+
+
+def test_an_edit_in_place_is_no_move(kvcore_client: Client) -> None:
+    """The edited object may come to equal its neighbour, and a new object may equal its earlier state."""
+
+    def edit(lines: dict[str, Line]) -> dict[str, Line]:
+        lines["a"].amount = 2
+        return lines | {"c": Line()}
+
+    kvcore_client.put("lines", {"a": {"tax": 1}, "b": {"amount": 2}})
+    kvcore_client.update("lines", edit, type=dict[str, Line])
+    assert kvcore_client.get_json("lines") == {"a": {"tax": 1, "amount": 2}, "b": {"amount": 2}, "c": {}}
+
+
+def test_members_that_a_class_does_not_write_are_no_obstacle(kvcore_client: Client) -> None:
+    """These are secrets, excluded and computed fields, and omitted defaults."""
+    stored = {"net": "1", "token": "t", "owner": "o", "gross": 2}
+    kvcore_client.put("invoice", stored)
+    default = Invoice.model_validate(stored)
+    kvcore_client.update("invoice", lambda old: old.model_copy(update={"net": Decimal(2)}), default=default)
+    assert kvcore_client.get_json("invoice") == stored | {"net": "2", "gross": 4}
+
+    with pytest.raises(RequestError, match="a secret needs a serializer"):
+        kvcore_client.update("invoice", lambda old: old.model_copy(update={"token": SecretStr("u")}), type=Invoice)
+
+    kvcore_client.put("lines", [{"amount": 1}])
+    assert kvcore_client.update("lines", lambda lines: [*lines, Line(2)], type=list[Line]) == [Line(), Line(2)]
+
+
+def test_what_was_read_inexactly_is_not_written(kvcore_client: Client) -> None:
+    """A number would lose digits, and a key would be stored twice."""
+    kvcore_client.put("invoice", {"net": Decimal("1234567890.123456789012"), "token": "t", "owner": "o"})
+    with pytest.raises(RequestError, match="last digits"):
+        kvcore_client.update("invoice", lambda old: old.model_copy(update={"net": old.net + 1}), type=Invoice)
+
+    kvcore_client.put("counts", {str(UUID(int=255)).upper(): 1})
+    with pytest.raises(RequestError, match="another spelling"):
+        kvcore_client.update("counts", lambda counts: dict.fromkeys(counts, 2), type=dict[UUID, int])
+
+
+def test_a_default_can_be_plain_json(kvcore_client: Client) -> None:
+    """The function gets the default as the type."""
+    default: Any = {}
+    assert kvcore_client.update("cart", Cart.add_tea, type=Cart, default=default) == Cart(items=["tea"])
+
+
 def test_a_generated_default_is_stored(kvcore_client: Client) -> None:
     """Otherwise the next read would have another id than the result."""
 
     class Order(BaseModel):
         id: UUID = Field(default_factory=uuid4)
+        day: date = Field(default_factory=date.today)
+        notes: list[str] = Field(default_factory=list)
 
     kvcore_client.put("order", {})
     assert kvcore_client.update("order", lambda order: order, type=Order) == kvcore_client.get_json("order", type=Order)
+    assert list(kvcore_client.get_json("order")) == ["id", "day"]
 
 
 def test_the_second_update_gets_the_same_type(kvcore_client: Client) -> None:
@@ -173,7 +263,7 @@ def test_the_second_update_gets_the_same_type(kvcore_client: Client) -> None:
     with pytest.raises(RequestError, match="Pass the exact `type`"):
         kvcore_client.update("new", lambda totals: totals, default=[Decimal(0)])
     with pytest.raises(RequestError, match="from Decimal to float"):
-        kvcore_client.update("new", lambda total: total + Decimal("0.5"), default=0)
+        kvcore_client.update("new", lambda totals: [*totals, Decimal("0.5")], default=[])
 
 
 def test_the_expiry_and_the_media_type_stay(client: Client, key: str) -> None:

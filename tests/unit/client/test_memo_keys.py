@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections import UserDict, defaultdict, deque, namedtuple
 from collections.abc import Callable
-from dataclasses import InitVar, dataclass
+from dataclasses import InitVar, dataclass, make_dataclass
 from datetime import datetime, timedelta, timezone
 from enum import Enum
-from functools import partial, update_wrapper, wraps
+from functools import cached_property, lru_cache, partial, update_wrapper, wraps
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -16,7 +17,7 @@ import attrs
 import msgspec
 import pytest
 from django.utils.datastructures import MultiValueDict
-from pydantic import BaseModel
+from pydantic import BaseModel, create_model
 
 from kvcore.client._memo_keys import derive_name, digest
 
@@ -71,14 +72,23 @@ CARRIERS: list[Callable[[Any], object]] = [
     lambda state: type("Id", (int,), {"tenant": state})(),
     lambda state: defaultdict(lambda: state),
     lambda state: MultiValueDict({"tag": [state, "last"]}),
-    lambda state: Enum("Plan", {"FREE": state})["FREE"],
+    lambda state: Enum("Plan", {"FREE": state}).FREE,  # type: ignore[attr-defined]  # just defined
     lambda state: namedtuple("Row", "tenant")(state),
     lambda state: attrs.make_class("Row", ["tenant"], slots=True)(state),
     partial(of_local_class, Patch),
     partial(of_local_class, msgspec.Struct),
+    lambda state: create_model("Row", tenant=(int | None, state)),
+    lambda state: make_dataclass("Row", [("tenant", list[int], state)], slots=True, frozen=True),
+    lambda state: msgspec.defstruct("Row", [("tenant", int, state)]),
+    lambda state: type("Row", (), {"rate": cached_property(lambda _: state)}),
+    lambda state: type("Row", (), {"_rate": lambda _: state}),
+    lambda state: type("Row", (), {"rate": scaled(state, with_tenant)}),
 ]
 CALLABLES: list[Callable[[Any], Any]] = [
     scaled,
+    lambda state: wraps(abs)(lambda tenant=state: tenant),
+    lambda state: lru_cache(scaled(state)),
+    lambda state: scaled(logging.getLogger("shop"), scaled(state)),
     lambda state: scaled(1, scaled(state)),
     lambda state: scaled(lambda tenant=state: tenant),
     lambda state: with_tenant(scaled(1), state),
@@ -105,6 +115,7 @@ def test_similar_arguments_differ() -> None:
     values: list[object] = [noon, noon.replace(fold=1), Patch(), Patch(name=None), deque(), deque(maxlen=1)]
     values += [noon.replace(tzinfo=timezone(timedelta(0), name)) for name in ("GMT", "WET")]
     values += [Path("a"), Path("b"), UUID(int=1), UUID(int=2), lambda: 1, lambda: 2]
+    values += [create_model("Row", a=int), create_model("Row", b=int), create_model("Row", a=str)]
     assert len(set(map(digest, values))) == len(values)
 
 

@@ -6,10 +6,13 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
-from datetime import date, datetime, timedelta
+from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
+from http import HTTPMethod
+from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, TypeVar
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -142,6 +145,27 @@ def test_a_value_that_would_come_back_changed_is_refused(node: FakeNode, value: 
     with pytest.raises(RequestError, match=message):
         Client("http://node").put("k", value)
     assert not node.requests
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize("zone", [ZoneInfo("UTC"), timezone(timedelta(hours=1), "CET")])
+def test_conversions_that_lose_nothing_are_accepted(node: FakeNode, zone: Any) -> None:
+    """A model converts what it reads, but neither its defaults nor what is assigned."""
+
+    class Job(BaseModel, use_enum_values=True):
+        at: datetime
+        methods: list[HTTPMethod] = []
+        folder: Path = Field(default="jobs")  # type: ignore[assignment]  # an unvalidated default
+        trace: UUID = Field(default_factory=uuid4, exclude=True)
+        notes: list[str] = Field(default_factory=list, exclude=True)
+
+    job = Job(at=datetime.now(zone))
+    job.methods = [HTTPMethod.GET]
+    Client("http://node").put("k", job)
+
+    job.notes.append("lost")
+    with pytest.raises(RequestError, match="notes would not be kept"):
+        Client("http://node").put("k", job)
 
 
 def test_a_float_field_can_have_an_integer(node: FakeNode) -> None:

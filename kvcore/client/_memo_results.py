@@ -1,0 +1,46 @@
+"""The JSON of memoized results.
+
+A Pydantic model knows which of its fields were set, and `model_dump(exclude_unset=True)` depends on that. The other
+fields cannot be left out of the JSON, because a default such as today's date changes. So a result with unset fields is
+wrapped in an array that names them for each model: `["kvcore:unset", [["day"]], {"count": 1, "day": "2030-01-01"}]`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from kvcore.client._arguments import encode_value
+from kvcore.wire.records import decode_value, is_model_class, walk
+
+__all__ = ("decode_result", "encode_result")
+
+_MARKER: Final = "kvcore:unset"
+
+
+def encode_result(result: object) -> bytes:
+    """Return a result as JSON, or raise RequestError."""
+    data = encode_value(result, is_read_back=True)
+    unset_names = [sorted(type(model).model_fields.keys() - model.model_fields_set) for model in _list_models(result)]
+    return msgspec.json.encode([_MARKER, unset_names, msgspec.Raw(data)]) if any(unset_names) else data
+
+
+def decode_result(data: bytes, type_: Any) -> Any:
+    """Return a result. Raise an error if the data does not match the type."""
+    if not data.startswith(f'["{_MARKER}",'.encode()):
+        return decode_value(data, type_)
+
+    _, unset_names, text = decode_value(data, tuple[str, list[list[str]], msgspec.Raw])
+    result = decode_value(bytes(text), type_)
+    for model, names in zip(_list_models(result), unset_names, strict=False):
+        model.model_fields_set.difference_update(names)
+    return result
+
+
+def _list_models(result: object) -> list[Any]:
+    """Leave out the models in sets, because their order differs between processes."""
+    parts = list(walk(result))
+    set_paths = {path for path, part in parts if isinstance(part, set | frozenset)}
+    models = [(path, part) for path, part in parts if is_model_class(type(part))]
+    return [model for path, model in models if set_paths.isdisjoint(path[:end] for end in range(len(path) + 1))]
