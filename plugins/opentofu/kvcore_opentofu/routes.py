@@ -19,6 +19,7 @@ import logging
 from base64 import b64encode
 from hashlib import md5
 from typing import Any, Final
+from urllib.parse import parse_qs
 
 from litestar import Request, Response, Router, route
 from litestar.di import NamedDependency, Provide
@@ -35,6 +36,8 @@ AnyRequest = Request[Any, Any, Any]
 
 _MAX_LOCK_BYTES: Final = 16 * 1024
 """The programs send a few hundred bytes."""
+_MAX_PARAMETERS: Final = 100
+"""The programs add one parameter to the address. Parsed, a query of short parameters takes 35 times its size."""
 _LOCK_SUFFIX: Final = "/lock"
 _PROGRAM_AGENTS: Final = ("Go-http-client/", "OpenTofu/", "Terraform/")
 _METHOD_ADVICE: Final = "remove lock_method and unlock_method from the backend"
@@ -68,7 +71,7 @@ def build_router(prefix: str, max_state_bytes: int) -> Router:
         if details is not None or _is_lock_address(request):
             await _lock(remote_state, body, request.method)
         else:
-            await remote_state.write(body, request.query_params.get("ID") or None)
+            await remote_state.write(body, _get_lock_id(request))
 
     @route(http_method="POST", status_code=200, request_max_body_size=_MAX_LOCK_BYTES)
     async def lock(request: AnyRequest, remote_state: NamedDependency[State]) -> None:
@@ -112,7 +115,7 @@ async def _delete_or_unlock(request: AnyRequest, remote_state: NamedDependency[S
         # No command of the programs deletes a state, so this is a force-unlock without a body.
         raise _refuse(f"this force-unlock looks like a deletion of the state: {_METHOD_ADVICE}")
     else:
-        await remote_state.write(None, request.query_params.get("ID") or None)
+        await remote_state.write(None, _get_lock_id(request))
 
 
 async def _lock(state: State, document: bytes, method: str) -> None:
@@ -151,6 +154,15 @@ async def _unlock(state: State, document: bytes) -> None:
         raise _refuse(
             f"this run has no lock to release. If nobody ran force-unlock, the method is wrong: {_METHOD_ADVICE}"
         )
+
+
+def _get_lock_id(request: AnyRequest) -> str | None:
+    try:
+        parameters = parse_qs(request.scope["query_string"].decode("latin-1"), max_num_fields=_MAX_PARAMETERS)
+    except ValueError:
+        raise _refuse(f"the address of a state may have at most {_MAX_PARAMETERS} parameters") from None
+
+    return parameters["ID"][0] if "ID" in parameters else None
 
 
 def _get_name(request: AnyRequest) -> str:

@@ -215,3 +215,9 @@ def test_a_bad_body_changes_nothing(http: httpx.Client, caplog: pytest.LogCaptur
     assert "limits.max_value_bytes" in response.json()["detail"]
     assert "limits.max_value_bytes" in caplog.text
     assert http.get("shop").json() == {"serial": 1}
+
+
+def test_an_address_with_very_many_parameters_is_refused(http: httpx.Client) -> None:
+    """Parsing them would take memory that no limit counts."""
+    assert http.post("shop?" + "a=b&" * 101, json={"serial": 1}).status_code == 400
+    assert http.get("shop").status_code == 404

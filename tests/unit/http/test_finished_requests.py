@@ -1,0 +1,146 @@
+"""A node keeps no memory from a finished request, even while its connection is open."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import tracemalloc
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from functools import _lru_cache_wrapper
+from typing import Any
+
+import pytest
+from litestar import Request, get, post
+from litestar.di import NamedDependency, Provide
+from litestar.exceptions import NotFoundException
+from litestar.params import FromQuery, JSONBody, URLEncodedBody
+
+from kvcore.errors import RequestError
+from kvcore.http.cleanup import CACHED_PARSERS
+from tests.unit.http.protocol_harness import ProtocolHarness
+from tests.unit.http.test_plugin_routes import open_app
+
+AnyRequest = Request[Any, Any, Any]
+LARGE_BYTES = 200_000
+FORM = "Content-Type: application/x-www-form-urlencoded"
+MULTIPART = "Content-Type: multipart/form-data; boundary=b"
+PART = '--b\r\nContent-Disposition: form-data; name="a"%s\r\n\r\nLARGE\r\n--b--\r\n'
+
+# The request line, a header, the body and the status. LARGE stands for another long text in each request.
+REQUESTS = {
+    "query": ("POST /parse?a=LARGE", FORM, "", 201),
+    "cookie": ("POST /parse", "Cookie: a=LARGE", "", 201),
+    "accept": ("POST /parse", "Accept: text/LARGE", "", 201),
+    "form": ("POST /parse", FORM, "a=LARGE", 201),
+    "multipart": ("POST /parse", MULTIPART, PART % "", 201),
+    "upload": ("POST /parse", MULTIPART, PART % '; filename="a"', 201),
+    "parameter": ("GET /typed?number=1&a=LARGE", FORM, "", 200),
+    "invalid parameter": ("GET /typed?number=LARGE", FORM, "", 400),
+    "invalid form": ("POST /typed", FORM, "a=LARGE", 400),
+    "invalid JSON": ("POST /json", "A: b", "LARGE", 400),
+    "error of Litestar": ("POST /fail?status=404", FORM, "a=LARGE", 404),
+    "error of kvcore": ("POST /fail?status=400", FORM, "a=LARGE", 400),
+    "bug": ("POST /fail?status=500", FORM, "a=LARGE", 500),
+    "error with dependencies": ("POST /dependent", FORM, "a=LARGE", 404),
+    "key": ("GET /kv/a?a=LARGE", FORM, "", 400),
+    "batch": ("POST /batch", "Content-Type: application/json", '"LARGE"', 400),
+    "value": ("PUT /kv", "Content-Type: application/json", '"LARGE"', 400),
+    "console": ("GET /?a=LARGE", FORM, "", 200),
+    "API page": ("GET /docs?a=LARGE", FORM, "", 200),
+    "file": ("GET /docs/assets/LICENSE?a=LARGE", FORM, "", 200),
+    "missing file": ("GET /docs/assets/a?a=LARGE", FORM, "", 404),
+    "unknown path": ("GET /LARGE", FORM, "", 404),
+}
+
+
+@post("/parse")
+async def _parse(request: AnyRequest) -> int:
+    parts = (request.query_params, request.cookies, request.url.query_params, request.base_url, request.accept)
+    return len(parts) + len(await request.form())
+
+
+@get("/typed")
+async def _take_parameter(number: FromQuery[int]) -> None: ...
+
+
+@post("/typed")
+async def _take_form(data: URLEncodedBody[dict[str, int]]) -> None: ...
+
+
+@post("/json")
+async def _take_json(data: JSONBody[dict[str, int]]) -> None: ...
+
+
+@post("/fail")
+async def _fail(request: AnyRequest, status: FromQuery[int]) -> None:
+    await request.form()
+    raise {400: RequestError, 404: NotFoundException, 500: ValueError}[status]("failed")
+
+
+async def _open_session() -> AsyncIterator[int]:
+    yield 1
+
+
+@post("/dependent", dependencies={"session": Provide(_open_session)})
+async def _fail_in_session(request: AnyRequest, session: NamedDependency[int], service: NamedDependency[Any]) -> None:
+    await request.form()
+    raise NotFoundException
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    """Use real time, because files are read in threads."""
+    return "asyncio"
+
+
+@contextmanager
+def tracing_memory() -> Iterator[None]:
+    """Trace allocations. Turn off automatic garbage collection, which in a node waits for 10,000 new objects."""
+    gc.disable()
+    gc.freeze()  # as a node does, so that a collection is fast
+    tracemalloc.start()
+    try:
+        yield
+    finally:
+        tracemalloc.stop()
+        gc.unfreeze()
+        gc.enable()
+
+
+async def send(harness: ProtocolHarness, line: str, header: str, body: str, large: str) -> int:
+    """Send a request on a new connection, which stays open. Return the status."""
+    body = body.replace("LARGE", large)
+    head = f"{line} HTTP/1.1\r\nHost: localhost\r\n{header}\r\nContent-Length: {len(body)}\r\n\r\n"
+    connection, transport = harness.connect((head.replace("LARGE", large) + body).encode())
+    await asyncio.gather(*connection.server_state.tasks)
+
+    status = int(transport.written.split()[1])
+    transport.writes.clear()
+    return status
+
+
+async def test_a_finished_request_keeps_no_memory(caplog: pytest.LogCaptureFixture) -> None:
+    """That holds for each part of a request, on the routes of kvcore and of a plugin, and after errors."""
+    caplog.set_level("CRITICAL")  # pytest would keep the tracebacks
+    kept_bytes = {}
+
+    async with open_app(_parse, _take_parameter, _take_form, _take_json, _fail, _fail_in_session) as app:
+        harness = ProtocolHarness(app=app, connections=1000)
+        for name, (line, header, body, status) in REQUESTS.items():
+            await send(harness, line, header, body, "x")  # the first request imports modules
+            with tracing_memory():
+                for letter in "abc":  # together, they exceed the limit of `CycleCollector`
+                    assert await send(harness, line, header, body, letter * LARGE_BYTES) == status, name
+                kept_bytes[name], _ = tracemalloc.get_traced_memory()
+
+    assert {name: size for name, size in kept_bytes.items() if size > 2 * LARGE_BYTES} == {}
+
+
+def test_all_caches_of_litestar_are_known() -> None:
+    """A new cache must be cleared too, unless clients cannot fill it with large entries."""
+    caches: list[Any] = [item for item in gc.get_objects() if type(item) is _lru_cache_wrapper]
+    names = {cache.__name__ for cache in caches if str(cache.__module__).startswith("litestar.")}
+
+    # The first cache has the headers that handlers declare, and `RouteTable` limits the second.
+    assert names - {parser.__name__ for parser in CACHED_PARSERS} <= {"normalize_headers", "_handle_routing"}
