@@ -104,7 +104,8 @@ class PageGuard:
         if is_browser and not self._allows_page(method, path, headers):
             raise ForbiddenError(
                 "this node requires no tokens, so a browser must show that the request comes from a page of the node,"
-                " or of an origin in http.cors_origins"
+                " or of an origin in http.cors_origins. To open this address yourself, use localhost, HTTPS or the"
+                " console. A program must send a User-Agent that does not begin with Mozilla/"
             )
 
     def _is_own_host(self, host: bytes) -> bool:
@@ -128,13 +129,9 @@ class PageGuard:
         if handler is not None and self._routes.is_of_plugin(handler):
             return False  # even a GET of a plugin may change something
 
-        if site is None and origin is None:
-            # A person has typed the address, or a page hides where it is from. A GET is safe, because it changes
-            # nothing and the page cannot read the response. A POST is not, because old browsers send forms without
-            # these headers. A foreign page cannot send other methods without a preflight.
-            return method != "POST"
-
-        # Other sites may link to the pages that are public on a node with tokens.
+        # Other sites may link to the pages that are public on a node with tokens. A request without any of the three
+        # headers gets no more than that. A person may have typed its address, but it may also come from a page that
+        # hides its referrer and names the node `0.0.0.0`. An `object` element then tells the page 200 from 404.
         is_public = handler is not None and bool(handler.opt.get("open_if") or handler.opt.get("access") == "open")
         return is_public and method == "GET" and _may_be_link(headers)
 

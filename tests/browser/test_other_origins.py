@@ -71,13 +71,13 @@ def test_a_page_cannot_use_the_password_of_the_browser(
 
 
 @pytest.mark.parametrize(
-    ("node_host", "statuses"),
-    [("127.0.0.1", ["403"] * 5), ("kv.test", ["200"] + ["403"] * 4), ("evil.test", ["421"] * 5)],
+    ("node_host", "status"),
+    [("127.0.0.1", "403"), ("kv.test", "403"), ("evil.test", "421")],
 )
 def test_a_page_cannot_use_a_node_without_tokens(
-    browser: Browser, site: NginxProxy, node_host: str, statuses: list[str]
+    browser: Browser, site: NginxProxy, node_host: str, status: str
 ) -> None:
-    """Without `Sec-Fetch-Site`, the link that hides its page looks like a typed address, and may read."""
+    """That includes a link that hides its page, to an address for which the browser sends no `Sec-Fetch-Site`."""
     with running_node(OPEN | {"log.requests": "true"}) as node, browser.new_page() as page:
 
         def get_statuses() -> list[str]:
@@ -86,7 +86,7 @@ def test_a_page_cannot_use_a_node_without_tokens(
         page.goto(f"http://evil.test:{site.port}/")
         page.evaluate(ATTACK, f"http://{node_host}:{node.port}/cache/stats")
         wait_until(lambda: len(get_statuses()) >= 5, timeout_s=60, what="the node has all requests")
-        assert sorted(get_statuses()[:5]) == statuses
+        assert get_statuses()[:5] == [status] * 5
 
 
 def test_the_own_pages_work_without_https(browser: Browser) -> None:

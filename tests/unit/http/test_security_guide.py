@@ -186,10 +186,10 @@ async def test_passwords_and_cookies(mode: Mode) -> None:
             ("/kv/a", password | {"User-Agent": "Mozilla/5.0 PowerShell/7"}, 200),
             ("/kv/a", password | {"Sec-Fetch-Site": "same-origin"}, 200),
             ("/kv/a", password | {"Sec-Fetch-Site": "none"}, 200),
-            ("/kv/a", password | BROWSER, mode.refusal()),
+            ("/kv/a", password | BROWSER, 401 if mode.has_tokens else 403),
             ("/kv/a", password | {"Origin": FRIEND}, mode.refusal()),
             ("/kv/a", password | {"Sec-Fetch-Site": "same-site"}, 401 if mode.has_tokens else 403),
-            ("/kv/a", {"Cookie": f"kvcore_token={token}"} | BROWSER, mode.refusal()),
+            ("/kv/a", {"Cookie": f"kvcore_token={token}"} | BROWSER, 401 if mode.has_tokens else 403),
             ("/changes", {"Cookie": f"kvcore_token={token}"}, 200),
         ):
             response = await client.get(target, headers=headers)

@@ -37,8 +37,8 @@ FOREIGN_PAGES = [
     {"Origin": "null", "Referer": f"{OWN}/"},
     *({"Origin": origin} for origin in ("http://127.0.0.1", f"{OWN}0", f"{FRIEND}.page.example", "")),
 ]
-FOREIGN_LINKS = [LINK, {"Referer": f"{FOREIGN}/{OWN}/"}, {"Referer": f"{OWN}@page.example/"}]
-"""Without HTTPS, an image looks like a link."""
+FOREIGN_LINKS = [LINK, {"Referer": f"{FOREIGN}/{OWN}/"}, {"Referer": f"{OWN}@page.example/"}, {}]
+"""Without HTTPS, an image looks like a link. If its page hides the referrer, it also looks like a typed address."""
 TRUSTED_PAGES = [
     {"Sec-Fetch-Site": "same-origin", "Origin": "https://proxy.example"},
     {"Sec-Fetch-Site": "none"},
@@ -114,7 +114,7 @@ async def test_no_foreign_page_reaches_the_route_of_a_plugin(kind: str, settings
     async with serve(kind, settings, build_plugin(calls)) as client:
         for path in PLUGIN_PATHS:
             for method in METHODS:
-                for page in (*FOREIGN_PAGES, *FOREIGN_LINKS, {}):
+                for page in (*FOREIGN_PAGES, *FOREIGN_LINKS):
                     assert await ask(client, method, path, BROWSER | page) == 403, (method, path, page)
                 assert calls == []
                 for headers in ({}, *(BROWSER | page for page in TRUSTED_PAGES)):
@@ -139,7 +139,7 @@ async def test_no_foreign_page_reaches_a_route_of_kvcore(kind: str, settings: di
 
 
 async def test_people_can_follow_links_and_type_addresses() -> None:
-    """A link leads only to the public pages. An address without HTTPS can also be that of a key."""
+    """A link leads only to the public pages. An address leads anywhere if the browser says that it was typed."""
     async with serve("node", {}) as client:
         await client.put("/kv/a", json=1)
         public = ["/", "/docs", "/docs/openapi.json", "/docs/assets/swagger-ui.css", "/health/live", "/metrics"]
@@ -147,7 +147,8 @@ async def test_people_can_follow_links_and_type_addresses() -> None:
         for link in FOREIGN_LINKS:
             statuses = [await ask(client, "GET", path, BROWSER | link) for path in public + private]
             assert statuses == [200] * len(public) + [403] * len(private)
-        assert {await ask(client, "GET", path, BROWSER) for path in public + private} == {200}
+        typed = BROWSER | {"Sec-Fetch-Site": "none"}
+        assert {await ask(client, "GET", path, typed) for path in public + private} == {200}
         assert await ask(client, "POST", "/admin/cache/clear", BROWSER) == 403
 
 
