@@ -31,7 +31,7 @@ class Backends:
         progress("starting Redis, RabbitMQ and PostgreSQL")
         self.rabbit = stack.push(RabbitCluster())
         self.rabbit.launch()
-        self.redis = stack.enter_context(RedisServers())
+        self.redis = stack.enter_context(RedisServers(protect_sentinels=True))
         self.postgres = stack.enter_context(PostgresServer())
         self.rabbit.start()
         self.groups = (self.redis, self.rabbit, self.postgres)
@@ -42,7 +42,9 @@ class Backends:
         # Raise the limits that suit fault tests, because full load would cause evictions and failovers.
         redis_command(self.redis.master.port, "CONFIG", "SET", "maxmemory", "1gb", password=self.redis.password)
         for sentinel in self.redis.sentinels:
-            redis_command(sentinel.port, "SENTINEL", "SET", self.redis.master_name, "down-after-milliseconds", "60000")
+            self.redis.ask_sentinel(
+                sentinel.port, "SENTINEL", "SET", self.redis.master_name, "down-after-milliseconds", "60000"
+            )
 
     def database_url(self, name: str) -> str:
         return f"postgresql://{self.postgres.user}:{self.postgres.password}@{self.postgres.hosts[0]}/{name}"

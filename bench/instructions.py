@@ -23,6 +23,7 @@ from bench.data import BATCH, make_key, make_value
 from bench.load import CONNECTIONS, Request, request
 from deploy.servers import MissingServerError, ServerError, ServerProcess
 from deploy.servers.group import find_executable
+from deploy.servers.nodes import split_settings
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import clean_environment, run_tool, wait_until
 from kvcore.node.auth.tokens import hash_token, new_token
@@ -101,7 +102,8 @@ class CountedNode:
         self._run([compiler, "-O2", "-shared", "-fPIC", "-o", library, str(Path(__file__).with_name("clock.c"))])
         command = [find_executable("valgrind", package="valgrind"), "--tool=callgrind", "--instr-atstart=no"]
         command += [self._vgdb[1], sys.executable, "-P", "-m", "kvcore.cli", "serve", f"--port={port}"]
-        command += [f"--set={path}={value}" for path, value in settings.items()]
+        flags, passwords = split_settings(settings)
+        command += flags
         headers = {"Authorization": f"Bearer {self._token}"}
         self._http = stack.enter_context(
             httpx.Client(base_url=f"http://{HOST}:{port}", headers=headers, timeout=_TIMEOUT_S, trust_env=False)
@@ -112,7 +114,7 @@ class CountedNode:
             folder=self._folder,
             port=port,
             is_ready=self._is_ready,
-            environment={"PYTHONHASHSEED": "0", "LD_PRELOAD": library},
+            environment={"PYTHONHASHSEED": "0", "LD_PRELOAD": library, **passwords},
             start_timeout_s=4 * _TIMEOUT_S,
         )
         stack.callback(self._process.kill)

@@ -99,7 +99,7 @@ save_settings() {
         *"'"*) fail "$name must not contain the character '" ;;
         *[!A-Za-z0-9_.,:/-]*) value="'$value'" ;;
         esac
-        ! grep -qsxF "$name=$value" .env || continue
+        ! printf '%s\n' "$name=$value" | grep -qsxF -f /dev/stdin .env || continue # no licence key in the arguments
         others=$(grep -sv "^\(export \)\{0,1\}$name *=" .env || true)
         [ "$name" != COCKROACH_LICENSE ] || { touch .env && chmod 600 .env; }
         { [ -z "$others" ] || printf '%s\n' "$others"; printf '%s\n' "$name=$value"; } >.env

@@ -46,6 +46,7 @@ class Topology(ServerGroup):
     """
 
     kind = "local"
+    _root_switches_user = True
 
     def __init__(
         self,
@@ -69,18 +70,15 @@ class Topology(ServerGroup):
         super().__init__()
         self._on_progress = on_progress
         self._keeps_data = data is not None
-        self.redis = RedisServers(_subfolder(self.folder, "redis"), max_memory=cache_max_memory)
-        self.rabbit = RabbitCluster(_subfolder(data or self.folder, "rabbitmq"))
-        self.rabbit.folder.chmod(0o700)  # the queues contain values
-        self.database = database_class()(_subfolder(data or self.folder, "database"))
+        self.redis = RedisServers(self.folder / "redis", max_memory=cache_max_memory, protect_sentinels=True)
+        self.rabbit = RabbitCluster((data or self.folder) / "rabbitmq")
+        self.database = database_class()((data or self.folder) / "database")
         defaults = connection_settings(
             self.redis, self.rabbit, self.database, name="kvcore", database_name=self.database.database
         )
         defaults |= {"http.trusted_proxies": [HOST], "log.format": "text"}
-        self.service = Service(
-            {**defaults, **settings}, nodes=nodes, workers=workers, folder=_subfolder(self.folder, "kvcore")
-        )
-        folder = _subfolder(self.folder, "nginx")
+        self.service = Service({**defaults, **settings}, nodes=nodes, workers=workers, folder=self.folder / "kvcore")
+        folder = self.folder / "nginx"
         proxy = Proxy(
             nodes=tuple(node.address for node in self.service.nodes),
             listen=(f"{HOST}:{port}",),
@@ -142,10 +140,3 @@ class Topology(ServerGroup):
         if packages:
             command = f"sudo apt install --no-install-recommends {' '.join(packages)}"
             raise MissingServerError(f"servers are missing. On Debian or Ubuntu, install them with:\n    {command}")
-
-
-def _subfolder(parent: Path, name: str) -> Path:
-    folder = parent / name
-    folder.mkdir(exist_ok=True)
-    folder.chmod(0o711)  # whatever the umask is, because root runs PostgreSQL as another user
-    return folder

@@ -71,7 +71,8 @@ class ServerGroup(ABC):
     """Private servers of one kind. Entering the context starts them, and leaving it stops them.
 
     Args:
-        folder: The working folder, which is kept. Default: a temporary folder, which is removed when the servers stop.
+        folder: The working folder, which is made private and is kept. Default: a temporary folder, which is removed
+            when the servers stop.
 
     Attributes:
         kind: The server type, such as "redis".
@@ -85,14 +86,18 @@ class ServerGroup(ABC):
     kind: ClassVar[str]
     folder: Path
     processes: tuple[ServerProcess, ...]
+    _root_switches_user: ClassVar[bool] = False
+    """True if root may run a server as another user, who must pass through `folder`. Its files must be private."""
 
     def __init__(self, folder: Path | None = None) -> None:
         self._find_executables()
         self._is_temporary = folder is None
         if folder is None:
             folder = Path(tempfile.mkdtemp(prefix=f"kvcore-{self.kind}-")).resolve()
-            # A server may run as another user, who must reach its subfolder. Files with secrets have stricter modes.
-            folder.chmod(0o711)
+
+        # The folder must protect passwords and values, because servers create files that every user can read.
+        folder.mkdir(parents=True, exist_ok=True)
+        folder.chmod(0o711 if self._root_switches_user and os.geteuid() == 0 else 0o700)
         self.folder = folder
         self.processes = ()
 

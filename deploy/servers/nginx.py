@@ -67,7 +67,6 @@ class NginxProxy(ServerGroup):
         self.port = port
         self.url = f"http://{HOST}:{port}"
         self.access_log = self.folder / "access.log"
-        self.folder.mkdir(parents=True, exist_ok=True)
         self._configuration = self.folder / "kvcore.conf"
         self._configuration.write_text(configuration, encoding="utf-8")
         (self.folder / "nginx.conf").write_text(_CONF.format(user=_user_directive(), workers=_WORKERS))

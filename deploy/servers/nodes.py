@@ -15,8 +15,9 @@ from typing import Final
 
 from deploy.servers.ports import HOST
 from deploy.servers.process import ServerProcess, http_get
+from kvcore.system.secret import has_password
 
-__all__ = ("NodeProcess", "running_node", "running_worker")
+__all__ = ("NodeProcess", "running_node", "running_worker", "split_settings")
 
 _HEALTH_URL: Final = re.compile(r"\bhealth +http\S+:(\d+)/health\b")
 """Matches the startup message in both text and JSON logs."""
@@ -116,12 +117,25 @@ def running_worker(settings: Mapping[str, str]) -> AbstractContextManager[NodePr
     return _running("worker", "worker", {"worker.host": HOST, "worker.port": "0", **settings})
 
 
+def split_settings(settings: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
+    """Return settings as arguments of `kvctl`, but passwords as variables, because every user can see arguments."""
+    flags, variables = [], {}
+    for path, value in settings.items():
+        if path.endswith("password") or has_password(value):
+            variables["KVCORE_" + path.upper().replace(".", "__")] = value
+        else:
+            flags.append(f"--set={path}={value}")
+    return flags, variables
+
+
 @contextmanager
 def _running(name: str, command: str, settings: Mapping[str, str]) -> Iterator[NodeProcess]:
-    arguments = [command, *(f"--set={path}={value}" for path, value in settings.items())]
+    flags, passwords = split_settings(settings)
     environment = {variable: value for variable, value in os.environ.items() if not variable.startswith("KVCORE_")}
     with tempfile.TemporaryDirectory(prefix=f"kvcore-{name}-") as folder:
-        process = NodeProcess(name, arguments, folder=Path(folder).resolve(), environment=environment)
+        process = NodeProcess(
+            name, [command, *flags], folder=Path(folder).resolve(), environment=environment | passwords
+        )
         try:
             process.start()
             yield process

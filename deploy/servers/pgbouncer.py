@@ -23,6 +23,7 @@ class PgBouncer(Database):
     """
 
     kind = "postgresql"
+    _root_switches_user = True
 
     def __init__(self, server: Database, *, settings: Mapping[str, object] | None = None) -> None:
         super().__init__()

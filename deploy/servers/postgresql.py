@@ -39,6 +39,7 @@ class PostgresServer(Database):
 
     kind = "postgresql"
     user = "kvcore"
+    _root_switches_user = True
     _names: ClassVar[tuple[str, ...]] = ("postgresql",)
     _settings: ClassVar[dict[str, str]] = _SETTINGS
 
@@ -113,7 +114,7 @@ class PostgresServer(Database):
         # The data gets its final name at the end, so that the next start repeats an interrupted initialisation.
         new_data = folder / "data.new"
         shutil.rmtree(new_data, ignore_errors=True)
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(mode=0o700, exist_ok=True)
 
         password = folder / "password"
         password.touch(mode=0o600)
@@ -200,7 +201,7 @@ class ReplicatedPostgres(PostgresServer):
         # The copy inherits this setting, so after a promotion it can commit without a standby.
         self._set_standby_names(self.primary, "")
         self.standby.kill()
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(mode=0o700, exist_ok=True)
         if self._owner is not None:
             shutil.chown(folder, self._owner, get_group_id(self._owner))
         shutil.rmtree(folder / "data", ignore_errors=True)

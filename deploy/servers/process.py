@@ -210,6 +210,7 @@ class ServerProcess:
         if self.is_running:
             return
         self.folder.mkdir(parents=True, exist_ok=True)
+        self.log.touch(mode=0o600)  # a database logs the statements that fail
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 self._command,

@@ -40,6 +40,8 @@ def connection_settings(
         f"store.{database.backend}.username": database.user,
         f"store.{database.backend}.database": database_name,
     }
+    if redis.sentinel_password is not None:
+        settings["cache.redis.sentinel_password"] = redis.sentinel_password
     if database.password is not None:
         settings[f"store.{database.backend}.password"] = database.password
     return settings

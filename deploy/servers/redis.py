@@ -85,18 +85,23 @@ class RedisServers(ServerGroup):
     Attributes:
         master: The initial master.
         replicas: The initial replicas.
-        sentinels: The sentinels, which ask for no password.
+        sentinels: The sentinels.
         master_name: The master's name in Sentinel.
         password: The password of all Redis servers.
+        sentinel_password: The same with `protect_sentinels`, and otherwise None. Anybody can point an open sentinel at
+            their own server, to which the clients then send `password`.
     """
 
     kind = "redis"
     master_name = "kvcore"
 
-    def __init__(self, folder: Path | None = None, *, max_memory: str = "100mb") -> None:
+    def __init__(
+        self, folder: Path | None = None, *, max_memory: str = "100mb", protect_sentinels: bool = False
+    ) -> None:
         super().__init__(folder)
         self._max_memory = max_memory
         self.password = secrets.token_hex(16)
+        self.sentinel_password = self.password if protect_sentinels else None
         self.master = self._redis("redis-1", master=None)
         self.replicas = tuple(self._redis(f"redis-{number}", master=self.master) for number in range(2, _REPLICAS + 2))
         self.sentinels = tuple(self._sentinel(f"sentinel-{number}") for number in range(1, _SENTINELS + 1))
@@ -119,12 +124,16 @@ class RedisServers(ServerGroup):
         """
         for sentinel in self.sentinels:
             try:
-                reply = redis_command(sentinel.port, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.master_name)
+                reply = self.ask_sentinel(sentinel.port, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.master_name)
             except ServerError:
                 continue
             if isinstance(reply, list) and len(reply) == 2:
                 return next(server for server in (self.master, *self.replicas) if str(server.port) == reply[1])
         raise ServerError("no sentinel replies")
+
+    def ask_sentinel(self, port: int, *command: str) -> Reply:
+        """Send one command to the sentinel on that port. See `redis_command`."""
+        return redis_command(port, *command, password=self.sentinel_password)
 
     def _redis(self, name: str, *, master: ServerProcess | None) -> ServerProcess:
         folder, port = self.folder / name, free_port()
@@ -151,12 +160,14 @@ class RedisServers(ServerGroup):
             master_port=self.master.port,
             password=self.password,
         )
+        if self.sentinel_password:
+            config += f"requirepass {self.sentinel_password}\n"
         return ServerProcess(
             name,
             [self._server, _write_config(folder / "sentinel.conf", config), "--sentinel"],
             folder=folder,
             port=port,
-            is_ready=lambda: redis_command(port, "PING") == "PONG",
+            is_ready=lambda: self.ask_sentinel(port, "PING") == "PONG",
         )
 
     def _find_executables(self) -> None:
@@ -203,7 +214,7 @@ class RedisServers(ServerGroup):
         return info.get("master_port") == str(master.port) and info.get("master_link_status") == "up"
 
     def _sentinel_agrees(self, sentinel: ServerProcess, master: ServerProcess) -> bool:
-        reply = redis_command(sentinel.port, "SENTINEL", "MASTER", self.master_name)
+        reply = self.ask_sentinel(sentinel.port, "SENTINEL", "MASTER", self.master_name)
         assert isinstance(reply, list)
         state = dict(zip(reply[::2], reply[1::2], strict=True))
         return (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import stat
 import subprocess
 import sys
 import tempfile
@@ -17,8 +18,10 @@ import pytest
 
 from deploy.local.data import claim_data_folder
 from deploy.local.topology import Topology
-from deploy.servers import ServerError
+from deploy.servers import RedisServers, ServerError
+from deploy.servers.nodes import split_settings
 from deploy.servers.process import wait_until
+from deploy.servers.redis import redis_command
 from kvcore.client import Client
 from tests.support.fixtures import required
 
@@ -55,10 +58,35 @@ def read_cache_limits(output: str) -> list[str]:
     return re.findall(r"(?:maxmemory|cache.redis.max_keys =) (\w+)", text)
 
 
+def list_public_files(path: Path) -> list[Path]:
+    """Return the files below a path that every user can read who knows their names."""
+    mode = path.stat().st_mode
+    if not path.is_dir():
+        return [path] if mode & stat.S_IROTH else []
+    return [file for child in path.iterdir() for file in list_public_files(child)] if mode & stat.S_IXOTH else []
+
+
+@pytest.mark.servers
+def test_the_files_of_servers_are_private(data: Path) -> None:
+    """Sentinel rewrites the file that has its password, with the mode 0644."""
+    redis = required(lambda: RedisServers(data))
+    (redis.sentinels[0].folder / "sentinel.conf").chmod(0o644)
+
+    assert list_public_files(data) == []
+
+
+def test_a_node_gets_no_password_in_its_arguments() -> None:
+    """A password can be a setting, or a part of a URL."""
+    flags, variables = split_settings({"profile": "memory", "cache.redis.password": "a", "store": "postgres://u:b@h/d"})
+
+    assert flags == ["--set=profile=memory"]
+    assert variables == {"KVCORE_CACHE__REDIS__PASSWORD": "a", "KVCORE_STORE": "postgres://u:b@h/d"}
+
+
 @pytest.mark.slow
 @pytest.mark.servers
 def test_stored_and_queued_writes_survive_a_restart(data: Path) -> None:
-    """The limits of the cache can change at each start."""
+    """The limits of the cache can change at each start. Other users can neither read files nor command a sentinel."""
     required(Topology.check_installed)
 
     with running_stack(data) as (client, output):
@@ -67,6 +95,12 @@ def test_stored_and_queued_writes_survive_a_restart(data: Path) -> None:
         os.kill(int(re.findall(r"worker-1 +\S+ +(\d+)", output)[0]), signal.SIGKILL)
         client.put("queued", 2)
         assert [item.key for item in client.keys("")] == ["stored"]
+
+        temporary_folder = Path(re.findall(r"settings +(.+)", output)[0]).parents[1]
+        assert list_public_files(temporary_folder) == []
+        assert set(list_public_files(data)) <= {data / "kvcore-local"}
+        with pytest.raises(ServerError, match="Authentication required"):
+            redis_command(int(re.findall(r"sentinel-1 +\S+:(\d+)", output)[0]), "SENTINEL", "MASTERS")
 
     with running_stack(data, CACHE_MAX_MEMORY="50mb", CACHE_MAX_KEYS="7") as (client, output):
         assert read_cache_limits(output) == ["50mb", "7"]

@@ -29,6 +29,7 @@ class PatroniCluster(Database):
 
     kind = "postgresql"
     user = "kvcore"
+    _root_switches_user = True
 
     def __init__(self) -> None:
         super().__init__()
