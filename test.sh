@@ -74,7 +74,10 @@ if command -v pyenv >/dev/null; then
         [ -d "$bin" ] && PATH=$PATH:$bin
     done
 fi
-PATH=$PATH:$here/.test/python/bin
+
+# The download may be in /var/tmp, where another user can take its name. find_downloaded checks the owner.
+downloaded=$(python -c 'from deploy.downloads import find_downloaded; print(find_downloaded("python") or "")')
+PATH=$PATH${downloaded:+:$downloaded}
 
 # The environments share the packages of .venv-test. Where CI is set, a missing Python is a failure.
 export SHARED_PYTHON="$here/.venv-test/bin/python"

@@ -1,6 +1,7 @@
 # shellcheck shell=sh
 # Installs Debian packages and creates a virtual environment, for start.sh and environment.sh, which read this file with `.`.
 # Both define `fail`, which prints one line and exits.
+# Python gets -I, so that it imports nothing from the current folder, which other users may be able to write to.
 
 can_install_packages() {
     command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]
@@ -37,17 +38,17 @@ install_packages() (
 
 # Make sure that the Python named $1 can create virtual environments. Debian has that part in a separate package.
 require_venv_module() {
-    "$1" -c 'import ensurepip' 2>/dev/null && return
+    "$1" -I -c 'import ensurepip' 2>/dev/null && return
     if can_install_packages; then
         install_packages "$1-venv"
     fi
-    "$1" -c 'import ensurepip' 2>/dev/null || fail "Python's venv module is missing. Install it with: sudo apt install $1-venv"
+    "$1" -I -c 'import ensurepip' 2>/dev/null || fail "Python's venv module is missing. Install it with: sudo apt install $1-venv"
 }
 
 # Print the first Python on PATH that is new enough.
 find_python() {
     for name in python3 python3.14 python3.13 python3.12 python3.11; do
-        if "$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+        if "$name" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
             require_venv_module "$name"
             command -v "$name"
             return
@@ -64,7 +65,7 @@ run_python() {
     trap 'stop_python HUP' HUP
     trap 'stop_python INT' INT
     trap 'stop_python TERM' TERM
-    "$interpreter" -c 'import os, sys; os.setpgid(0, 0); os.execv(sys.executable, [sys.executable, *sys.argv[1:]])' "$@" &
+    "$interpreter" -I -c 'import os, sys; os.setpgid(0, 0); os.execv(sys.executable, [sys.executable, *sys.argv[1:]])' "$@" &
     python_status=0
     wait $! || python_status=$?
     trap - HUP INT TERM
@@ -82,9 +83,9 @@ stop_python() {
 
 # Make sure that $1 is a virtual environment that works and has pip, with the Python $2. Replaces an incomplete one.
 ensure_venv() {
-    if "$1/bin/python" -c 'import pip' 2>/dev/null; then
+    if "$1/bin/python" -I -c 'import pip' 2>/dev/null; then
         return
     fi
     rm -rf "$1"
-    run_python "$2" -m venv "$1" >&2 || fail "cannot create a virtual environment at $1, see above"
+    run_python "$2" -I -m venv "$1" >&2 || fail "cannot create a virtual environment at $1, see above"
 }

@@ -19,7 +19,8 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
     """Create the folder if it is missing, and keep other stacks from using it. `folder` is an absolute path.
 
     Raises:
-        ServerError: the folder is in use, has other files, or does not suit the database.
+        ServerError: the folder is in use, has other files, can be replaced by another user, or does not suit the
+            database.
         OSError: the folder cannot be written.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
@@ -31,14 +32,15 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
         )
 
     folder.mkdir(mode=0o700, exist_ok=True)
+    _check_owners(folder)
+
     marker = folder / "kvcore-local"
     database = database_class().kind
     if not marker.exists():
         if any(path.name != "lost+found" for path in folder.iterdir()):
             raise ServerError(f"{folder} has other files. Give --data a new or an empty folder")
         marker.write_text(database)
-    if is_root:
-        folder.chmod(0o711)
+    folder.chmod(0o711 if is_root else 0o700)
 
     with marker.open() as file:
         try:
@@ -53,3 +55,14 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
                 " The stack uses CockroachDB if `cockroach` is on PATH"
             )
         yield
+
+
+def _check_owners(folder: Path) -> None:
+    """Refuse a folder that another user has prepared, for example in /tmp, because RabbitMQ runs a script from it."""
+    trusted_users = {0, os.geteuid(), Path(__file__).stat().st_uid}  # the owner of this code can run anything anyway
+    for path in (*folder.parents, folder, *folder.iterdir()):
+        if path.lstat().st_uid not in trusted_users:
+            raise ServerError(
+                f"{path} belongs to another user, who could make the servers run any program."
+                " Give --data a folder of your own"
+            )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +14,8 @@ import pytest
 from deploy import downloads
 from deploy.downloads import download, find_downloaded
 from deploy.servers.group import find_executable
+
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(autouse=True)
@@ -83,3 +87,23 @@ def test_a_failed_download_falls_back(monkeypatch: pytest.MonkeyPatch, capsys: p
 
     assert find_downloaded("servers") is None
     assert "no route to host" in capsys.readouterr().err
+
+
+def test_no_program_is_found_through_a_link(clone: Path) -> None:
+    """A link stays when the system deletes its target, and any user can then create the target."""
+    download("servers")
+    folder = clone / ".test/servers"
+    folder.symlink_to(folder.rename(clone.with_name("foreign")))
+
+    assert find_downloaded("servers") is None
+    for script in (*ROOT.glob("*.sh"), *ROOT.glob("scripts/*.sh")):
+        assert "/.test/" not in script.read_text(), script
+
+
+def test_the_scripts_import_nothing_from_the_current_folder(tmp_path: Path) -> None:
+    """A user may call start.sh from /tmp."""
+    (tmp_path / "ensurepip.py").write_text("print('planted')")
+    script = '. "$0"; can_install_packages() { false; }; fail() { :; }; require_venv_module "$1"'
+
+    output = subprocess.check_output(["sh", "-c", script, ROOT / "scripts/venv.sh", sys.executable], cwd=tmp_path)
+    assert output == b""

@@ -121,3 +121,14 @@ def test_a_folder_with_other_files_is_refused(data: Path) -> None:
     with pytest.raises(ServerError, match="other files"), claim_data_folder(data):
         pass
     assert [path.name for path in data.iterdir()] == ["rabbitmq"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder to another user")
+@pytest.mark.parametrize("foreign", ["..", ".", "kvcore-local"])
+def test_a_folder_of_another_user_is_refused(data: Path, foreign: str) -> None:
+    """That user could add a rabbitmq-env.conf, which is a shell script."""
+    with claim_data_folder(data):
+        os.chown(data / foreign, 54321, -1)
+
+    with pytest.raises(ServerError, match="belongs to another user"), claim_data_folder(data):
+        pass
