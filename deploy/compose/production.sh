@@ -114,12 +114,15 @@ print_addresses() {
     [ "$address" != 0.0.0.0 ] || address=127.0.0.1
     url=http://$address:$(published_port nginx 8080)
     token=$(in_setup cat api_token </dev/null)
-    curl="curl -H 'Authorization: Bearer $token'"
-    kvctl="${enter}docker compose exec --env KVCORE_TOKEN=$token api-1 kvctl"
+    # Every user of the machine can see the arguments of a program. `export` and `echo` are parts of the shell.
+    set_token="For the commands below: export KVCORE_TOKEN=$token
+"
+    curl="echo \"Authorization: Bearer \$KVCORE_TOKEN\" | curl -H @-"
+    kvctl="${enter}docker compose exec --env KVCORE_TOKEN api-1 kvctl"
     case $(setting TRANSPORT) in
     open)
         url=http://localhost:$(published_port nginx 8080)
-        url=${url%:80} curl=curl token="none. Only this machine can connect. To require tokens: $script --plain"
+        url=${url%:80} curl=curl set_token='' token="none. Only this machine can connect. To require tokens: $script --plain"
         kvctl="${enter}docker compose exec api-1 kvctl"
         ;;
     tls) # --cacert and --resolve make the command work with a private CA, and before the name is in DNS
@@ -140,7 +143,7 @@ RabbitMQ     http://127.0.0.1:$(published_port rabbitmq-1 15672)/  user: kvcore,
         echo "Grafana      http://127.0.0.1:$(published_port grafana 3000)/  user: admin, secret: grafana_password"
     fi
     echo "
-To show a secret: ${enter}docker compose run --rm setup cat rabbitmq_password && echo
+${set_token}To show a secret: ${enter}docker compose run --rm setup cat rabbitmq_password && echo
 To show the cluster: $kvctl status
 To show the metrics: $curl '$url/metrics'
 To stop everything and keep the data: $script down

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
 from collections.abc import Iterator
 
 import pytest
@@ -11,6 +13,7 @@ from playwright.sync_api import expect
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
 from tests.browser.console import Console, ConsoleFactory
+from tests.support.fixtures import require_tool
 from tests.support.tokens import hash_token, new_token
 
 READER, ADMIN, TEAM = new_token(), new_token(), new_token()
@@ -172,3 +175,33 @@ def test_the_badge_covers_what_the_token_may_see(auth_console: Console, token: s
     enter_token(auth_console, token)
     expect(auth_console.page.locator("#caller")).not_to_be_empty()
     expect(auth_console.status).to_have_text(text)
+
+
+def run_curl(command: str) -> str:
+    """Run a command with curl, and return its output. Fail if curl gets the token as an argument."""
+    require_tool("curl")
+    script = f'curl() {{ echo "$@" >&2; command curl --fail "$@"; }}\n{command}'
+    environment = os.environ | {"KVCORE_TOKEN": ADMIN}
+    result = subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, check=True)
+
+    assert ADMIN not in result.stderr
+    return result.stdout
+
+
+@pytest.mark.slow
+def test_no_curl_command_has_the_token_as_an_argument(auth_console: Console) -> None:
+    """The console and Swagger UI show commands that take the token from a variable."""
+    page = auth_console.page
+    enter_token(auth_console, ADMIN)
+    snippet = page.get_by_role("group", name="curl")
+    expect(snippet).to_contain_text("KVCORE_TOKEN")
+    run_curl(snippet.inner_text())
+
+    page.goto(f"{auth_console.url}/docs")
+    page.locator("button.authorize").click()
+    page.locator("#auth-bearer-value").fill(ADMIN)
+    page.keyboard.press("Enter")
+    page.locator(".close-modal").click()
+    page.locator('.opblock-get [data-path="/whoami"]').click()
+    auth_console.press("Execute")
+    assert "admin" in run_curl(page.locator("pre.curl").inner_text())

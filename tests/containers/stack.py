@@ -79,9 +79,13 @@ class Stack:
         self.output = result.stdout
         return "\n".join(line for line in result.stderr.splitlines() if not line.startswith("#"))
 
+    def paste(self, command: str) -> str:
+        """Run a command that the last start printed, after the `export` that the start has asked for."""
+        return self.check("\n".join([*re.findall("export KVCORE_TOKEN=.*", self.output), command]))
+
     def paste_commands(self) -> str:
         """Run the curl commands that the last start printed, and return what the last one prints."""
-        return [self.check(command) for command in re.findall(r"(?m)^curl .*", self.output)][-1]
+        return [self.paste(command) for command in re.findall(r"(?m)^(?:echo .* )?curl .*", self.output)][-1]
 
     def client(self, *, keep_alive: bool = False) -> httpx.Client:
         """Return a client with the token. By default each request has a new connection, since NGINX may restart."""

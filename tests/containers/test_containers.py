@@ -35,7 +35,7 @@ def test_the_printed_token_opens_every_page(stack: Stack, client: httpx.Client) 
 def test_the_printed_commands_work(stack: Stack) -> None:
     """They can be pasted into a shell."""
     assert json.loads(stack.paste_commands())["data"]["value"] == "bar"
-    secret, cluster, metrics = map(stack.check, re.findall(r"(?m)^To show [a-z ]+: (.*)", stack.output))
+    secret, cluster, metrics = map(stack.paste, re.findall(r"(?m)^To show [a-z ]+: (.*)", stack.output))
     assert re.fullmatch("[0-9a-f]{48}", secret)
     assert "rabbitmq-3" in cluster
     assert "\nkvcore_cluster_worker_writes_per_second " in metrics

@@ -255,3 +255,18 @@ def test_no_test_looks_for_files_above_the_repository() -> None:
     for file in ROOT.glob("tests/**/*.py"):
         for level in re.findall(r"Path\(__file__\)\.parents\[(\d)\]", file.read_text(encoding="utf-8")):
             assert file.parents[int(level)].is_relative_to(ROOT), file
+
+
+def test_no_printed_command_has_the_token_as_an_argument() -> None:
+    """Other users of the machine can see the arguments of curl and docker."""
+    script = (COMPOSE / "production.sh").read_text()
+    (function,) = re.findall(r"(?ms)^print_addresses\(\) \{.*?^\}", script)
+    stubs = "".join(f"{name}() {{ :; }}\n" for name in ("ports", "published_port", "setting", "services"))
+    stubs += "in_setup() { echo kvc_secret; }\n"
+    output = subprocess.check_output(["sh", "-c", f"{stubs}{function}\nprint_addresses"], text=True)
+
+    commands = re.findall(r"(?m)(?:: |^)((?:export|echo|curl|docker) .*)", output)
+    programs = 'curl() { echo "curl $*"; }; docker() { echo "docker $*"; }'
+    calls = subprocess.check_output(["sh", "-c", "\n".join([programs, *commands])], text=True)
+    assert calls.count("curl ") == 3
+    assert "kvc_secret" not in calls

@@ -17,7 +17,7 @@ import { clearNotices, showError, showResult } from "./notices.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
 import { sleep } from "./polling.js";
 import { openRename, startRename } from "./rename.js";
-import { currentToken } from "./token.js";
+import { beginCurlCommand } from "./token.js";
 import { offerUndo } from "./undo.js";
 import { decode, hexDump } from "./value.js";
 import {
@@ -517,5 +517,5 @@ async function upload() {
 
 /** @param {string} key */
 function curlCommand(key) {
-  return `curl ${currentToken() ? '-H "Authorization: Bearer $KVCORE_TOKEN" ' : ""}'${resolveUrl(buildKeyTarget(key))}'`;
+  return `${beginCurlCommand()} '${resolveUrl(buildKeyTarget(key))}'`;
 }

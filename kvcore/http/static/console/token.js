@@ -113,3 +113,8 @@ function showTokenError(error) {
   byId("token-alert").textContent = error;
   byId("token-alert").hidden = error === "";
 }
+
+/** Return the beginning of a curl command. The token goes through a pipe, because other users can see arguments. */
+export function beginCurlCommand() {
+  return currentToken() ? 'echo "Authorization: Bearer $KVCORE_TOKEN" | curl -H @-' : "curl";
+}

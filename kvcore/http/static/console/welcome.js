@@ -5,7 +5,7 @@
 import { resolveUrl } from "./api.js";
 import { copy } from "./copy.js";
 import { button, byId, element, setChildren } from "./elements.js";
-import { currentToken } from "./token.js";
+import { beginCurlCommand, currentToken } from "./token.js";
 
 /**
  * Show commands that work as they are: they have the address of this node, and a key in the current folder.
@@ -15,8 +15,7 @@ import { currentToken } from "./token.js";
 export function showWelcome(prefix) {
   const [url, key] = [resolveUrl("/").slice(0, -1), JSON.stringify(`${prefix}greeting`)];
   const curl = [
-    `curl -X PUT ${quoteForShell(`${url}/kv`)}`,
-    ...(currentToken() ? ['-H "Authorization: Bearer $KVCORE_TOKEN"'] : []),
+    `${beginCurlCommand()} -X PUT ${quoteForShell(`${url}/kv`)}`,
     "-H 'Content-Type: application/json'",
     `-d ${quoteForShell(`{"data": {"key": ${key}, "value": "Hello"}}`)}`,
   ];
