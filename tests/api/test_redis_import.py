@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -245,6 +248,31 @@ def test_a_cluster_is_refused_but_its_rdb_file_works(target: Target, tmp_path: P
     with running_redis(tmp_path, "--replicaof", HOST, 1) as replica:
         assert "no link to its master" in target.run(replica).stderr
     assert list(target.read()) == ["a"]
+
+
+@pytest.mark.slow
+def test_the_recipe_for_rdb_files_always_ends(embedded: NodeProcess, tmp_path: Path) -> None:
+    """It fails if the file is missing or damaged, and leaves no Redis running, which would keep the output open."""
+    guide = (Path(__file__).parents[2] / "docs/use/transfer.md").read_text()
+    (recipe,) = re.findall(r"(?s)### From an RDB file.*?```console\n(.*?)```", guide)
+    program = Path(required(lambda: find_executable("redis-server", package="redis-server")))
+    environment = os.environ | {"KVCORE_URL": embedded.url, "PATH": f"{program.parent}:{os.environ['PATH']}"}
+
+    def run_recipe() -> int:
+        command = ["sh", "-c", recipe]
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, check=False).returncode
+
+    assert run_recipe() != 0
+
+    with running_redis(tmp_path) as source:
+        source.set("from-rdb", 1)
+        source.save()
+    assert run_recipe() == 0
+    with Client(embedded.url) as client:
+        assert client.get("from-rdb") is not None
+
+    os.truncate(tmp_path / "dump.rdb", 20)
+    assert run_recipe() != 0
 
 
 @pytest.mark.slow
