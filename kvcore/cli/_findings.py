@@ -118,7 +118,8 @@ def _check_health(snapshot: NodeSnapshot) -> Iterator[Finding]:
     problems = [
         f"{tier} ({component.backend}): {component.detail}"
         for tier, component in health.components.items()
-        if component.status != "up"
+        # A tier that is up can have a detail too: why its breaker is open. `health.detail` repeats it for the store.
+        if component.status != "up" or component.detail not in health.detail
     ]
     problems += [
         f"{kind} ({tier.backend}): {text}" for kind, tier in health.components.items() for text in tier.warnings

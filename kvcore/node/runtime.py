@@ -179,7 +179,7 @@ class Instance:
         pings = await asyncio.gather(*map(ping, self.tiers.values()))
         components: dict[str, ComponentHealth] = dict(zip(self.tiers, pings, strict=True))
         up = {kind for kind, component in zip(self.tiers, pings, strict=True) if component.status == "up"}
-        if "cache" in up:
+        if "cache" in up and not components["cache"].detail:
             components["cache"] = msgspec.structs.replace(components["cache"], detail=self.invalidator.limitation)
 
         # A store that is up can still have a problem, such as a full disk. If it is down, a migration may say why.

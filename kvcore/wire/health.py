@@ -16,8 +16,8 @@ class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     """The health of the cache, queue or store.
 
     `status` is the result of a ping, which took `ping_ms`. `server` is the name and version of the server. `breaker` is
-    the state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed. `warnings` are
-    conditions on the server that endanger data.
+    the state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed, or why the breaker
+    is open. `warnings` are conditions on the server that endanger data.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["up", "down"]})]

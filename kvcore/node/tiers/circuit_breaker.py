@@ -52,6 +52,7 @@ class CircuitBreaker:
         self._failure_count = self._late_count = 0
         self._retry_at = 0.0
         self.state = BreakerState.CLOSED
+        self.last_error = "no response"
 
     def acquire(self) -> None:
         """Ask to make a call. If it is allowed, the caller must report its end with one of the `record_` methods.
@@ -71,7 +72,8 @@ class CircuitBreaker:
         wait_s = self._retry_at - self._clock()
         if self.state is BreakerState.HALF_OPEN or wait_s > 0:
             self._on_refused()
-            raise CircuitOpenError(f"{self._name} failed a moment ago: try again", retry_after_s=max(wait_s, 0.1))
+            message = f"{self._name} failed a moment ago: try again. The last error was: {self.last_error}"
+            raise CircuitOpenError(message, retry_after_s=max(wait_s, 0.1))
 
     def record_success(self) -> None:
         """Record a response."""
@@ -79,15 +81,16 @@ class CircuitBreaker:
         if self.state is not BreakerState.CLOSED:
             self._set_state(BreakerState.CLOSED)
 
-    def record_failure(self) -> None:
-        """Record a call that got no response, or that the tier could not serve."""
+    def record_failure(self, error: str = "no response") -> None:
+        """Record a call that got no response, or that the tier could not serve. Refusals repeat `error`."""
+        self.last_error = error
         self._failure_count += 1
         if self.state is BreakerState.HALF_OPEN or self._failure_count >= self._max_failures:
             self._retry_at = self._clock() + self._recovery_s
             if self.state is not BreakerState.OPEN:
                 self._set_state(BreakerState.OPEN)
 
-    def record_late_timeout(self) -> None:
+    def record_late_timeout(self, error: str = "no response") -> None:
         """Record a deadline that passed while this process was busy. The reply may have been there in time.
 
         One pause of the process makes all its running calls time out, so a few late timeouts do not count as failures.
@@ -95,7 +98,7 @@ class CircuitBreaker:
         """
         self._late_count += 1
         if self._late_count > _MAX_LATE_TIMEOUTS or self.state is BreakerState.HALF_OPEN:
-            self.record_failure()
+            self.record_failure(error)
 
     def record_cancellation(self) -> None:
         """Record a call that says nothing about the tier, such as a cancelled call. The next call may be the trial."""
@@ -112,7 +115,12 @@ class CircuitBreaker:
         if state is BreakerState.CLOSED:
             logger.info("%s works again", self._name)
         elif self.state is BreakerState.CLOSED:
-            logger.warning("%s failed %d times in a row: its circuit breaker is open", self._name, self._failure_count)
+            logger.warning(
+                "%s failed %d times in a row: its circuit breaker is open. The last error was: %s",
+                self._name,
+                self._failure_count,
+                self.last_error,
+            )
 
         self.state = state
         self._on_state_change(state)

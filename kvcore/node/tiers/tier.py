@@ -152,19 +152,21 @@ class Tier(Generic[B]):
                 # The first argument of a bulk call has its items.
                 if results_for is not None and len(result) != len(args[0]):  # type: ignore[arg-type]
                     _check_partial_result(len(result), len(args[0]), results_for)  # type: ignore[arg-type]
-            except TimeoutError:
+            except TimeoutError as error:
                 outcome = "timeout"
-                self._record_timeout(time.perf_counter() - started_at - timeout_s)
-                raise UnavailableError(
-                    f"{self.name} did not respond within {self.describe_deadline(timeout_s)}"
-                ) from None
+                reason = (
+                    _get_retried_error(error)
+                    or f"{self.name} did not respond within {self.describe_deadline(timeout_s)}"
+                )
+                self._record_timeout(reason, time.perf_counter() - started_at - timeout_s)
+                raise UnavailableError(reason) from None
             except responses as error:
                 outcome = _classify_response(error)
                 self.breaker.record_success()  # a full, read-only or damaged tier can still serve reads
                 raise
-            except UnavailableError:
+            except UnavailableError as error:
                 outcome = "unavailable"
-                self.breaker.record_failure()
+                self.breaker.record_failure(str(error))
                 raise
             except (KeyboardInterrupt, GeneratorExit):
                 raise
@@ -212,11 +214,11 @@ class Tier(Generic[B]):
         tier.breaker = tier.write_breaker = CircuitBreaker(self.name, failures=sys.maxsize, recovery_s=0)
         return tier
 
-    def _record_timeout(self, late_s: float) -> None:
+    def _record_timeout(self, reason: str, late_s: float) -> None:
         if late_s < _MAX_LATE_S:
-            self.breaker.record_failure()
+            self.breaker.record_failure(reason)
         else:
-            self.breaker.record_late_timeout()
+            self.breaker.record_late_timeout(reason)
 
     def _with_span(
         self, tracer: Tracer, operation: str, call: Callable[P, Awaitable[Result]]
@@ -310,6 +312,16 @@ class _Timeouts:
             task.cancel()
 
 
+def _get_retried_error(timeout: TimeoutError) -> str:
+    """Return the error because of which a backend was retrying a call when the deadline passed, or an empty string.
+
+    A server that refuses each attempt would otherwise look like a server that is silent. The deadline cancels the call,
+    and the backend adds the error to the `CancelledError` as a note.
+    """
+    notes = getattr(timeout.__cause__ or timeout.__context__, "__notes__", None)
+    return f"the deadline passed during retries after this error: {notes[0]}" if notes else ""
+
+
 def _check_partial_result(count: int, item_count: int, results_for: Literal["all", "first"]) -> None:
     if results_for == "all" or not 0 < count < item_count:
         raise RuntimeError(f"{count} results for {item_count} items")
@@ -332,8 +344,8 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
             server = await tier.backend.ping()
         tier.breaker.record_ping()
         tier.write_breaker.record_ping()
-    except TimeoutError:
-        detail = f"no response within {tier.describe_deadline(tier.settings.deadline_s)}"
+    except TimeoutError as error:
+        detail = _get_retried_error(error) or f"no response within {tier.describe_deadline(tier.settings.deadline_s)}"
     except UnavailableError as error:
         detail = str(error)
         is_full = isinstance(error, DiskFullError)  # a full store still serves reads and deletes
@@ -341,10 +353,16 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
         logger.exception("%s raised an unexpected error", tier.name)
         detail = type(error).__name__
 
+    is_down = bool(detail) and not is_full
+    # A server can respond to pings but refuse other calls, for example if its disk is full.
+    for breaker in (tier.breaker, tier.write_breaker):
+        if breaker.state is not BreakerState.CLOSED:
+            detail = detail or breaker.last_error
+
     has_status = Capability.STATUS in tier.backend.capabilities
     warnings = require(tier.backend, Capability.STATUS).warnings() if has_status else ()
     return ComponentHealth(
-        status="down" if detail and not is_full else "up",
+        status="down" if is_down else "up",
         backend=tier.settings.backend,
         server=server,
         breaker=tier.breaker_state,

@@ -55,6 +55,7 @@ _FORBIDDEN: Final = (
 )
 _DATABASE: Final = ("it refuses to select the database", "use database 0 in cache.redis.url and cache.redis.database")
 _NO_WRITES: Final = ("it refuses writes", "check its replicas (min-replicas-to-write) and its disk")
+_NO_CONNECTIONS: Final = ("it has no free connection", "raise its `maxclients`, or lower cache.redis.max_connections")
 
 # What each exception means, and what to do. An exception that is not listed has the meaning of its base class.
 _EXPLANATIONS: Final[dict[type[BaseException], tuple[str, str]]] = {
@@ -119,6 +120,8 @@ def explain(error: Exception) -> tuple[str, str]:
         return _FORBIDDEN
     if _reply_matches(error, "NOREPLICAS|MISCONF"):
         return _NO_WRITES
+    if "max number of clients" in str(error):
+        return _NO_CONNECTIONS
 
     # redis-py replaces TLS errors by its ConnectionError.
     cause = error.__context__ if isinstance(error.__context__, ssl.SSLError) else error

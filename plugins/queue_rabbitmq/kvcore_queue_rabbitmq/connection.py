@@ -13,10 +13,11 @@ import aio_pika
 from aio_pika.abc import AbstractChannel
 from aiormq.abc import AbstractConnection as Driver
 from aiormq.connection import TransportFactory
+from aiormq.exceptions import ChannelClosed, ConnectionClosed
 from yarl import URL
 
 from kvcore.plugin import FailureOutcome, UnavailableError, load_tls_context
-from kvcore_queue_rabbitmq.errors import translate_errors
+from kvcore_queue_rabbitmq.errors import format_error, translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 __all__ = ("REPLY_TO", "RabbitConnection", "connect", "in_background", "tls_context")
@@ -47,6 +48,8 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
     """A channel for calls that publish and consume nothing."""
     server: str
     """The server's name, version and address, such as "RabbitMQ 3.13.7 at 10.0.0.7:5672"."""
+    close_reason = ""
+    """Why the connection was given up, such as a permission that the server has refused. Empty if that is unknown."""
 
     def __init__(self, url: URL, **options: Any) -> None:
         super().__init__(url, **options)
@@ -68,6 +71,7 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
         """End the connection without a handshake. All calls that wait for a reply fail."""
         if reason:
             logger.warning("closing the connection to %s: %s", self.server, reason)
+            self.close_reason = self.close_reason or reason
         if self._writer is not None:
             self._writer.transport.abort()
 
@@ -90,8 +94,14 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
         """Open a channel that the connection cannot do without: if the channel closes, the connection is aborted."""
         with translate_errors("not-applied"):
             channel = await self.channel(**options)
-        channel.close_callbacks.add(lambda *_: self.abort())
+        channel.close_callbacks.add(self._on_channel_closed)
         return channel
+
+    def _on_channel_closed(self, _: object, error: BaseException | None) -> None:
+        # Keep the first reason, because the other channels close only as a result.
+        if isinstance(error, (ChannelClosed, ConnectionClosed)):
+            self.close_reason = self.close_reason or format_error(error)
+        self.abort()
 
     async def inspect(self, queue: str) -> tuple[int, int]:
         """Return how many messages wait in a queue, and how many consumers it has.

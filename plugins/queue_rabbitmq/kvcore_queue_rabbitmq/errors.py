@@ -11,7 +11,7 @@ from aiormq.exceptions import ChannelAccessRefused, ChannelPreconditionFailed
 
 from kvcore.plugin import FailureOutcome, UnavailableError
 
-__all__ = ("NO_ACCESS", "is_refusal", "translate_errors")
+__all__ = ("NO_ACCESS", "format_error", "is_refusal", "translate_errors")
 
 NO_ACCESS: Final = "Connection.OpenOk"
 """This text in the driver's error means that the server has refused a valid login. The driver drops the reason."""
@@ -23,7 +23,7 @@ def translate_errors(outcome: FailureOutcome) -> Iterator[None]:
     try:
         yield
     except (*CONNECTION_EXCEPTIONS, EOFError, ValueError) as error:  # ValueError: an invalid host name or port
-        detail = ", ".join(str(argument) for argument in error.args if argument) or type(error).__name__
+        detail = format_error(error)
         if NO_ACCESS in detail:
             detail = (
                 "the server refused the connection, and its log says why: a connection limit is reached,"
@@ -32,6 +32,11 @@ def translate_errors(outcome: FailureOutcome) -> Iterator[None]:
         elif isinstance(error, AuthenticationError) and error.args:
             detail = f"the server does not offer queue.rabbitmq.auth_mechanism, but only {error.args[0]}"
         raise UnavailableError(f"RabbitMQ: {detail}", outcome=outcome) from error
+
+
+def format_error(error: BaseException) -> str:
+    """Return the message of the server or the driver."""
+    return ", ".join(str(argument) for argument in error.args if argument) or type(error).__name__
 
 
 def is_refusal(error: Exception) -> bool:

@@ -245,7 +245,8 @@ class RabbitQueue(Queue, QueueAdministration, Status):
                 consumer_connection.abort()
                 raise UnavailableError(f"no reply within {interval_s:g} s (queue.rabbitmq.heartbeat_s)")
 
-        raise UnavailableError("the connection was lost")
+        reason = publisher_connection.close_reason or consumer_connection.close_reason
+        raise UnavailableError(f"the connection was lost: {reason}" if reason else "the connection was lost")
 
     def pool(self) -> PoolStats:
         if self._session is None:

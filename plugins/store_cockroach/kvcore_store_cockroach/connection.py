@@ -319,11 +319,12 @@ async def connect_to_any(
     settings: PgwireSettings,
     addresses: Sequence[ServerAddress],
     check: ConnectionCheck,
-    should_retry: Callable[[], bool],
+    should_retry: Callable[[str], bool],
 ) -> Connection:
     """Connect to the first of the servers that works, and for which `check` raises no `psycopg.Error`.
 
-    If all fail, and at least one because it has no free connection, try again as long as `should_retry()` is true.
+    If all fail, and at least one because it has no free connection, try again as long as `should_retry` returns True.
+    That function gets the reasons.
 
     Raises:
         UnavailableError: No server works. The message has the reason for each server.
@@ -339,7 +340,7 @@ async def connect_to_any(
         is_full = any(re.search(NO_FREE_CONNECTION, reason) for reason in reasons)
         if is_full:
             await asyncio.sleep(random.uniform(0.5, 1.5) * _FULL_RETRY_DELAY_S)  # noqa: S311 - not used for security
-        if not (is_full and should_retry()):
+        if not (is_full and should_retry("; ".join(reasons))):
             raise unavailable("; ".join(reasons))
 
 
@@ -354,7 +355,7 @@ async def connect_to_primaries(settings: PgwireSettings) -> AsyncIterator[list[C
     deadline_at = time.monotonic() + _FREE_CONNECTION_TIMEOUT_S
 
     async with AsyncExitStack() as stack:
-        first = await connect_to_any(settings, addresses, None, lambda: time.monotonic() < deadline_at)
+        first = await connect_to_any(settings, addresses, None, lambda _: time.monotonic() < deadline_at)
         stack.push_async_callback(first.close)
 
         # The start time identifies a server, which may have several addresses. It is empty on CockroachDB.

@@ -104,6 +104,7 @@ _SQLSTATE_RULES: Final = (
     (Retry.NEVER, "the server has no connection, memory or disk space left", "53"),
     (Retry.NEVER, "this server does not support a statement of kvcore: report this with the server's version", "0A"),
     (Retry.NEVER, "the configuration of the server is damaged", "F0"),
+    (Retry.NEVER, "a trigger or function in the database has refused the statement", "P0001"),
     (Retry.NEVER, "this is a bug in kvcore", "01 02 03 09 0B 0F 0L 0P 0Z 10 20 21 24 25 27 2B 2D 2F"),
     (Retry.NEVER, "this is a bug in kvcore", "34 38 39 3B 42 44 55 HV P0"),
 )

@@ -38,7 +38,14 @@ from kvcore.plugin import (
     exponential_delays,
 )
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
-from kvcore_store_cockroach.errors import Retry, WrongServerError, classify_error, translate_errors, unavailable
+from kvcore_store_cockroach.errors import (
+    Failure,
+    Retry,
+    WrongServerError,
+    classify_error,
+    translate_errors,
+    unavailable,
+)
 from kvcore_store_cockroach.servers import Servers
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import is_write
@@ -86,6 +93,7 @@ class Database:
         self._commits_may_wait = False
         self._failed_at: dict[ServerAddress, float] = {}  # when a server last failed a call
         self._connect_failure = (0.0, "")  # when the last failed attempt to connect began, and its error
+        self._limit_error = ""  # the server's message, if the last attempt to connect met the connection limit
         self._succeeded_at = 0.0  # when a statement last succeeded
         self._waiters: set[asyncio.Timeout] = set()  # one for each call that waits for a connection
         self._connections: WeakSet[Connection] = WeakSet()
@@ -187,10 +195,20 @@ class Database:
                 raise ReadOnlyError(_STALLED, outcome="not-applied")
             self._commits_may_wait = False
 
-        attempt = 0
+        failures: list[Failure] = []
+        try:
+            return await self._retry(action, on_in_doubt, failures)
+        except asyncio.CancelledError as cancellation:
+            if failures:  # the node reports this note instead of a missing response
+                cancellation.add_note(str(failures[-1]))
+            raise
+
+    async def _retry(
+        self, action: Callable[[Connection], Awaitable[T]], on_in_doubt: Callable[[], None], failures: list[Failure]
+    ) -> T:
+        """Call `action` until it succeeds or another attempt cannot help. Append each failure to `failures`."""
         delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         while True:
-            attempt += 1
             delay_s = next(delays)
             try:
                 async with self._connection() as connection:
@@ -199,16 +217,19 @@ class Database:
                 raise RejectedByStoreError(f"text cannot be written as UTF-8 ({error})") from error
             except psycopg.Error as error:
                 failure = classify_error(error)
+                # A new session may be able to write. If it cannot, more attempts would only close more connections.
+                stays_read_only = type(error) is psycopg.errors.ReadOnlySqlTransaction and failure in failures
+                failures.append(failure)
 
             if failure.retry is Retry.REFUSED:
                 raise RejectedByStoreError(str(failure))
             if failure.retry is Retry.IN_DOUBT:
                 on_in_doubt()
-            if failure.retry is Retry.NEVER or attempt == _MAX_ATTEMPTS:
+            if failure.retry is Retry.NEVER or stays_read_only or len(failures) == _MAX_ATTEMPTS:
                 raise unavailable(failure)
 
             # The first retry on another connection often works, so it starts without a delay.
-            if failure.retry is Retry.SAME_CONNECTION or attempt > 1:
+            if failure.retry is Retry.SAME_CONNECTION or len(failures) > 1:
                 await asyncio.sleep(random.uniform(0.5, 1.5) * delay_s)  # noqa: S311 - not used for security
             self._retries += 1
 
@@ -296,6 +317,10 @@ class Database:
                 # An attempt that began before this call does not count, because the server may be back by now.
                 if attempted_at > started_at:
                     raise UnavailableError(reason, outcome="not-applied") from error
+            except asyncio.CancelledError as cancellation:
+                if self._limit_error:  # as in `call`
+                    cancellation.add_note(self._limit_error)
+                raise
             else:
                 # Discard the connection if its server has failed or been replaced since it was opened, or if the other
                 # end has closed it. This must be checked first: if a statement fails on a closed connection, we cannot
@@ -317,7 +342,9 @@ class Database:
         started_at = time.monotonic()
         addresses = await self._order_addresses()
 
-        def should_retry() -> bool:
+        def should_retry(reason: str) -> bool:
+            self._limit_error = reason
+
             # The server has no free connection. Go on only while calls are waiting: without a time limit if the pool
             # has other connections, which can serve them meanwhile.
             if not self._waiters:
@@ -327,6 +354,9 @@ class Database:
         try:
             connection = await connect_to_any(self._settings, addresses, self.servers.admit, should_retry)
         except UnavailableError as error:
+            if self._limit_error not in str(error):  # the server now fails for another reason
+                self._limit_error = ""
+
             if self._succeeded_at > started_at and self.stats().open:
                 # Other connections still work, so the server is only busy. The waiting calls go on waiting for them.
                 raise
@@ -336,6 +366,7 @@ class Database:
                 self._waiters.pop().reschedule(0)  # wakes a call that waits in `_acquire`
             raise
 
+        self._limit_error = ""
         connection.is_pooled = True
         self._connections.add(connection)
         self.server = connection.server

@@ -504,3 +504,16 @@ async def test_opens_although_no_host_replies(host: str) -> None:
         host = f"127.0.0.1:{silent.getsockname()[1]}" if host == "silent" else host
         async with open_rabbitmq(RabbitSettings(hosts=(host,), connect_timeout_s=1.0)) as queue:
             await wait_for_refusal(queue, host)
+
+
+async def test_a_connection_that_ends_after_a_refusal_names_it(
+    queue: RabbitQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The server refuses a call by closing its channel. Until the next connection, all calls repeat what is logged."""
+    with pytest.raises(UnavailableError):
+        await queue.session.publisher.connection.inspect("missing")
+
+    async def is_logged() -> bool:
+        return "the connection was lost: NOT_FOUND" in caplog.text
+
+    await eventually(is_logged, what="the reason is logged")

@@ -14,7 +14,7 @@ import pytest
 from kvcore.config.settings import TierSettings
 from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
-from kvcore.node.tiers.tier import Tier
+from kvcore.node.tiers.tier import Tier, ping
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fakes import FakeStore, Fault
 
@@ -160,3 +160,20 @@ async def test_a_backend_that_raises_a_cancellation_does_not_end_its_caller() ->
     with pytest.raises(UnavailableError):
         await tier.guarded("get", raise_cancellation)(["key"])
     assert tier.breaker.state is CLOSED
+
+
+async def test_an_open_breaker_names_the_last_error() -> None:
+    """So does the health check, although the server responds to its ping."""
+    tier = make_tier(FakeStore())
+
+    async def refuse() -> None:
+        raise UnavailableError("the disk is full")
+
+    write = tier.for_writes().guarded("apply", refuse)
+    for kind in (UnavailableError, CircuitOpenError):
+        with pytest.raises(kind, match="the disk is full"):
+            await write()
+
+    health = await ping(tier)
+    assert health.status == "up"
+    assert health.detail == "the disk is full"
