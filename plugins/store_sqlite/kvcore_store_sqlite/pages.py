@@ -11,31 +11,23 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import BinaryIO, Final, NamedTuple
 
-__all__ = ("Pages", "Record")
+from kvcore_store_sqlite.cells import PAGE_BYTES, POINTER_BYTES, Cell, TreePage, parse_columns, read_pointer
+from kvcore_store_sqlite.schema import APPLICATION_ID
 
-_PAGE_BYTES: Final = 4096
-"""SQLite's default, which kvcore never changes. The size in the header is not used, because it may be damaged."""
-_INDEX_INTERIOR, _TABLE_INTERIOR, _INDEX_LEAF, _TABLE_LEAF = _PAGE_TYPES = (2, 5, 10, 13)
-_MAX_TABLE_PAYLOAD: Final = _PAGE_BYTES - 35
-_MAX_INDEX_PAYLOAD: Final = (_PAGE_BYTES - 12) * 64 // 255 - 23
-_MIN_PAYLOAD: Final = (_PAGE_BYTES - 12) * 32 // 255 - 23
-_NUMBER_BYTES: Final = (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)
-"""The size of a column for each serial type that is neither text nor a blob."""
-_CONSTANTS: Final = {0: None, 8: 0, 9: 1}
-"""The serial types that stand for a value by themselves."""
-_FIRST_STRING_TYPE: Final = 12
-"""From this serial type on, a column is text or a blob, and the type encodes its size."""
-_POINTER_BYTES: Final = 4
-"""The size of a page number."""
-_RIGHTMOST_CHILD_OFFSET: Final = 8
-_FREELIST_OFFSET: Final = 32
+__all__ = ("INITIAL_PAGES", "Pages", "Record")
+
+INITIAL_PAGES: Final = range(2, 20)
+"""The first migration creates 18 tables and indexes, so in every database these pages hold a root or the schema."""
+_FILE_HEADER_BYTES: Final = 100
+_PAGE_COUNT_OFFSET: Final = 28
+_APPLICATION_ID_OFFSET: Final = 68
 _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
-_FRAME_BYTES: Final = _FRAME_HEADER_BYTES + _PAGE_BYTES
+_FRAME_BYTES: Final = _FRAME_HEADER_BYTES + PAGE_BYTES
 
 
 class Record(NamedTuple):
@@ -55,234 +47,131 @@ class Pages:
     """The pages of a database, given a descriptor of its file and its write-ahead log (WAL).
 
     Attributes:
-        unreadable: The numbers of the pages that could not be read completely.
+        count: How many pages there are.
+        has_header: The header of the file looks intact.
+        expected_count: More than `count` if the header shows that the file was truncated. Otherwise the same.
+        roots_by_name: The root page of each table and index whose row in the schema is readable.
+        roots: All known root pages.
+        unreadable: The pages that the last call of `read_trees` could not read completely.
     """
 
     def __init__(self, file: int, wal: BinaryIO | None) -> None:
         self.unreadable: set[int] = set()
         self._file = file
         self._in_wal = {} if wal is None else _find_committed_pages(wal)
-        self._count = max([os.fstat(file).st_size // _PAGE_BYTES, *self._in_wal])
-        self._visited: set[int] = set()
+        self.count = max([os.fstat(file).st_size // PAGE_BYTES, *self._in_wal])
 
-    def read_trees(self, roots: range) -> Iterator[Record]:
-        """Yield the records below these root pages, trusting every pointer."""
-        self._visited = set()
-        self.unreadable = set()
-        yield from self._walk(list(roots))
+        # The fields that a repair uses lie between these two marks.
+        header = self.read(1)
+        (application_id,) = struct.unpack_from(">I", header, _APPLICATION_ID_OFFSET)
+        self.has_header: bool = header.startswith(b"SQLite") and application_id == APPLICATION_ID
+        stated_count = read_pointer(header, _PAGE_COUNT_OFFSET) if self.has_header else 0
+        self.expected_count = max(self.count, stated_count)
 
-    def read_used_pages(self, roots: range) -> Iterator[Record]:
-        """Yield the records below these root pages, and then those in the pages that damage has cut off from a root.
+        self.roots_by_name = self._read_schema()
+        self.roots = {*INITIAL_PAGES, *self.roots_by_name.values()}
 
-        A free page still has its old rows, with valid checksums, and they could bring back deleted keys. So no pointer
-        is followed into a free page, and the second step is left out if the free pages are unknown.
-        """
-        has_header = self._read(1).startswith(b"SQLite")
-        free = self._read_free_pages() if has_header else self._search_free_pages(roots.stop)
-        self._visited = set(free or ())
-        self.unreadable = set()
-        yield from self._walk(list(roots))
-
-        if free is not None:
-            yield from self._walk([number for number in range(1, self._count + 1) if self._is_orphan(number)])
-
-    def read_record(self, position: int) -> Record:
-        """Return a record that was yielded before."""
-        return self._parse_cell(self._read(position // _PAGE_BYTES), position)
-
-    def _read(self, number: int) -> bytes:
+    def read(self, number: int) -> bytes:
         """Return a page. A page that is missing, or that the disk cannot read, consists of zeros."""
-        file, offset = self._in_wal.get(number, (self._file, (number - 1) * _PAGE_BYTES))
+        file, offset = self._in_wal.get(number, (self._file, (number - 1) * PAGE_BYTES))
         with suppress(OSError):
-            return os.pread(file, _PAGE_BYTES, offset).ljust(_PAGE_BYTES, b"\0")
-        return bytes(_PAGE_BYTES)
+            return os.pread(file, PAGE_BYTES, offset).ljust(PAGE_BYTES, b"\0")
+        return bytes(PAGE_BYTES)
 
-    def _is_orphan(self, number: int) -> bool:
-        return number not in self._visited and self._read(number)[0] in _PAGE_TYPES
+    def read_trees(self, tops: Iterable[int], free: Collection[int] = ()) -> Iterator[Record]:
+        """Yield the records in the pages `tops` and below them, each once. Follow no pointer into a `free` page."""
+        self.unreadable = set()
+        visited = set()
+        waiting = sorted(tops, reverse=True)
 
-    def _walk(self, waiting: list[int]) -> Iterator[Record]:
-        """Yield the records in the pages with these numbers and below them. Add damaged pages to `unreadable`."""
         while waiting:
             number = waiting.pop()
-            if number in self._visited:
-                continue
-            self._visited.add(number)
-
-            page = self._read(number)
-            page_type = page[0]
-            if page_type not in _PAGE_TYPES:
+            if number in free:
                 self.unreadable.add(number)
-                continue
-
-            is_interior = page_type in (_INDEX_INTERIOR, _TABLE_INTERIOR)
-            offsets = _find_cells(page, header_bytes=12 if is_interior else 8)
-            if is_interior:  # each cell begins with the number of a child page
-                child_offsets = (_RIGHTMOST_CHILD_OFFSET, *reversed(offsets))
-                waiting += [int.from_bytes(page[offset : offset + _POINTER_BYTES]) for offset in child_offsets]
-            if page_type == _TABLE_INTERIOR:  # its cells have no records
-                continue
-
-            for offset in offsets:
-                try:
-                    yield self._parse_cell(page, number * _PAGE_BYTES + offset)
-                except (IndexError, ValueError):
+            elif number not in visited:
+                visited.add(number)
+                page = self._read_tree_page(number)
+                cells, is_complete = page.find_cells()
+                if not is_complete:
                     self.unreadable.add(number)
 
-    def _parse_cell(self, page: bytes, position: int) -> Record:
-        """Return the record in a cell. `position` is the page's number times the page size, plus the cell's offset."""
-        row_id, size, offset, end = _locate_payload(page, position % _PAGE_BYTES)
-        payload = bytearray(page[offset:end])
+                waiting += page.find_children(cells)
+                yield from self._read_records(number, cells)
 
-        # The rest of a long payload is in overflow pages. Each of them begins with the number of the next.
-        next_page = int.from_bytes(page[end : end + _POINTER_BYTES])
-        seen_pages = {0}  # the number 0 ends a chain
-        while len(payload) < size:
-            if next_page in seen_pages:
-                raise ValueError("the chain of overflow pages is broken")
-            seen_pages.add(next_page)
-            overflow = self._read(next_page)
-            payload += overflow[_POINTER_BYTES:]
-            next_page = int.from_bytes(overflow[:_POINTER_BYTES])
+    def read_record(self, position: int) -> Record | None:
+        """Return a record that was yielded before, or None if the disk can no longer read it."""
+        number, offset = divmod(position, PAGE_BYTES)
+        cell = self._read_tree_page(number).parse_cell(offset)
+        return next(self._read_records(number, [cell]), None) if cell else None
 
-        return Record(position, row_id, _parse_columns(bytes(payload)))
+    def read_pointers(self, number: int) -> tuple[list[int], list[int]]:
+        """Return the children of a page, and the overflow or trunk pages that continue it. No value affects them."""
+        page = self._read_tree_page(number)
+        cells, _ = page.find_cells()
+        continuations = [read_pointer(self.read(number)), *(cell.overflow_page for cell in cells)]
+        return page.find_children(cells), [target for target in continuations if 1 < target <= self.count]
 
-    def _read_free_pages(self) -> set[int] | None:
-        """Return the numbers of the free pages, or None if their list is damaged."""
-        header = self._read(1)
-        trunk, expected_count = struct.unpack_from(">II", header, _FREELIST_OFFSET)
-        free: set[int] = set()
-        with suppress(struct.error):
-            # The list is a chain of trunk pages, which are free themselves. Each has the number of the next trunk, a
-            # count, and from byte 8 on that many numbers of free pages.
-            while trunk and trunk not in free:
-                free.add(trunk)
-                page = self._read(trunk)
-                trunk, count = struct.unpack_from(">II", page)
-                free.update(struct.unpack_from(f">{count}I", page, 8))
+    def find_tree_pages(self, free: Collection[int] = ()) -> set[int]:
+        """Return the b-tree pages that are not `free`, including those that damage has cut off from their roots.
 
-        is_plausible = len(free) == expected_count and all(1 < number <= self._count for number in free)
-        return free if is_plausible else None
-
-    def _search_free_pages(self, start: int) -> set[int] | None:
-        """Find the free pages without the header, by recognising the trunk pages that list them.
-
-        Return None if a page from `start` on looks destroyed, because it may have been a trunk page.
+        A flipped bit can give an overflow page the type of a b-tree page, and a value would then be read as rows. So
+        a page that continues another page is left out.
         """
-        free: set[int] = set()
-        destroyed = set()
-        for number in range(2, self._count + 1):
-            page = self._read(number)
-            if page[0] in _PAGE_TYPES:
-                continue
+        tree_pages = set()
+        overflow_pages = set()
+        for number in range(2, self.count + 1):
+            if number not in free:
+                _, continuations = self.read_pointers(number)
+                overflow_pages.update(continuations)
+                if self._read_tree_page(number).has_valid_type:
+                    tree_pages.add(number)
+        return tree_pages - overflow_pages
 
-            # Read the page as if it were a trunk: the next trunk, a count, and that many numbers of free pages. An
-            # overflow page also begins with a page number, so an impossible number or a page of zeros means damage.
-            next_page, count, *leaves = struct.unpack(f">{_PAGE_BYTES // 4}I", page)
-            if next_page > self._count or not any(page):
-                destroyed.add(number)
-            elif count <= len(leaves) and all(1 < leaf <= self._count for leaf in leaves[:count]):
-                free.update(leaves[:count])
+    def _read_tree_page(self, number: int) -> TreePage:
+        return TreePage(self.read(number), _FILE_HEADER_BYTES if number == 1 else 0)
 
-        destroyed -= free  # a free page may contain anything
-        may_lack_trunk = any(number >= start for number in destroyed)
-        return None if may_lack_trunk else free
+    def _read_schema(self) -> dict[bytes, int]:
+        """Return the root page of each table and index."""
+        records: Iterable[Record] = list(self.read_trees([1]))
+        if self.unreadable:  # the other pages of the schema can be anywhere
+            records = self.read_trees(self.find_tree_pages())
 
+        roots = {}
+        for record in records:
+            match record.columns:
+                case [b"table" | b"index", bytes(name), bytes(), int(root), _] if 1 < root <= self.expected_count:
+                    roots[name] = root
+        return roots
 
-def _find_cells(page: bytes, header_bytes: int) -> list[int]:
-    """Return the offsets of the cells of a b-tree page.
+    def _read_records(self, number: int, cells: list[Cell]) -> Iterator[Record]:
+        for cell in cells:
+            payload, is_chain_broken = self._read_payload(cell)
+            if is_chain_broken and cell.row_id is None:  # a long key, whose name would be garbled
+                self.unreadable.add(number)
+            elif payload:
+                yield Record(number * PAGE_BYTES + cell.start, cell.row_id, parse_columns(payload))
 
-    The number of cells in the header may be damaged. Too few would lose rows, and too many could find deleted rows. So
-    that number is only used if no number of cells fills the used space exactly.
-    """
-    freeblock, count, content_start, fragment_bytes = struct.unpack_from(">HHHB", page, 1)
-    # The offsets of the cells follow the header. Their number is in doubt, so read up to the end of the page.
-    pointers = struct.unpack_from(f">{(_PAGE_BYTES - header_bytes) // 2}H", page, header_bytes)
+    def _read_payload(self, cell: Cell) -> tuple[bytes, bool]:
+        """Return the payload of a cell, and whether its chain of overflow pages is broken.
 
-    with suppress(IndexError, ValueError, struct.error):
-        # The cells take up the content area, except for fragments and a chain of free blocks in ascending order.
-        used_bytes = _PAGE_BYTES - content_start - fragment_bytes
+        An undo can use the intact parts of a damaged value. So after a break, go on with the next page of the file,
+        which is usually the next page of the chain. If it is not, the checksums reject that part.
+        """
+        parts = [cell.local_payload]
+        is_broken = False
         previous = 0
-        while freeblock > previous:
-            previous = freeblock
-            freeblock, free_bytes = struct.unpack_from(">HH", page, freeblock)
-            used_bytes -= free_bytes
+        number = cell.overflow_page
 
-        # Count how many cells it takes to fill that space.
-        found = 0
-        while used_bytes > 0:
-            offset = pointers[found] % _PAGE_BYTES
-            used_bytes -= _find_cell_end(page, offset) - offset
-            found += 1
-        if used_bytes == 0:
-            count = found
+        for _ in range(len(cell.local_payload), cell.payload_bytes, PAGE_BYTES - POINTER_BYTES):
+            if not 1 < number <= self.count:
+                is_broken = True
+                number = previous + 1
 
-    return [pointer % _PAGE_BYTES for pointer in pointers[:count]]
-
-
-def _find_cell_end(page: bytes, offset: int) -> int:
-    if page[0] == _TABLE_INTERIOR:
-        _, end = _parse_varint(page, offset + _POINTER_BYTES)
-        return end
-
-    _, size, start, end = _locate_payload(page, offset)
-    has_overflow = end - start < size
-    return end + _POINTER_BYTES if has_overflow else end
-
-
-def _locate_payload(page: bytes, offset: int) -> tuple[int | None, int, int, int]:
-    """Return the row id of a cell, the size of its payload, and the start and the end of the part in this page."""
-    if page[0] == _INDEX_INTERIOR:
-        offset += _POINTER_BYTES  # skip the number of the child page
-    size, start = _parse_varint(page, offset)
-
-    row_id = None
-    max_local = _MAX_INDEX_PAYLOAD
-    if page[0] == _TABLE_LEAF:
-        row_id, start = _parse_varint(page, start)
-        max_local = _MAX_TABLE_PAYLOAD
-
-    if size <= max_local:
-        return row_id, size, start, start + size
-
-    # SQLite keeps so much in this page that the last overflow page is full. If that is too much, it keeps the minimum.
-    local = _MIN_PAYLOAD + (size - _MIN_PAYLOAD) % (_PAGE_BYTES - _POINTER_BYTES)
-    if local > max_local:
-        local = _MIN_PAYLOAD
-    return row_id, size, start, start + local
-
-
-def _parse_varint(data: bytes, start: int) -> tuple[int, int]:
-    """Return a variable-length integer, and the offset after it."""
-    if data[start] < 0x80:  # most have one byte
-        return data[start], start + 1
-
-    number = 0
-    for offset in range(start, start + 8):
-        number = number << 7 | data[offset] & 0x7F
-        if data[offset] < 0x80:
-            return number, offset + 1
-    raise ValueError("no size or row id is that large")
-
-
-def _parse_columns(payload: bytes) -> list[int | bytes | None]:
-    """Decode a record of SQLite. Text is returned as bytes.
-
-    A record has a header with a *serial type* for each column, and then the data of all columns. The serial type gives
-    the kind and the length of the data. For NULL, 0 and 1, it stands for the value itself.
-    """
-    header_bytes, header_offset = _parse_varint(payload, 0)
-    start = header_bytes
-    columns: list[int | bytes | None] = []
-    while header_offset < header_bytes:
-        serial_type, header_offset = _parse_varint(payload, header_offset)
-        if serial_type >= _FIRST_STRING_TYPE:
-            end = start + (serial_type - _FIRST_STRING_TYPE) // 2
-            columns.append(payload[start:end])
-        else:
-            end = start + _NUMBER_BYTES[serial_type]
-            columns.append(_CONSTANTS.get(serial_type, int.from_bytes(payload[start:end], signed=True)))
-        start = end
-    return columns
+            page = self.read(number)
+            parts.append(page[POINTER_BYTES:])
+            previous = number
+            number = read_pointer(page)
+        return b"".join(parts), is_broken
 
 
 def _find_committed_pages(wal: BinaryIO) -> dict[int, tuple[int, int]]:
@@ -309,7 +198,7 @@ def _find_committed_pages(wal: BinaryIO) -> dict[int, tuple[int, int]]:
             break
 
         page_number, is_commit = struct.unpack(">II", number_and_size)  # only a commit states the size of the database
-        pending[page_number] = wal.fileno(), wal.tell() - _PAGE_BYTES
+        pending[page_number] = wal.fileno(), wal.tell() - PAGE_BYTES
         if is_commit:
             committed.update(pending)
             pending.clear()

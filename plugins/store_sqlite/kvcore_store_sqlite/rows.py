@@ -18,13 +18,24 @@ from kvcore.plugin import MAX_KEY_BYTES, MAX_READ_BYTES, Entry, Mutation
 from kvcore_store_sqlite.checksums import compute_checksums, damaged_entry, verify_metadata, verify_value
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("ENTRIES", "LONG_ENTRIES", "TABLES", "iterate", "put", "read", "read_metadata", "write")
+__all__ = (
+    "ENTRIES",
+    "LONG_ENTRIES",
+    "SHORT_KEY_BYTES",
+    "SMALL_VALUE_BYTES",
+    "TABLES",
+    "iterate",
+    "put",
+    "read",
+    "read_metadata",
+    "write",
+)
 
 ENTRIES: Final = "kvcore_entries"
 LONG_ENTRIES: Final = "kvcore_long_entries"
 TABLES: Final = (ENTRIES, LONG_ENTRIES)
-_SHORT_KEY_BYTES: Final = 400
-_SMALL_VALUE_BYTES: Final = 256
+SHORT_KEY_BYTES: Final = 400
+SMALL_VALUE_BYTES: Final = 256
 _ROWS_PER_STATEMENT: Final = 16
 """Starting a statement costs as much as writing a row. Larger groups than this are not faster."""
 
@@ -40,7 +51,7 @@ def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]
             entries.append(entry)
 
             # Searching among long keys is slow even if the values are small, so count each search as 64 KiB.
-            if len(key) * 4 > _SHORT_KEY_BYTES and _table(key) == LONG_ENTRIES:
+            if len(key) * 4 > SHORT_KEY_BYTES and _table(key) == LONG_ENTRIES:
                 read_bytes += MAX_KEY_BYTES
             read_bytes += len(entry.value or b"") if entry else 0
             if read_bytes > MAX_READ_BYTES:
@@ -110,7 +121,7 @@ def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
         size_bytes = len(value)
         value_id = None
         # An external value goes to a separate table, and the row of its key has only its id.
-        if size_bytes > _SMALL_VALUE_BYTES:
+        if size_bytes > SMALL_VALUE_BYTES:
             # Only the first external value needs a query for its id. The others count up from there.
             external_id = external_id + 1 if external_values else connection.execute(statement("next_external")).get
             external_values.append((external_id, value))
@@ -145,11 +156,11 @@ def _by_table(keys: Sequence[str]) -> list[tuple[str, tuple[str, ...]]]:
     """Split the keys into runs that belong to the same table, keeping their order."""
     if not keys:
         return []
-    if max(map(len, keys)) * 4 <= _SHORT_KEY_BYTES:
+    if max(map(len, keys)) * 4 <= SHORT_KEY_BYTES:
         return [(ENTRIES, tuple(keys))]
     return [(table, tuple(run)) for table, run in groupby(keys, _table)]
 
 
 def _table(key: str) -> str:
     # A character has at most four bytes, so most keys are known to be short without encoding them.
-    return LONG_ENTRIES if len(key) * 4 > _SHORT_KEY_BYTES and len(key.encode()) > _SHORT_KEY_BYTES else ENTRIES
+    return LONG_ENTRIES if len(key) * 4 > SHORT_KEY_BYTES and len(key.encode()) > SHORT_KEY_BYTES else ENTRIES

@@ -23,6 +23,7 @@ from kvcore.plugin import RESERVED_PREFIX, Mutation, SettingsError, UnreadableEn
 from kvcore_store_sqlite import rows
 from kvcore_store_sqlite.checksums import verify_metadata, verify_value
 from kvcore_store_sqlite.damage import describe_key
+from kvcore_store_sqlite.freelist import read_freelist, search_freelist
 from kvcore_store_sqlite.open_files import is_backup
 from kvcore_store_sqlite.pages import Pages, Record
 from kvcore_store_sqlite.schema import format_series_id, migrate_schema
@@ -30,6 +31,8 @@ from kvcore_store_sqlite.sql import migrations, statement
 
 __all__ = ("Salvage",)
 
+_MIGRATIONS_ROOT: Final = 2
+"""The root page of `kvcore_migrations`, which is the first table of every database."""
 _TIMESTAMP: Final = re.compile(rb"[0-9a-f]{24}")
 _RELEASE: Final = re.compile(rb"\d+\.\d+\.\d+")
 _UNDO_VALUES: Final = re.compile(re.escape(RESERVED_PREFIX.encode()) + rb"p[0-9a-f]{48}v")
@@ -42,7 +45,8 @@ class Salvage:
     Attributes:
         keys: How many keys with a value were saved.
         lost_keys: The names of the other keys. A name may be damaged itself.
-        may_have_lost_more: Several pages are unreadable, so a key may have lost both its row and its name in the index.
+        may_have_lost_more: The file is truncated or several pages are unreadable, so a key may have lost both its row
+            and its name in the index.
     """
 
     _pages: Pages
@@ -69,34 +73,29 @@ class Salvage:
             self._pages = Pages(self._file, stack.enter_context(wal.open("rb")) if has_wal else None)
             self._new = stack.enter_context(closing(apsw.Connection(str(target))))
             migrate_schema(self._new, 0)
-
-            # After page 1, an empty database consists of its schema and its root pages, and root pages never move.
-            roots = range(2, self._new.pragma("page_count") + 1)
-            self._refuse_newer_schema(roots[:1])
-
-            # If the trees are incomplete, also search the pages that damage has cut off from their roots.
-            read = self._pages.read_trees if self._are_trees_complete(roots) else self._pages.read_used_pages
+            self._refuse_newer_schema()
+            tops, free = self._choose_pages()
 
             with self._new:
                 self._new.execute(statement("salvage_prepare"))
                 self._new.execute(statement("new_backup_series"))
                 # Entries come second, because they need the positions of the external values.
                 for save in (self._save_other, self._save_entry):
-                    for record in read(roots):
+                    for record in self._pages.read_trees(tops, free):
                         save(record)
 
                 self._count_losses()
                 for row in self._damaged_undo_rows:  # last, so that they are listed among the losses
                     rows.write(self._new, [row])
 
-    def _refuse_newer_schema(self, migrations_root: range) -> None:
+    def _refuse_newer_schema(self) -> None:
         """Raise `SettingsError` if the database has more migrations than this version knows.
 
         A node may use such a database after a downgrade. But the patterns here would not match a row with a new column,
         so its key would be lost. The rows are counted because a flipped bit can change a migration's number.
         """
         numbers = set()
-        for record in self._pages.read_trees(migrations_root):
+        for record in self._pages.read_trees([_MIGRATIONS_ROOT]):
             match record.columns:
                 case [None, bytes(oldest_version), *_] if _RELEASE.match(oldest_version):
                     numbers.add(record.row_id)
@@ -107,7 +106,21 @@ class Salvage:
                 " that version, because this version could lose intact keys"
             )
 
-    def _are_trees_complete(self, roots: range) -> bool:
+    def _choose_pages(self) -> tuple[set[int], set[int]]:
+        """Return the pages from which to read downwards, and the free pages, which must not be read.
+
+        The pages that damage has cut off from their roots are only read if they can be told from free pages.
+        """
+        pages = self._pages
+        if self._are_trees_complete():
+            return pages.roots, set()
+
+        free = read_freelist(pages) if pages.has_header else search_freelist(pages)
+        if free is None:
+            return pages.roots, set()
+        return pages.roots | pages.find_tree_pages(free), free
+
+    def _are_trees_complete(self) -> bool:
         """Return True if the entries below the roots match the index for listings and the external values.
 
         If page 40 is both in a tree and in the list of free pages, either of them may be damaged, and trusting the
@@ -115,13 +128,13 @@ class Salvage:
         """
         difference = 0  # a sum of hashes, because the names may be too large for memory
         # An entry adds its name and the id of its external value. The index and that value subtract them again.
-        for record in self._pages.read_trees(roots[1:]):  # without the migrations, which look like external values
+        for record in self._pages.read_trees(self._pages.roots):
             match record.row_id, record.columns:
                 case None, [bytes(name), _, _, _, int(), external_id, _, _, _, _]:  # an entry with a value
                     difference += hash(name) + (0 if external_id is None else hash(repr(external_id)))
                 case None, [bytes(name)]:  # a name in the index for listings
                     difference -= hash(name)
-                case int(external_id), [None, bytes()]:  # an external value
+                case int(external_id), [None, bytes(value)] if _is_external(value):
                     difference -= hash(repr(external_id))
         return difference == 0 and not self._pages.unreadable
 
@@ -131,7 +144,7 @@ class Salvage:
         match record.row_id, record.columns:
             case None, [bytes(name)]:  # a name in the index for listings
                 execute("INSERT OR IGNORE INTO listed VALUES (CAST(? AS TEXT))", (name,))
-            case int(external_id), [None, bytes()]:  # an external value
+            case int(external_id), [None, bytes(value)] if _is_external(value):
                 execute("INSERT INTO external_positions VALUES (?, ?)", (external_id, record.position))
             # The saved result of an idempotency key.
             case int(), [bytes(digest), int(expires_at), int(checksum), bytes(result)] if checksum == crc32(result):
@@ -151,7 +164,11 @@ class Salvage:
     def _save_entry(self, record: Record) -> None:
         """Save a record if it is an intact entry. If it is a damaged entry with a value, note its name."""
         columns: list[Any] = record.columns
-        if len(columns) != 10 or not all(isinstance(column, bytes) for column in columns[:3]):
+        if (
+            record.row_id is not None
+            or len(columns) != 10
+            or not all(isinstance(column, bytes) for column in columns[:3])
+        ):
             return  # this record is not an entry
         key, version, media_type, expires_at_ms, size_bytes, external_id, _, checksum, value_checksum, inline = columns
 
@@ -159,7 +176,8 @@ class Salvage:
         candidates = [inline]
         if external_id is not None:
             positions = self._new.execute("SELECT position FROM external_positions WHERE id = ?", (external_id,))
-            candidates += [self._pages.read_record(position).columns[1] for (position,) in positions]
+            external_rows = [self._pages.read_record(position) for (position,) in positions]
+            candidates += [row.columns[-1] for row in external_rows if row]
 
         for value in candidates:
             # A value is never a number, and only a tombstone, which has no size, may lack its value.
@@ -176,7 +194,8 @@ class Salvage:
 
             # An undo verifies each value of such a row, and so can use the rest. An encrypted or compressed row, which
             # has another media type, cannot be decoded in part.
-            if _UNDO_VALUES.fullmatch(key) and entry.media_type == "application/octet-stream":
+            is_undo_row = _UNDO_VALUES.fullmatch(key) and entry.media_type == "application/octet-stream"
+            if is_undo_row and len(value or b"") == size_bytes:
                 self._damaged_undo_rows.append(Mutation(key.decode(), entry))
 
         if size_bytes is not None:
@@ -196,7 +215,8 @@ class Salvage:
 
         self.keys = execute("SELECT count(*) FROM saved WHERE size IS NOT NULL").get
         # A name is both in its row and in the index, so it takes two unreadable pages to lose it without a trace.
-        self.may_have_lost_more = len(self._pages.unreadable) > 1
+        is_truncated = self._pages.count < self._pages.expected_count
+        self.may_have_lost_more = len(self._pages.unreadable) > 1 or is_truncated
 
         # If the index has as many names as there are intact keys, a name without a row is only a damaged name.
         listed_count = execute("SELECT count(*) FROM listed").get
@@ -210,6 +230,11 @@ class Salvage:
 
         lost = execute("SELECT CAST(key AS BLOB) FROM (SELECT key FROM listed EXCEPT SELECT key FROM saved) ORDER BY 1")
         self.lost_keys = [describe_key(name) for (name,) in lost]
+
+
+def _is_external(value: bytes) -> bool:
+    """Tell an external value from a row of `kvcore_migrations`, which has the same columns."""
+    return len(value) > rows.SMALL_VALUE_BYTES
 
 
 def _is_past_timestamp(version: bytes) -> bool:

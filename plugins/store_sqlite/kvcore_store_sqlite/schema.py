@@ -13,6 +13,7 @@ from kvcore_store_sqlite.locking import path_error
 from kvcore_store_sqlite.sql import compact, migrations
 
 __all__ = (
+    "APPLICATION_ID",
     "BackupSeries",
     "NewerSchemaError",
     "format_series_id",
@@ -22,7 +23,7 @@ __all__ = (
     "schema_version",
 )
 
-_APPLICATION_ID: Final = 0x6B766372
+APPLICATION_ID: Final = 0x6B766372
 _OTHER_LAYOUT: Final = (
     "this database has another layout than this version of kvcore expects ({name} differs). If another version has"
     " written it, export the keys with that version, and import them into a new database. If it is damaged, run"
@@ -48,7 +49,7 @@ def schema_version(path: Path, connection: apsw.Connection) -> int:
     Raises:
         SettingsError: the database belongs to another program, has another layout, or needs a newer version of kvcore.
     """
-    if connection.pragma("application_id") != _APPLICATION_ID:
+    if connection.pragma("application_id") != APPLICATION_ID:
         if not connection.execute("SELECT count(*) FROM sqlite_schema").get:
             return 0
         raise path_error(path, "this is the database of another program; choose another path")

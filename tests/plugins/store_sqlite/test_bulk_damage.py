@@ -132,6 +132,30 @@ async def test_a_repair_keeps_the_intact_values_of_an_undo(path: Path) -> None:
     assert (counts["restored"], [item["key"] for item in counts["skipped_keys"]]) == (99, ["shop/150"])
 
 
+@pytest.mark.parametrize(("value_bytes", "is_page_lost"), [(20, False), (100, False), (20_000, False), (20_000, True)])
+async def test_a_repair_keeps_undo_values_of_any_size(path: Path, value_bytes: int, is_page_lost: bool) -> None:
+    """The three values are within their row, or are the first external value, or fill many pages."""
+    values = {name: f"value of {name}".encode().center(value_bytes) for name in ("s/a", "s/b", "s/c")}
+    await write(path, {key: Entry(VERSION, value) for key, value in values.items()})
+    async with serve_sqlite(path) as client:
+        (await client.delete("/keys?prefix=s/")).raise_for_status()
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("VACUUM")  # leaves one copy of each value, in consecutive pages
+
+    if is_page_lost:
+        zero_page(path, b"value of s/b")
+    else:
+        replace_bytes(path, b"value of s/b", b"walue of s/b")
+    kvctl("sqlite", "repair", "--path", path)
+
+    async with serve_sqlite(path) as client:
+        (deletion,) = (await client.get("/deletions")).json()["data"]
+        (await client.post("/undo", json={"id": deletion["id"]})).raise_for_status()
+        assert (await client.get("/kv/s/a")).content == values["s/a"]
+        assert (await client.get("/kv/s/b")).status_code == 404
+        assert (await client.get("/kv/s/c")).content == values["s/c"]
+
+
 async def test_a_lost_version_hides_no_older_version(path: Path) -> None:
     """A repair removes the second of three versions."""
     async with serve_sqlite(path, history__prefixes='["a"]') as client:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import struct
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
@@ -14,9 +15,11 @@ import apsw
 import pytest
 
 from kvcore.model import Entry, Mutation, version_at
-from kvcore_store_sqlite import SqliteSettings, rows
+from kvcore_store_sqlite import SqliteSettings, rows, salvage, schema
 from kvcore_store_sqlite.copies import read_database
+from kvcore_store_sqlite.pages import Pages
 from kvcore_store_sqlite.schema import read_backup_series
+from kvcore_store_sqlite.sql import migrations
 from kvcore_store_sqlite.store import open_sqlite
 from tests.plugins.store_sqlite.damage import (
     PAGE_BYTES,
@@ -196,5 +199,100 @@ async def test_a_wrong_number_of_cells_costs_nothing(path: Path, cells: int) -> 
     content = await write_with_free_pages(path)
     content[follow(content, ROOT + 8) + 4] = cells
     path.write_bytes(content)
+    assert repair(path) == []
+    assert read(path, DELETED) == {}
+
+
+@pytest.mark.parametrize(("lost_pages", "is_deleted"), [(4, False), (4, True), (16, False)])
+@pytest.mark.parametrize("imitated", ["destroyed page", "freelist"])
+async def test_a_value_decides_nothing_about_other_keys(
+    path: Path, imitated: str, lost_pages: int, is_deleted: bool
+) -> None:
+    """The header is lost, and the last page of a value has only zeros, or lists a page of keys as free."""
+    await write(path, {"file": Entry(VERSION, b"?" * 6000)})
+    await write_with_free_pages(path)
+    if is_deleted:
+        await write(path, {"file": Entry(LATER)})
+
+    content = bytearray(path.read_bytes())
+    leaf = content.index(b"value 150") // PAGE_BYTES + 1
+    imitation = struct.pack(">II", 1, leaf) if imitated == "freelist" else b""
+    content[: lost_pages * PAGE_BYTES] = bytes(lost_pages * PAGE_BYTES)
+    plain = path.with_name("plain.db")
+    plain.write_bytes(content)
+    path.write_bytes(content)
+    replace_bytes(path, b"?" * 4092, imitation.ljust(4092, b"\0"))
+
+    for database in (plain, path):
+        kvctl("sqlite", "repair", "--path", database)
+    assert read(path) == read(plain)
+    assert len(read(path)) > 290
+    assert read(path, DELETED) == {}
+
+
+async def forge_page(path: Path) -> bytes:
+    """Return a page whose only cell is a valid row of the key "forged"."""
+    other = path.with_name("other.db")
+    await write(other, {"forged": Entry(VERSION, b"forged")})
+    return other.read_bytes()[ROOT : ROOT + PAGE_BYTES]
+
+
+@pytest.mark.parametrize("field", [5, 8], ids=["start of the content area", "offset of the cell"])
+async def test_a_row_within_a_value_becomes_no_key(path: Path, field: int) -> None:
+    """A damaged offset points exactly at that row."""
+    page = await forge_page(path)
+    cell = page[int.from_bytes(page[8:10]) :]
+    await write(path, {"file": Entry(VERSION, cell)})
+    content = bytearray(path.read_bytes())
+    struct.pack_into(">H", content, ROOT + field, content.index(cell) - ROOT)
+    path.write_bytes(content)
+
+    assert "was damaged" in kvctl("sqlite", "repair", "--path", path).stdout
+    assert read(path, ["file", "forged"]) == {"file": Entry(VERSION, cell)}
+
+
+async def test_a_page_within_a_value_becomes_no_key(path: Path) -> None:
+    """Damage gives an overflow page the type of a leaf, and a lost root makes the repair search for leaves."""
+    page = await forge_page(path)
+    await write(path, ENTRIES | {"file": Entry(VERSION, b"?" * 1000 + page[4:])})
+    replace_bytes(path, bytes(4) + page[4:], page)
+    content = path.read_bytes()
+    path.write_bytes(content[:ROOT] + bytes(PAGE_BYTES) + content[ROOT + PAGE_BYTES :])
+
+    assert len(repair(path)) < 10
+    assert read(path, ["forged"]) == {}
+
+
+async def test_a_truncated_file_has_lost_at_least_the_listed_keys(path: Path) -> None:
+    """The missing part may have had both the row and the name of a key."""
+    await write(path, ENTRIES)
+    path.write_bytes(path.read_bytes()[:-PAGE_BYTES])
+
+    result = kvctl("sqlite", "repair", "--path", path)
+    assert "and lost at least " in result.stdout
+    assert result.exit_code == 1
+
+
+async def test_a_later_migration_may_put_its_tables_anywhere(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where a new database has the new roots, an upgraded database has free pages with old rows."""
+    await write(path, ENTRIES | dict.fromkeys(DELETED, Entry(VERSION, b"old")))
+    tables = "".join(f"CREATE TABLE later_{number} (id);" for number in range(10))
+    scripts = {**migrations(), len(migrations()) + 1: f"-- oldest version: 0.1.0\n{tables}"}
+    for module in (schema, salvage):
+        monkeypatch.setattr(module, "migrations", lambda: scripts)
+
+    with closing(apsw.Connection(str(path))) as connection:
+        schema.migrate_schema(connection, len(migrations()))
+        connection.execute("DELETE FROM kvcore_entries WHERE key GLOB 'deleted/*'")
+        roots = connection.execute("SELECT rootpage FROM sqlite_schema WHERE rootpage").get
+
+    content = bytearray(path.read_bytes())
+    trunk = follow(content, 32)
+    for start in (0, trunk):
+        content[start : start + PAGE_BYTES] = bytes(PAGE_BYTES)
+    path.write_bytes(content)
+
+    with path.open("rb") as file:
+        assert Pages(file.fileno(), None).roots >= set(roots)
     assert repair(path) == []
     assert read(path, DELETED) == {}
