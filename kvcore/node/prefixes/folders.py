@@ -3,6 +3,10 @@
 A store can only scan a range of keys. One key is enough to show that its folder exists, so the next scan starts after
 that folder. For example, after finding `a/1`, the listing reports `a/` and continues with the first key after all that
 begin with `a/`. The cost therefore depends on the number of folders, and not on their size.
+
+But a scan costs much more than a key, so small folders must share a scan. Each name that a scan finds therefore allows
+the next scan to read 8 keys. Among folders of one key, the scans grow to 8, 64 and 512 keys. Among large folders, each
+scan finds one name, so the scans stay at 8 keys. No mix of folders costs more than 8 keys and one scan for each name.
 """
 
 from __future__ import annotations
@@ -19,7 +23,11 @@ __all__ = ("FolderPage", "FolderRequest", "scan_folder")
 
 _MAX_PAGE_S: Final = 1.0
 """After this time, a page starts no further scan."""
-_SCAN_GROWTH: Final = 4
+_MAX_SCAN_KEYS: Final = 1000
+_KEYS_PER_NAME: Final = 8
+_LONG_KEYS_PER_NAME: Final = 2
+_LONG_KEY_CHARACTERS: Final = 400
+"""Longer keys are slow to read, so a scan reads fewer of them ahead."""
 
 
 class FolderRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,7 +67,7 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
 
     while True:
         page = await scan(rest, scan_limit)
-        folder = None
+        count_before = len(items) + len(folders)
         for item in page.items:
             if item.key not in rest:  # in the folder that was just listed
                 continue
@@ -85,11 +93,18 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
         if not page.items or loop.time() > deadline_at:  # an empty scan has spent its time on expired keys
             return FolderPage(items, folders, rest)
 
-        # After a folder, the next key is probably in a folder too, so one key is enough. After a plain key, scan more
-        # at once. One item beyond the limit shows whether there is another page.
-        wanted_count = request.limit - len(items) - len(folders) + 1
-        scan_limit = min(scan_limit * _SCAN_GROWTH, wanted_count) if folder is None else 1
+        count = len(items) + len(folders)
+        wanted_names = request.limit - count + 1  # one name beyond the limit shows whether there is another page
+        scan_limit = _next_scan_limit(page.items, count - count_before, wanted_names)
         await asyncio.sleep(0)  # an embedded store never yields to other requests
+
+
+def _next_scan_limit(scanned: Sequence[KeyMetadata], found_names: int, wanted_names: int) -> int:
+    """Return how many keys to scan next, after the `scanned` keys have added `found_names` names to the page."""
+    has_long_key = any(len(item.key) > _LONG_KEY_CHARACTERS for item in scanned)
+    allowed_keys = found_names * (_LONG_KEYS_PER_NAME if has_long_key else _KEYS_PER_NAME)
+    needed_keys = wanted_names * len(scanned) // found_names
+    return min(allowed_keys, needed_keys, _MAX_SCAN_KEYS)
 
 
 def _get_folder(key: str, request: FolderRequest) -> str | None:

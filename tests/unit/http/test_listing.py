@@ -140,10 +140,24 @@ async def test_a_cursor_belongs_to_its_parameters(lister: Lister) -> None:
         assert response.status_code == (200 if query == origin else 400)
 
 
-@pytest.mark.parametrize(("delimiter", "expected"), [("/", [1] * 10), (":", [1, 4, 16, 64, 16])])
-async def test_scans_are_small_for_folders_and_grow_for_keys(delimiter: str, expected: list[int]) -> None:
-    """A folder costs one key, other keys cost few scans, and other tasks run in between."""
-    store = await build_store({f"{number % 10}/{number}": LIVE for number in range(200)})
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize(
+    ("sizes", "separator", "expected"),
+    [
+        pytest.param([1] * 200, ":", [1, 8, 64, 28], id="no folders"),
+        pytest.param([1] * 200, "/", [1, 8, 64, 28], id="folders of one key"),
+        pytest.param([2] * 200, "/", [1, 8, 32, 128, 32], id="folders of two keys"),
+        pytest.param([20] * 5, "/", [1, 8, 8, 8, 8], id="large folders"),
+        pytest.param([20] * 5, "/" * 500, [1, 2, 2, 2, 2], id="large folders of long keys"),
+        pytest.param([1] * 9 + [99, 99] + [1] * 9, "/", [1, 8, 64, 8, 8, 64], id="mixed folders"),
+    ],
+)
+async def test_scans_grow_while_they_find_many_names(
+    sizes: list[int], separator: str, expected: list[int], reverse: bool
+) -> None:
+    """Small folders share a scan, a large folder costs few keys, and other tasks run in between."""
+    keys = [f"{folder:03}{separator}{number}" for folder, size in enumerate(sizes) for number in range(size)]
+    store = await build_store(dict.fromkeys(keys, LIVE))
     limits: list[int] = []
 
     async def scan(key_range: KeyRange, limit: int) -> ScanPage:
@@ -151,9 +165,10 @@ async def test_scans_are_small_for_folders_and_grow_for_keys(delimiter: str, exp
         return await store.scan(key_range, limit)
 
     other_task = asyncio.create_task(asyncio.sleep(0))
-    request = FolderRequest(prefix="", delimiters=[delimiter], key_range=KeyRange(end="90"), limit=100, max_bytes=9999)
-    await scan_folder(scan, request)
-    assert (limits, other_task.done()) == (expected, True)
+    key_range = KeyRange(min(keys), f"{max(keys)}0", reverse)
+    await scan_folder(scan, FolderRequest(prefix="", delimiters=["/"], key_range=key_range, limit=100, max_bytes=9999))
+    assert limits == expected
+    assert other_task.done()
 
 
 async def test_a_page_of_folders_is_limited_in_bytes_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
