@@ -107,7 +107,8 @@ x-rabbitmq: &rabbitmq
     RABBITMQ_LOGS: "-"
     RABBITMQ_LOG_BASE: /tmp
     # Each scheduler takes memory, and by default there is one for each core of the machine.
-    RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: +S 2:2 -kernel net_ticktime 10
+    # rabbitmq.conf explains the limit of the log.
+    RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: +S 2:2 -kernel net_ticktime 10 -rabbit quorum_wal_max_size_bytes 32000000
   mem_limit: 640m
   stop_grace_period: 60s
   command: [sh, /config/scripts/rabbitmq.sh]

@@ -24,6 +24,8 @@ _HEALTHY_TIMEOUT_S = 60.0
 _RECOVERY_TIMEOUT_S = 25.0
 _NET_TICKTIME_S = 10
 _LOOPBACK = "-kernel inet_dist_use_interface {127,0,0,1}"
+_LOG_LIMIT = "-rabbit quorum_wal_max_size_bytes 32000000"
+"""Quorum queues hold their log in memory. From RabbitMQ 4.3 on, they read this limit in place of the one in `_CONF`."""
 
 _CONF = """\
 default_user = {username}
@@ -33,6 +35,7 @@ cluster_formation.peer_discovery_backend = classic_config
 cluster_partition_handling = autoheal
 vm_memory_high_watermark.absolute = 1GB
 disk_free_limit.absolute = 10MB
+raft.wal_max_size_bytes = 32000000
 log.console = true
 log.console.level = warning
 log.console.use_colors = off
@@ -167,7 +170,9 @@ class RabbitCluster(ServerGroup):
             "RABBITMQ_CONFIG_FILE": str(self._config),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._plugins),
             # One scheduler, since many servers share the machine.
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"+S 1:1 -kernel net_ticktime {_NET_TICKTIME_S} {_LOOPBACK}",
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
+                f"+S 1:1 -kernel net_ticktime {_NET_TICKTIME_S} {_LOOPBACK} {_LOG_LIMIT}"
+            ),
             # By default, Erlang would bind the only scheduler of every node to the same core.
             "RABBITMQ_SCHEDULER_BIND_TYPE": "u",
             # Makes the script exec the server, so that signals reach the server directly.

@@ -250,6 +250,23 @@ def test_compose_and_kubernetes_use_the_same_servers() -> None:
     assert sorted(name for name, _ in images) == ["nginx", "postgres", "rabbitmq", "redis"]
 
 
+@pytest.mark.parametrize(
+    "paths",
+    [
+        ["compose/rabbitmq.conf", "compose/docker-compose.yml"],
+        ["servers/rabbitmq.py"],
+        ["kubernetes/servers/rabbitmq.yaml"],
+        ["kubernetes/overlays/trial/servers.yaml"],
+    ],
+    ids=["compose", "local", "kubernetes", "trial"],
+)
+def test_the_log_of_rabbitmq_is_limited_in_both_versions(paths: list[str]) -> None:
+    """RabbitMQ 4.2 and 4.3 each ignore the setting of the other, and the tests can run only 4.2."""
+    text = "".join((ROOT / "deploy" / path).read_text(encoding="utf-8") for path in paths)
+    assert re.findall(r"(?:raft\.|-ra )wal_max_size_bytes[ =]+(\d+)", text) == ["32000000"]
+    assert re.findall(r"quorum_wal_max_size_bytes[ ,]+(\d+)", text) == ["32000000"]
+
+
 def test_no_test_looks_for_files_above_the_repository() -> None:
     """Such a path would otherwise fail only at night, when the tests with containers run."""
     for file in ROOT.glob("tests/**/*.py"):

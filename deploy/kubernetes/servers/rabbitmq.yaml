@@ -12,6 +12,10 @@ spec:
       quorum_queue.continuous_membership_reconciliation.enabled = true
       quorum_queue.continuous_membership_reconciliation.target_group_size = 3
       quorum_queue.continuous_membership_reconciliation.interval = 60000
+      raft.wal_max_size_bytes = 32000000
+    # Quorum queues hold their log in memory, 512 MiB by default. RabbitMQ 4.2 reads the limit above, and 4.3 this one.
+    advancedConfig: |
+      [{rabbit, [{quorum_wal_max_size_bytes, 32000000}]}].
   resources:
     requests: {cpu: "1", memory: 4Gi}
     limits: {memory: 4Gi}

@@ -37,6 +37,9 @@ spec:
       env:
         - {name: RABBITMQ_DEFAULT_USER, value: kvcore}
         - {name: RABBITMQ_DEFAULT_PASS, value: trial}
+        # Quorum queues hold their log in memory, 512 MiB by default. RabbitMQ 4.2 reads the first limit, and 4.3 the second.
+        - name: RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS
+          value: -ra wal_max_size_bytes 32000000 -rabbit quorum_wal_max_size_bytes 32000000
       resources:
         requests: {cpu: 250m, memory: 384Mi}
 ---
