@@ -1,6 +1,6 @@
 """The plugin takes PostgreSQL for CockroachDB, and so sends it that dialect under SERIALIZABLE.
 
-The plugin's README says what this proves. Keep its table of substitutions in step with `SUBSTITUTIONS`.
+The plugin's README says what this proves.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import repeat
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from psycopg.types.numeric import Int8
 
 from deploy.servers import Database
 from kvcore.backends import Commit, IdentityTracker, KeyRange, RecordId, Snapshot
@@ -23,7 +23,7 @@ from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import to_save
 from kvcore_store_cockroach import CockroachSettings, pool, schema, sql
-from kvcore_store_cockroach.connection import Connection, Server, connect
+from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.servers import accept
@@ -39,17 +39,12 @@ from tests.plugins.store_cockroach.calls import (
     query,
 )
 from tests.plugins.store_cockroach.conftest import SettingsFactory
+from tests.plugins.store_cockroach.disguise import disguise_as_cockroachdb
 
 pytestmark = [postgresql_only, local_only]
 
 Execute = Callable[[str], Awaitable[None]]
 
-SUBSTITUTIONS = {
-    " STRING ": ' TEXT COLLATE "C" ',
-    "@kvcore_entries_live": "",
-    "SET default_transaction_use_follower_reads = off": "SELECT",
-    "SHOW ZONE CONFIGURATION FROM TABLE kvcore_entries": "SELECT 'RANGE default', 'gc.ttlseconds = 14400'",
-}
 MIGRATIONS = list(schema.migrations(Server("CockroachDB", ())))
 WAITING = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 FAILING_COMMAND = """
@@ -64,18 +59,7 @@ CREATE EVENT TRIGGER fail ON ddl_command_start WHEN TAG IN ('{command}') EXECUTE
 
 @pytest.fixture(scope="module", autouse=True)
 def _disguise() -> Iterator[None]:
-    """Make every server pass for CockroachDB, and replace what PostgreSQL lacks."""
-    execute = Connection.execute
-
-    async def substitute(connection: Connection, text: Any, *arguments: Any, **keywords: Any) -> Any:
-        if isinstance(text, str):
-            for original, replacement in SUBSTITUTIONS.items():
-                text = text.replace(original, replacement)
-        return await execute(connection, text, *arguments, **keywords)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Server, "parse", lambda _: Server("CockroachDB", (25, 4)))
-        patch.setattr(Connection, "execute", substitute)
+    with disguise_as_cockroachdb():
         yield
 
 
@@ -165,6 +149,26 @@ async def test_concurrent_transactions_lose_no_update(store: PgwireStore, test_d
     assert store.pool().retries > 0
     assert await store.versions(["counter"]) == [version(14)]
     assert sum((await store.log_watermarks()).numbers) == 5
+
+
+def test_the_log_selects_its_partition_by_the_primary_key_alone() -> None:
+    """With another filter, CockroachDB would not lock the row when it reads it."""
+    update = sql.statement("log", "CockroachDB").partition("UPDATE kvcore_partitions")[2].partition("RETURNING")[0]
+    assert update.partition("WHERE")[2].strip() == "partition_id = %(partition)b::int8"
+
+
+async def test_an_empty_batch_logs_nothing_and_leaves_no_gap(
+    store: PgwireStore, test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A superseded write and an idle purge change no key. A batch of two keys takes one id."""
+    monkeypatch.setattr(store._database, "partitions", repeat(Int8(0)))
+    await store.apply([put("a", 2), put("b", 2)])
+    await store.apply([put("a", 1)])
+    await store.purge(ZERO, 10)
+    await store.apply([put("a", 3)])
+
+    assert await query(test_db, "SELECT id, total_changes FROM kvcore_changes ORDER BY id") == [(1, 2), (2, 3)]
+    assert sum((await store.log_watermarks()).numbers) == 2
 
 
 async def test_a_migration_retries_a_conflict_over_its_record(test_db: CockroachSettings) -> None:

@@ -1,0 +1,37 @@
+"""Lets PostgreSQL pass for CockroachDB. Keep the table in the plugin's README in step with `SUBSTITUTIONS`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from kvcore_store_cockroach.connection import Connection, Server
+
+__all__ = ("disguise_as_cockroachdb",)
+
+SUBSTITUTIONS = {
+    " STRING ": ' TEXT COLLATE "C" ',
+    "@kvcore_entries_live": "",
+    "SET default_transaction_use_follower_reads = off": "SELECT",
+    "SHOW ZONE CONFIGURATION FROM TABLE kvcore_entries": "SELECT 'RANGE default', 'gc.ttlseconds = 14400'",
+}
+
+
+@contextmanager
+def disguise_as_cockroachdb() -> Iterator[None]:
+    """Make every server pass for CockroachDB, and replace what PostgreSQL lacks."""
+    execute = Connection.execute
+
+    async def substitute(connection: Connection, text: Any, *arguments: Any, **keywords: Any) -> Any:
+        if isinstance(text, str):
+            for original, replacement in SUBSTITUTIONS.items():
+                text = text.replace(original, replacement)
+        return await execute(connection, text, *arguments, **keywords)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Server, "parse", lambda _: Server("CockroachDB", (25, 4)))
+        patch.setattr(Connection, "execute", substitute)
+        yield
