@@ -28,9 +28,9 @@ Execute = Callable[[str], Awaitable[None]]
 @pytest.mark.parametrize(
     ("entry", "reason"),
     [
-        (Entry(version(1), bytes(200)), "small"),
+        (Entry(version(1), bytes(200)), "CheckViolation 23514"),  # only PostgreSQL names the constraint
         (Entry(version(1), b"", "text/\ud800"), "UTF-8"),
-        (Entry(version(1), b"", "a\0b"), "NUL|0x00"),
+        pytest.param(Entry(version(1), b"", "a\0b"), "NUL|0x00", marks=postgresql_only),  # CockroachDB allows NUL
     ],
     ids=["constraint", "surrogate", "NUL"],
 )
