@@ -123,5 +123,6 @@ warn_about_licence() {
     [ -z "$existing" ] || advice="see \"Change the database\" in docs/deploy/compose.md"
     say "COCKROACH_LICENSE is not set. After 7 days without a licence key, CockroachDB runs only 5 transactions at once, and
 the others fail. Get a key (https://www.cockroachlabs.com/docs/stable/licensing-faqs).
+The free key requires an annual revenue below 10 million US dollars, telemetry to Cockroach Labs, and a renewal every year.
 To use PostgreSQL, which needs no key, $advice"
 }
