@@ -37,11 +37,8 @@ services:
     tmpfs: ["/tmp:mode=1777,size=64m", "/var/run/postgresql:uid=999,gid=999,size=1m"]
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.61"}
-    environment:
-      POSTGRES_USER: kvcore
-      POSTGRES_PASSWORD_FILE: /run/secrets/database_password
-      POSTGRES_INITDB_ARGS: --encoding=UTF8 --data-checksums
-    entrypoint: [sh, -c, 'until [ -e /config/ready ]; do sleep 1; done; exec docker-entrypoint.sh "$$@"', wait]
+    # Wait for the script itself, because a stack from 0.1.0 has /config/ready before `setup` has added the script.
+    entrypoint: [sh, -c, 'until [ -e "$$1" ]; do sleep 1; done; exec sh "$$@"', wait, /config/scripts/postgresql.sh]
     command: [postgres, -c, max_connections=200] # 8 connections for each node and worker
     volumes: ["config:/config:ro", "database-secrets:/run/secrets:ro", "postgresql:/var/lib/postgresql"]
     shm_size: 128m

@@ -113,6 +113,15 @@ def test_writes_are_accepted_while_the_database_is_down(stack: Stack, client: ht
     wait_until(is_stored, timeout_s=_RECOVERY_TIMEOUT_S, what="the write is in the store")
 
 
+def test_kvcore_is_no_superuser_of_postgresql(stack: Stack) -> None:
+    """The password of the nodes gives no special rights, and no other role has a password."""
+    if stack.database != "postgres":
+        pytest.skip("this is about PostgreSQL")
+
+    query = "SELECT rolname, rolsuper OR rolcreaterole OR rolcreatedb FROM pg_authid WHERE rolpassword IS NOT NULL"
+    assert stack.run_in("postgresql", f"psql -At --username=postgres -c '{query}'") == "kvcore|f"
+
+
 def test_nginx_starts_while_a_node_is_down(stack: Stack, client: httpx.Client) -> None:
     """NGINX can restart while a node is down, and uses that node again when it is back."""
     key = _write_with_retry(client)

@@ -8,6 +8,12 @@ in_postgres() {
     docker compose exec -T --env PGUSER=kvcore --env PGOPTIONS=--client-min-messages=warning postgresql "$@"
 }
 
+# Run psql as the superuser, whose name is postgres, or kvcore in a volume that 0.1.0 has created.
+as_superuser() {
+    superuser=$(in_postgres psql -At postgres -c "SELECT datdba::regrole FROM pg_database WHERE datname = 'postgres'" </dev/null) &&
+        in_postgres psql --quiet --set ON_ERROR_STOP=1 --username="$superuser" postgres "$@" </dev/null
+}
+
 in_cockroach() {
     quietly docker compose run --rm -T --no-deps cockroach-init "$@"
 }
@@ -65,7 +71,7 @@ restore() {
     say "loading the backup"
     case $database in
     postgres)
-        in_postgres psql --quiet postgres -c 'DROP DATABASE IF EXISTS kvcore_restored' -c 'CREATE DATABASE kvcore_restored' </dev/null &&
+        as_superuser -c 'DROP DATABASE IF EXISTS kvcore_restored' -c 'CREATE DATABASE kvcore_restored OWNER kvcore' &&
             in_postgres pg_restore --single-transaction --dbname=kvcore_restored <"$folder/postgres.dump"
         ;;
     cockroach)
@@ -81,10 +87,7 @@ restore() {
     # shellcheck disable=SC2086 # a list of words
     [ -z "$running" ] || quietly docker stop $running
     case $database in
-    postgres)
-        in_postgres psql --quiet --set ON_ERROR_STOP=1 postgres -c 'DROP DATABASE IF EXISTS kvcore WITH (FORCE)' \
-            -c 'ALTER DATABASE kvcore_restored RENAME TO kvcore' </dev/null
-        ;;
+    postgres) as_superuser -c 'DROP DATABASE IF EXISTS kvcore WITH (FORCE)' -c 'ALTER DATABASE kvcore_restored RENAME TO kvcore' ;;
     cockroach) in_cockroach use_backup ;;
     esac || fail "could not switch to the backup, see above. Fix the cause, and run the command again"
     record_database
