@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Annotated
+import sys
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvcore.cli._connection import Connection, connected
+from kvcore.cli._connection import Connection, connected, format_error
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.system.environment import URL_VARIABLE, complete_url
+from kvcore.errors import KvcoreError
+from kvcore.system.environment import LOCAL_URL, URL_VARIABLE, complete_url
 from kvcore.system.secret import redact_all
+from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.cli._findings import NodeFindings
+    from kvcore.cli.exercise.runner import ExerciseFindings
     from kvcore.node.admin.doctor import TierFindings
 
 __all__ = ("doctor",)
+
+_EXERCISE_PREFIX: Final = "kvctl-doctor/"
 
 
 @connected
@@ -32,6 +38,13 @@ def doctor(
             parser=complete_url,
             help="A running node or worker to check. Can be repeated. Settings are compared among those that you name.",
         ),
+    ] = None,
+    exercise: Annotated[
+        bool, typer.Option("--exercise", help="Try every kind of request on a running node, with temporary keys.")
+    ] = False,
+    prefix: Annotated[
+        str | None,
+        typer.Option(help=f"With --exercise: how the temporary keys begin. Default: {_EXERCISE_PREFIX}"),
     ] = None,
     store: StoreUrl = None,
     cache: CacheUrl = None,
@@ -50,12 +63,22 @@ def doctor(
     writes reach the store. With a token of the scope admin, it checks every process that `kvctl status` shows.
     Add --store, --profile, --config or --set to check the servers too.
 
+    With --exercise it tests a running node instead, by default the one at 127.0.0.1:8000. It tries every kind of
+    request below a fresh prefix, says which failed and why, and removes its keys. The token needs the scopes read,
+    write and admin. Steps that the node's settings rule out are reported as skipped.
+
     \b
     kvctl doctor --profile production
     kvctl doctor --config /etc/kvcore.toml --json | jq '.[].findings[] | select(.level != "ok")'
     kvctl doctor --url http://10.0.0.1:8000 --url http://10.0.0.2:8000 --url http://10.0.0.3:8001
+    kvctl doctor --exercise --url http://10.0.0.1:8000
     """
-    sections: list[TierFindings | NodeFindings] = []
+    if prefix is not None and not exercise:
+        raise typer.BadParameter("--prefix needs --exercise")
+    if exercise and not url:
+        url = [LOCAL_URL]
+
+    sections: list[TierFindings | NodeFindings | ExerciseFindings] = []
     has_server_options = profile or config or overrides or store or cache or queue
     if not url or has_server_options:
         from kvcore.node.admin.doctor import examine
@@ -63,10 +86,13 @@ def doctor(
         resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
         print_message("checking the servers of cache, queue and store")
         sections += asyncio.run(examine(resolved, plugins))
-    else:
+    elif not exercise:
         print_message("to check the servers of cache, queue and store too, add --config or --profile")
 
-    if url:
+    if url and exercise:
+        parent = _EXERCISE_PREFIX if prefix is None else prefix
+        sections += [_exercise_node(connection, node_url, parent) for node_url in dict.fromkeys(url)]
+    elif url:
         from kvcore.cli._findings import diagnose
         from kvcore.cli._snapshots import take_snapshots
 
@@ -82,7 +108,21 @@ def doctor(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _format_section(section: TierFindings | NodeFindings) -> str:
+def _exercise_node(connection: Connection, url: str, parent: str) -> ExerciseFindings:
+    from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding, exercise
+    from kvcore.client import Client
+
+    with (
+        signal_handler("SIGTERM", lambda number: sys.exit(128 + number)),  # unlike the default, this cleans up
+        Client(url, token=connection.token, ssl_context=connection.load_tls(url)) as client,
+    ):
+        try:
+            return ExerciseFindings(url, exercise(client, parent))
+        except KvcoreError as error:
+            return ExerciseFindings(url, [StepFinding("error", "start", "nothing was tried", format_error(error))])
+
+
+def _format_section(section: TierFindings | NodeFindings | ExerciseFindings) -> str:
     from kvcore.node.admin.doctor import TierFindings
 
     if isinstance(section, TierFindings):

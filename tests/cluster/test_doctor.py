@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Sequence
 
@@ -63,3 +64,12 @@ def test_a_queue_without_a_majority_is_found(fault_topology: Topology) -> None:
     for node in fault_topology.rabbit.nodes[1:]:
         node.kill()
     assert doctor(fault_topology) == (1, {"queue"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("prefix", "skipped"), [("exercise/", "versions"), ("history/exercise/", "queue")])
+def test_the_self_test_passes_through_nginx(topology: Topology, prefix: str, skipped: str) -> None:
+    """Keys either keep their versions or are queued, so one step is skipped."""
+    result = kvctl("doctor", "--exercise", "--url", topology.proxy.url, "--prefix", prefix)
+    assert result.exit_code == 0, result.output
+    assert re.findall(r"skipped +(\w+):", result.stdout) == [skipped]

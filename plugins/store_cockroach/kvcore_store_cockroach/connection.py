@@ -22,7 +22,7 @@ from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
 from kvcore.plugin import MAX_KEY_BYTES, Limits, StoreIdentity
-from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, unavailable
+from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, note_statement, unavailable
 from kvcore_store_cockroach.long_keys import with_index_keys
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, COCKROACH_VARIABLES, statement
@@ -191,11 +191,15 @@ class Connection(AsyncConnection[TupleRow]):
         if parameters and self.server.kind == "PostgreSQL":
             parameters = with_index_keys(parameters)
 
-        # A pooler may give each transaction another session, so send the session variables with the statement.
-        if self.is_behind_pooler:
-            return await self.configure(text, parameters)
-        cursor = await self.execute(text, parameters, prepare=prepare, binary=True)
-        return await cursor.fetchall()
+        try:
+            # A pooler may give each transaction another session, so send the session variables with the statement.
+            if self.is_behind_pooler:
+                return await self.configure(text, parameters)
+            cursor = await self.execute(text, parameters, prepare=prepare, binary=True)
+            return await cursor.fetchall()
+        except psycopg.Error as error:
+            note_statement(error, name)
+            raise
 
     async def configure(
         self, query: LiteralString = "", parameters: dict[str, Any] | None = None
@@ -224,22 +228,25 @@ class Connection(AsyncConnection[TupleRow]):
         cursor = await AsyncClientCursor(self).execute(text, parameters)
         return [await cursor.fetchall() async for _ in cursor.results() if cursor.rownumber is not None]
 
-    async def send(self, script: bytes) -> list[TupleRow]:
+    async def send(self, script: bytes, names: Sequence[str] = ()) -> list[TupleRow]:
         """Run a script that was built with `render` in one round trip, and return the rows of its last statement.
 
         This bypasses the cursors of psycopg, which would use more CPU time than the server does for a small
-        transaction.
+        transaction. `names` has the name of each statement, for errors.
         """
         self.pgconn.send_query(script)
-        return await self._read_results()
+        return await self._read_results(names)
 
-    async def _read_results(self) -> list[TupleRow]:
+    async def _read_results(self, names: Sequence[str] = ()) -> list[TupleRow]:
         """Wait for the statements that were sent. Raise the first error, or return the rows of the last statement."""
         results = await self.wait(generators.execute(self.pgconn))
         *_, last = results
-        for result in results:
+        for index, result in enumerate(results):
             if result.status == ExecStatus.FATAL_ERROR:
-                raise psycopg.errors.error_from_result(result)
+                error = psycopg.errors.error_from_result(result)
+                if index < len(names):
+                    note_statement(error, names[index])
+                raise error
 
         if not last.ntuples:
             return []
@@ -268,7 +275,8 @@ class Connection(AsyncConnection[TupleRow]):
         deadline.
         """
         script = ""
-        for name in {first, *_SCRIPT_PARTS} - self.templates.keys():
+        missing = list({first, *_SCRIPT_PARTS} - self.templates.keys())
+        for name in missing:
             text = statement(name, self.server.kind)
             # For the parameter "%(limit)b::int8", this maps "limit" to "::int8".
             types = dict(_PARAMETER.findall(text))
@@ -282,7 +290,7 @@ class Connection(AsyncConnection[TupleRow]):
 
         if script:
             try:
-                await self.send(script.encode())
+                await self.send(script.encode(), missing)
             except psycopg.Error:
                 await self.close()  # we cannot tell which of the statements were prepared
                 raise

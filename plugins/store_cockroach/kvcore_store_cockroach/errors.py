@@ -27,6 +27,7 @@ __all__ = (
     "WrongServerError",
     "classify_error",
     "format_error",
+    "note_statement",
     "translate_errors",
     "unavailable",
 )
@@ -135,7 +136,7 @@ def classify_error(error: psycopg.Error) -> Failure:
     elif error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
         retry = Retry.IN_DOUBT
 
-    name = " ".join(filter(None, (type(error).__name__, error.sqlstate)))
+    name = " ".join(filter(None, (type(error).__name__, error.sqlstate, vars(error).get("location"))))
     return Failure(retry, reason, f"{name}: {format_error(error)}")
 
 
@@ -146,6 +147,12 @@ def _guess_state_class(error: psycopg.Error) -> str:
     if isinstance(error, (psycopg.ProgrammingError, psycopg.NotSupportedError)):
         return "42"  # the statement is wrong, and was not sent
     return "08"  # the connection has failed
+
+
+def note_statement(error: psycopg.Error, name: str) -> None:
+    """Make `classify_error` name `<name>.sql` if the server finds it unsupported or invalid, or fails internally."""
+    if (error.sqlstate or "").startswith(("0A", "42", "XX")):
+        vars(error)["location"] = f"in {name}.sql"  # not `add_note`, by which `schema` marks a failed migration
 
 
 def format_error(error: psycopg.Error) -> str:
