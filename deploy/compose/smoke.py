@@ -1,9 +1,10 @@
-"""The job `smoke-test`: write, read and delete a key through NGINX and all tiers."""
+"""The job `smoke-test`: run `kvctl doctor --exercise`, and check that NGINX serves the nodes."""
 
 from __future__ import annotations
 
 import os
 import ssl
+import subprocess
 import sys
 import time
 import warnings
@@ -18,11 +19,16 @@ from kvcore.client import Client
 from kvcore.errors import KvcoreError, UnauthenticatedError
 
 _CERTIFICATE: Final = Path("/nginx/tls.pem")
+_TOKEN_FILE: Final = Path("/secrets/admin/api_token")
+_NODE_URL: Final = "http://api-1:8000"
+"""The self-test needs /admin, which NGINX refuses to other containers."""
 _TIMEOUT_S: Final = 120.0
 
 
 def main() -> None:
     """Run the job. Exit with the reason if a step still fails after two minutes."""
+    _wait_until(_passes_self_test, "`kvctl doctor --exercise` passes")
+
     url, context = "http://nginx:8080", None
     if os.environ["TRANSPORT"] == "tls":
         # This container does not know who has signed the user's certificate, so it cannot verify the certificate in the
@@ -31,22 +37,24 @@ def main() -> None:
         url, context = "https://nginx:8443", ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         warnings.simplefilter("ignore", InsecureRequestWarning)
-    token = Path("/secrets/admin/api_token").read_text(encoding="utf-8").strip()
+
     key = f"smoke-test/{time.time_ns()}"
-    with Client(url, token=token, ssl_context=context) as client:
-
-        def has_value(*, from_store: bool) -> bool:
-            value = client.get(key, from_store=from_store)
-            return value is not None and value.json() == "hello"
-
+    with Client(url, token=_TOKEN_FILE.read_text(encoding="utf-8").strip(), ssl_context=context) as client:
         _wait_until(lambda: client.health().status == "healthy", "/health says that the cluster is healthy")
-        _wait_until(lambda: client.put(key, "hello", ack="accepted", ttl_s=3600), "a write is accepted")
-        _wait_until(lambda: has_value(from_store=True), "a worker has stored the write")
-        _wait_until(lambda: has_value(from_store=False), "a read returns the value")
-        _wait_until(lambda: client.delete(key, ack="stored"), "the key is deleted")
+        _wait_until(lambda: client.put(key, "hello", ttl_s=1), "NGINX passes a write on")
+
     if os.environ["TRANSPORT"] != "open":
         with Client(url, ssl_context=context) as stranger:
             _wait_until(lambda: _is_refused(stranger, key), "a request without a token is refused")
+
+
+def _passes_self_test() -> bool:
+    """Return True, or raise `ChildProcessError` with the report of the self-test."""
+    command = ["kvctl", "doctor", "--exercise", f"--url={_NODE_URL}", f"--token-file={_TOKEN_FILE}"]
+    result = subprocess.run(command, check=False, capture_output=True, text=True)  # noqa: S603 - our own command
+    if result.returncode:
+        raise ChildProcessError(f"\n{result.stdout or result.stderr}")
+    return True
 
 
 def _is_refused(client: Client, key: str) -> bool:
