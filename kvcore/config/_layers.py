@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import stat
 import tomllib
 from collections.abc import Iterator, Mapping
 from importlib import resources
@@ -35,7 +37,7 @@ def read_layers(
     """Return the values of the profile, the file, the environment and the flags. For `file` see `resolve`.
 
     Raises:
-        SettingsError: the file cannot be read or is not TOML, or the profile does not exist.
+        SettingsError: the file cannot be read or trusted, it is not TOML, or the profile does not exist.
     """
     variables = get_kvcore_variables(environment)
     return _add_profile([_file_values(file, variables), _variable_values(variables), _flag_values(flags)])
@@ -84,6 +86,8 @@ def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[Settin
     file = file or Path(DEFAULT_FILE)
 
     try:
+        if not is_named:
+            _check_owner(file)
         return _toml_values(decode_text(file.read_bytes()), str(file))
     except UnicodeDecodeError:
         raise SettingsError(f"the configuration file {file} is not UTF-8 text: save it as UTF-8") from None
@@ -91,6 +95,26 @@ def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[Settin
         if isinstance(error, FileNotFoundError) and not is_named:
             return {}
         raise SettingsError(f"the configuration file {file} cannot be read: {error}") from None
+
+
+def _check_owner(file: Path) -> None:
+    """Refuse a file that another user has put into a shared folder, such as /tmp.
+
+    The file could name that user's server, which would then get the password from the environment. Outside shared
+    folders, another owner is normal: under sudo, for the user of a service, or in a folder mounted into a container.
+    """
+    owner = file.lstat().st_uid
+    if owner == 0 or owner == os.geteuid():  # Windows has no geteuid(), and reports 0 for every file
+        return
+
+    folder = file.parent.stat()
+    # Many systems give each user a group of their own, and let that group write to all the user's folders.
+    is_from_group = folder.st_mode & stat.S_IWGRP and owner != folder.st_uid
+    if folder.st_mode & stat.S_IWOTH or is_from_group:
+        raise SettingsError(
+            f"{file.absolute()} belongs to another user, and is in a shared folder. If you trust the file, name it"
+            f" with --config or {CONFIG_VARIABLE}. Otherwise change to another folder"
+        )
 
 
 def _toml_values(text: str, source: str) -> dict[SettingPath, SourcedValue]:

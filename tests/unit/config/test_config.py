@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import os
 import pickle
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from types import MappingProxyType, SimpleNamespace
 from typing import Annotated, Any
@@ -74,6 +76,26 @@ def test_each_layer_overrides_the_one_before() -> None:
     ):
         assert (values[path], resolved.sources.get(path)) == (value, source)
     assert "store.remote.url" not in values
+
+
+@pytest.mark.parametrize(
+    ("mode", "owns_folder", "is_refused"),
+    [(0o1777, False, True), (0o777, True, True), (0o775, False, True), (0o775, True, False), (0o755, False, False)],
+)
+def test_another_users_file_in_a_shared_folder_must_be_named(mode: int, owns_folder: bool, is_refused: bool) -> None:
+    """The file could send the password in the environment to that user's server."""
+    file = Path("kvcore.toml")
+    file.write_text("[http]\nport = 2")
+    if os.name != "posix" or os.geteuid() != 0:
+        pytest.skip("only root can give a file to another user")
+
+    os.chown(file, 54321, -1)
+    os.chown(file.parent, 54321 if owns_folder else 0, -1)
+    file.parent.chmod(mode)
+
+    assert resolve(PLUGINS, environment=BACKENDS | {"KVCORE_CONFIG": file.name}).settings.http.port == 2
+    with pytest.raises(SettingsError, match="--config") if is_refused else nullcontext():
+        assert resolve(PLUGINS, environment=BACKENDS).settings.http.port == 2
 
 
 def test_the_file_is_the_named_one_or_kvcore_toml() -> None:
