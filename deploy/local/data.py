@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,6 +32,7 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
             " Choose another folder, such as --data /var/lib/kvcore-local"
         )
 
+    _check_parents(folder)
     folder.mkdir(mode=0o700, exist_ok=True)
     _check_owners(folder)
 
@@ -55,6 +57,17 @@ def claim_data_folder(folder: Path) -> Iterator[None]:
                 " The stack uses CockroachDB if `cockroach` is on PATH"
             )
         yield
+
+
+def _check_parents(folder: Path) -> None:
+    """Refuse a folder that any user can rename and replace. The sticky bit, which /tmp has, prevents that."""
+    for parent in folder.parents:
+        mode = parent.stat().st_mode
+        if mode & stat.S_IWOTH and not mode & stat.S_ISVTX:
+            raise ServerError(
+                f"every user can replace the folders in {parent}, and so make the servers run any program."
+                " Give --data a folder elsewhere"
+            )
 
 
 def _check_owners(folder: Path) -> None:

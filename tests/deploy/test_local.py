@@ -132,3 +132,15 @@ def test_a_folder_of_another_user_is_refused(data: Path, foreign: str) -> None:
 
     with pytest.raises(ServerError, match="belongs to another user"), claim_data_folder(data):
         pass
+
+
+def test_a_folder_that_any_user_can_replace_is_refused(data: Path) -> None:
+    """With the sticky bit, only its owner can replace it."""
+    data.mkdir()
+    data.chmod(0o777)
+    with pytest.raises(ServerError, match="every user can replace"), claim_data_folder(data / "a/b"):
+        pass
+
+    data.chmod(0o1777)
+    with claim_data_folder(data / "c"):
+        pass
