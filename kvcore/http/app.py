@@ -18,6 +18,7 @@ from kvcore.config import ResolvedSettings
 from kvcore.errors import PluginError
 from kvcore.http.auth import AccessRule, build_authorizer, get_grant
 from kvcore.http.bodies import BodyParser
+from kvcore.http.cleanup import remember_error
 from kvcore.http.exceptions import handle_exception
 from kvcore.http.middleware import Middleware
 from kvcore.http.openapi import openapi_config
@@ -158,6 +159,7 @@ def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAP
             "grant": Provide(_provide_grant, sync_to_thread=False),
         },
         exception_handlers={Exception: handle_exception},
+        after_exception=[remember_error],
         openapi_config=openapi,
         logging_config=None,
     )

@@ -3,12 +3,15 @@
 Litestar caches what it has parsed: the last 1,024 queries, cookie headers and forms, and the last 128 URLs. It limits
 their number but not their size, and a query of 240 KB takes 8 MiB once it is parsed. Litestar has no setting for these
 caches, so this module uses their private names. A test fails if a new release of Litestar adds a cache.
+
+A failed request can also stay in a reference cycle: an exception has a traceback, whose frames have the request and the
+exception. Python starts a garbage collection by the number of new objects and ignores their size, so a hundred bodies
+of 10 MB could wait for it.
 """
 
 from __future__ import annotations
 
-import asyncio
-import gc
+import traceback
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -17,9 +20,9 @@ from litestar._kwargs.extractors import create_query_default_dict
 from litestar._parsers import parse_cookie_string, parse_query_string, parse_url_encoded_form_data
 from litestar.datastructures import URL
 
-from kvcore.http.scope import RECEIVED_BYTES
+from kvcore.http.scope import ERROR
 
-__all__ = ("CACHED_PARSERS", "CycleCollector", "clear_parser_caches")
+__all__ = ("CACHED_PARSERS", "free_request", "remember_error")
 
 CACHED_PARSERS: Final[tuple[Any, ...]] = (
     create_query_default_dict,
@@ -31,31 +34,44 @@ CACHED_PARSERS: Final[tuple[Any, ...]] = (
     URL.from_components,
     urlsplit,  # `URL` calls it
 )
-_MAX_UNCOLLECTED_BYTES: Final = 512 * 1024
 
 
-def clear_parser_caches() -> None:
-    """Empty the caches. A request in progress loses nothing, because its scope has what it has parsed."""
+async def remember_error(error: Exception, scope: Any) -> None:
+    """Keep an exception for `free_request`. Litestar calls this hook even if a plugin handles the exception."""
+    scope[ERROR] = error
+
+
+def free_request(scope: Any) -> None:
+    """Free what Litestar has kept of a request whose response has been sent."""
+    # A request in progress loses nothing, because its scope has what it has parsed.
     for parser in CACHED_PARSERS:
         parser.cache_clear()
 
+    _drop_tracebacks(scope.pop(ERROR, None))
 
-class CycleCollector:
-    """Starts a garbage collection whenever failed requests have added up to `_MAX_UNCOLLECTED_BYTES`.
 
-    If the route of a plugin fails, for example with an invalid parameter, Litestar can leave the request in a reference
-    cycle with the exception. Python starts a collection by the number of new objects and ignores their size, so a
-    hundred bodies of 10 MB could wait for it.
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Remove the traceback of an exception, and of the exceptions that have led to it."""
+    if error is None or error.__traceback__ is None:
+        return
+
+    _drop_parameter_errors(error)
+    error.__traceback__ = None
+
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    for earlier in (error.__cause__, error.__context__, *members):
+        _drop_tracebacks(earlier)
+
+
+def _drop_parameter_errors(error: BaseException) -> None:
+    """Free the list in which Litestar collects an exception for each invalid parameter.
+
+    The list is in a frame of these exceptions' tracebacks. They are not chained to `error`, so the only way to that
+    frame is the loop variable of the function that has raised `error`.
     """
-
-    def __init__(self) -> None:
-        self._uncollected_bytes = 0
-
-    def count(self, scope: Any) -> None:
-        """Count a failed request whose response has been sent."""
-        header_bytes = sum(len(name) + len(value) for name, value in scope["headers"])
-        self._uncollected_bytes += len(scope["query_string"]) + header_bytes + scope.get(RECEIVED_BYTES, 0)
-
-        if self._uncollected_bytes > _MAX_UNCOLLECTED_BYTES:
-            self._uncollected_bytes = 0
-            asyncio.get_running_loop().call_soon(gc.collect)  # by then, the caller no longer refers to the request
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if frame.f_code.co_name == "parse_values_from_connection_kwargs":
+            last_error = frame.f_locals.get("exc")
+            if isinstance(last_error, Exception):
+                traceback.clear_frames(last_error.__traceback__)
+                last_error.__traceback__ = None

@@ -43,9 +43,7 @@ def handle_exception(request: AnyRequest, error: Exception) -> Any:
     Register this only for `Exception`, so that the more specific exception handlers of plugins take precedence.
     """
     if isinstance(error, KvcoreError):
-        # The handler's frames often hold this error among their results, and the traceback holds these frames. That
-        # cycle would keep the request and its values in memory until the next garbage collection.
-        return problem_response(error.with_traceback(None))
+        return problem_response(error)
     if isinstance(error, HTTPException) and not isinstance(error, ImproperlyConfiguredException):
         return _http_exception_response(error)
 

@@ -27,7 +27,7 @@ from kvcore.backends.tracer import (
 )
 from kvcore.errors import KvcoreError
 from kvcore.http.auth import RequestAuthorizer, get_request_key
-from kvcore.http.cleanup import CycleCollector, clear_parser_caches
+from kvcore.http.cleanup import free_request
 from kvcore.http.cors import Cors
 from kvcore.http.metering import meter_receive, meter_send
 from kvcore.http.monitor import RequestMonitor
@@ -35,7 +35,7 @@ from kvcore.http.problems import internal_error, problem_response, shutdown_resp
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.responses import Response, asgi_headers, build_common_headers
 from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key
-from kvcore.http.scope import DEPENDENCIES, IS_HEAD, LONG_LIVED, RECEIVED_BYTES, REQUESTER, SAMPLED
+from kvcore.http.scope import DEPENDENCIES, IS_HEAD, LONG_LIVED, REQUESTER, SAMPLED
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
@@ -69,7 +69,6 @@ class Middleware:
         self._dependencies = dependencies
         self._memory = instance.memory
         self._tracer = instance.tracer
-        self._cycles = CycleCollector()
 
     async def __call__(self, server_scope: Any, receive: Receive, send: Send) -> None:
         """Serve one HTTP request. kvcore supports no other type of scope."""
@@ -95,7 +94,7 @@ class Middleware:
                     waited_s = await self._wait_for_events(scope, receive, sender)
                     sender.status = sender.status or _CLIENT_CLOSED
                 else:
-                    metered_receive = self._track_upload(meter_receive(claim, scope, receive), scope)
+                    metered_receive = self._track_upload(meter_receive(claim, scope, receive), scope["path"])
                     await self._app(scope, metered_receive, meter_send(claim, scope, sender))
         except asyncio.CancelledError:  # the node stops without waiting for its requests
             if not sender.status:
@@ -110,15 +109,7 @@ class Middleware:
             CURRENT_REQUESTER.reset(requester_token)
             self.monitor.in_progress -= 1
             self._record(scope, span, sender.status or 500, time.perf_counter() - started_at, waited_s)
-            self._clean_up(scope, sender.status or 500)
-
-    def _clean_up(self, scope: Any, status: int) -> None:
-        """Free what Litestar has kept of a request."""
-        clear_parser_caches()
-
-        handler = scope.get("route_handler")  # missing if the request was refused before Litestar got it
-        if status >= 400 and handler is not None and self._routes.is_of_plugin(handler):
-            self._cycles.count(scope)
+            free_request(scope)
 
     def _prepare_scope(self, scope: Any) -> Any:
         """Return the scope for Litestar.
@@ -174,13 +165,12 @@ class Middleware:
 
         return None if handler else self._routes.respond_without_handler(scope["method"], scope["path"])
 
-    def _track_upload(self, receive: Receive, scope: Any) -> Receive:
+    def _track_upload(self, receive: Receive, path: str) -> Receive:
         """Return a `receive` that counts the request in `awaiting_body` while it waits.
 
         Such a request does not count for the concurrency limit, so the limit is checked again when its body is
         complete. `receive` then raises `OverloadedError` if too many requests are being served.
         """
-        path = scope["path"]  # Litestar changes the path for a mounted handler
         more_body = True
 
         async def receive_body() -> Any:
@@ -194,7 +184,6 @@ class Middleware:
             finally:
                 self.monitor.awaiting_body -= 1
 
-            scope[RECEIVED_BYTES] = scope.get(RECEIVED_BYTES, 0) + len(event.get("body", b""))
             more_body = bool(event.get("more_body"))
             if not more_body and event["type"] == "http.request":
                 self.limiter.check_concurrency(path, self.monitor.active_requests)

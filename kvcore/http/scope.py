@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("ABORT", "DEPENDENCIES", "IS_HEAD", "LONG_LIVED", "RECEIVED_BYTES", "REQUESTER", "SAMPLED")
+__all__ = ("ABORT", "DEPENDENCIES", "ERROR", "IS_HEAD", "LONG_LIVED", "REQUESTER", "SAMPLED")
 
 ABORT: Final = "kvcore.abort"
 """Set by the server: a function that closes the connection at once."""
@@ -21,5 +21,5 @@ DEPENDENCIES: Final = "kvcore.dependencies"
 
 They travel with each request, so a Litestar application holds no node, and many nodes can share one application.
 """
-RECEIVED_BYTES: Final = "kvcore.received_bytes"
-"""How many bytes of the body the handler has read. Missing if the handler has not asked for the body."""
+ERROR: Final = "kvcore.error"
+"""The exception that Litestar has caught, until the request has ended."""

@@ -37,7 +37,11 @@ AnyRequest = Request[Any, Any, Any]
 _MAX_LOCK_BYTES: Final = 16 * 1024
 """The programs send a few hundred bytes."""
 _MAX_PARAMETERS: Final = 100
-"""The programs add one parameter to the address. Parsed, a query of short parameters takes 35 times its size."""
+"""The programs add one parameter to the address.
+
+Parsed, a query of short parameters takes 35 times its size. `request.query_params` would hold that memory, which no
+limit counts, for as long as the request waits for the store.
+"""
 _LOCK_SUFFIX: Final = "/lock"
 _PROGRAM_AGENTS: Final = ("Go-http-client/", "OpenTofu/", "Terraform/")
 _METHOD_ADVICE: Final = "remove lock_method and unlock_method from the backend"

@@ -11,7 +11,7 @@ from functools import _lru_cache_wrapper
 from typing import Any
 
 import pytest
-from litestar import Request, get, post
+from litestar import Request, Response, get, post
 from litestar.di import NamedDependency, Provide
 from litestar.exceptions import NotFoundException
 from litestar.params import FromQuery, JSONBody, URLEncodedBody
@@ -27,7 +27,7 @@ FORM = "Content-Type: application/x-www-form-urlencoded"
 MULTIPART = "Content-Type: multipart/form-data; boundary=b"
 PART = '--b\r\nContent-Disposition: form-data; name="a"%s\r\n\r\nLARGE\r\n--b--\r\n'
 
-# The request line, a header, the body and the status. LARGE stands for another long text in each request.
+# The request line, a header, the body and the status. LARGE stands for a long text.
 REQUESTS = {
     "query": ("POST /parse?a=LARGE", FORM, "", 201),
     "cookie": ("POST /parse", "Cookie: a=LARGE", "", 201),
@@ -37,12 +37,16 @@ REQUESTS = {
     "upload": ("POST /parse", MULTIPART, PART % '; filename="a"', 201),
     "parameter": ("GET /typed?number=1&a=LARGE", FORM, "", 200),
     "invalid parameter": ("GET /typed?number=LARGE", FORM, "", 400),
+    "invalid parameters": ("GET /typed?number=LARGE&other=a", FORM, "", 400),
+    "missing parameter": ("GET /typed?a=LARGE", FORM, "", 400),
     "invalid form": ("POST /typed", FORM, "a=LARGE", 400),
     "invalid JSON": ("POST /json", "A: b", "LARGE", 400),
     "error of Litestar": ("POST /fail?status=404", FORM, "a=LARGE", 404),
     "error of kvcore": ("POST /fail?status=400", FORM, "a=LARGE", 400),
     "bug": ("POST /fail?status=500", FORM, "a=LARGE", 500),
     "error with dependencies": ("POST /dependent", FORM, "a=LARGE", 404),
+    "error in a dependency": ("POST /dependent?refuse=true", FORM, "a=LARGE", 500),
+    "error that the plugin handles": ("POST /handled", FORM, "a=LARGE", 422),
     "key": ("GET /kv/a?a=LARGE", FORM, "", 400),
     "batch": ("POST /batch", "Content-Type: application/json", '"LARGE"', 400),
     "value": ("PUT /kv", "Content-Type: application/json", '"LARGE"', 400),
@@ -61,11 +65,15 @@ async def _parse(request: AnyRequest) -> int:
 
 
 @get("/typed")
-async def _take_parameter(number: FromQuery[int]) -> None: ...
+async def _take_parameter(number: FromQuery[int], other: FromQuery[int] = 0) -> None: ...
 
 
 @post("/typed")
 async def _take_form(data: URLEncodedBody[dict[str, int]]) -> None: ...
+
+
+@post("/handled", exception_handlers={400: lambda *_: Response("", status_code=422)})
+async def _handle_error(data: URLEncodedBody[dict[str, int]]) -> None: ...
 
 
 @post("/json")
@@ -78,7 +86,10 @@ async def _fail(request: AnyRequest, status: FromQuery[int]) -> None:
     raise {400: RequestError, 404: NotFoundException, 500: ValueError}[status]("failed")
 
 
-async def _open_session() -> AsyncIterator[int]:
+async def _open_session(request: AnyRequest, refuse: FromQuery[bool] = False) -> AsyncIterator[int]:
+    await request.form()
+    if refuse:
+        raise ValueError("failed")
     yield 1
 
 
@@ -98,13 +109,11 @@ def anyio_backend() -> str:
 def tracing_memory() -> Iterator[None]:
     """Trace allocations. Turn off automatic garbage collection, which in a node waits for 10,000 new objects."""
     gc.disable()
-    gc.freeze()  # as a node does, so that a collection is fast
     tracemalloc.start()
     try:
         yield
     finally:
         tracemalloc.stop()
-        gc.unfreeze()
         gc.enable()
 
 
@@ -125,16 +134,15 @@ async def test_a_finished_request_keeps_no_memory(caplog: pytest.LogCaptureFixtu
     caplog.set_level("CRITICAL")  # pytest would keep the tracebacks
     kept_bytes = {}
 
-    async with open_app(_parse, _take_parameter, _take_form, _take_json, _fail, _fail_in_session) as app:
+    async with open_app(_parse, _take_parameter, _take_form, _take_json, _handle_error, _fail, _fail_in_session) as app:
         harness = ProtocolHarness(app=app, connections=1000)
         for name, (line, header, body, status) in REQUESTS.items():
             await send(harness, line, header, body, "x")  # the first request imports modules
             with tracing_memory():
-                for letter in "abc":  # together, they exceed the limit of `CycleCollector`
-                    assert await send(harness, line, header, body, letter * LARGE_BYTES) == status, name
+                assert await send(harness, line, header, body, "a" * LARGE_BYTES) == status, name
                 kept_bytes[name], _ = tracemalloc.get_traced_memory()
 
-    assert {name: size for name, size in kept_bytes.items() if size > 2 * LARGE_BYTES} == {}
+    assert {name: size for name, size in kept_bytes.items() if size > LARGE_BYTES / 2} == {}
 
 
 def test_all_caches_of_litestar_are_known() -> None:
