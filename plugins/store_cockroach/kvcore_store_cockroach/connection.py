@@ -38,6 +38,8 @@ _FREE_CONNECTION_TIMEOUT_S: Final = 15.0
 """How long a command of kvctl waits for a free connection."""
 _SCRIPT_PARTS: Final = ("lock_keys", "snapshot", "delete_placeholders", "insert_results", "write_locked")
 """The statements that a transaction can use. They are prepared together."""
+_PARSER_SQLSTATES: Final = ("42601", "0A000")
+"""Syntax that is wrong, or that the server does not support."""
 _TEMPORARY_SQLSTATES: Final = ("08", "53", "57", "58", "42704")
 """A lost connection, a lack of resources, a cancellation, a system error, or a pooler that has switched servers."""
 _LIMITS: Final = {
@@ -244,8 +246,10 @@ class Connection(AsyncConnection[TupleRow]):
         for index, result in enumerate(results):
             if result.status == ExecStatus.FATAL_ERROR:
                 error = psycopg.errors.error_from_result(result)
-                if index < len(names):
-                    note_statement(error, names[index])
+                # The server parses the whole script first, so any statement's syntax error is the first result.
+                may_be_from_parser = index == 0 and error.sqlstate in _PARSER_SQLSTATES
+                candidates = names if may_be_from_parser else names[index : index + 1]
+                note_statement(error, *candidates)
                 raise error
 
         if not last.ntuples:
@@ -275,7 +279,7 @@ class Connection(AsyncConnection[TupleRow]):
         deadline.
         """
         script = ""
-        missing = list({first, *_SCRIPT_PARTS} - self.templates.keys())
+        missing = sorted({first, *_SCRIPT_PARTS} - self.templates.keys())
         for name in missing:
             text = statement(name, self.server.kind)
             # For the parameter "%(limit)b::int8", this maps "limit" to "::int8".

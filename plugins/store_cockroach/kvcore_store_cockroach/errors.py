@@ -60,11 +60,13 @@ class Failure(msgspec.Struct, frozen=True):
     """What an error means.
 
     `reason` describes the problem, and may add a remedy after a colon. `evidence` is the error's own message.
+    `public_evidence` leaves out a message that could quote a key or a value.
     """
 
     retry: Retry
     reason: str
     evidence: str
+    public_evidence: str
 
     def __str__(self) -> str:
         return f"{self.reason} ({self.evidence})"
@@ -82,6 +84,8 @@ class WrongServerError(psycopg.OperationalError):
 
 _UNSENT_MESSAGES: Final = ("client_idle_timeout", "query_wait_timeout")
 """PgBouncer closes a connection with one of these messages only if it has not passed the statement to the server."""
+_PUBLIC_SQLSTATES: Final = ("08", "0A", "25", "26", "28", "3D", "3F", "42", "53", "57", "58030", "58P", "XXC02")
+"""Errors about the server, the session or the schema. Others, such as a conflict, can quote a key or a value."""
 _SQLSTATE_RULES: Final = (
     # Each rule has what to do, the reason, and its SQLSTATEs. Two characters stand for all codes of that class which no
     # other rule names. Old versions of CockroachDB use CR000 instead of 40001.
@@ -137,7 +141,11 @@ def classify_error(error: psycopg.Error) -> Failure:
         retry = Retry.IN_DOUBT
 
     name = " ".join(filter(None, (type(error).__name__, error.sqlstate, vars(error).get("location"))))
-    return Failure(retry, reason, f"{name}: {format_error(error)}")
+    evidence = f"{name}: {format_error(error)}"
+
+    is_from_trigger = error.diag.source_function == "exec_stmt_raise"  # RAISE can choose any SQLSTATE
+    is_public = state.startswith(_PUBLIC_SQLSTATES) and not is_from_trigger
+    return Failure(retry, reason, evidence, evidence if is_public else f"{name}: kvcore's log has the message")
 
 
 def _guess_state_class(error: psycopg.Error) -> str:
@@ -149,10 +157,14 @@ def _guess_state_class(error: psycopg.Error) -> str:
     return "08"  # the connection has failed
 
 
-def note_statement(error: psycopg.Error, name: str) -> None:
-    """Make `classify_error` name `<name>.sql` if the server finds it unsupported or invalid, or fails internally."""
-    if (error.sqlstate or "").startswith(("0A", "42", "XX")):
-        vars(error)["location"] = f"in {name}.sql"  # not `add_note`, by which `schema` marks a failed migration
+def note_statement(error: psycopg.Error, *names: str) -> None:
+    """Make `classify_error` name `<name>.sql` if the server finds it unsupported or invalid, or fails internally.
+
+    Pass several names if any of these statements may have failed.
+    """
+    if names and (error.sqlstate or "").startswith(("0A", "42", "XX")):
+        files = " or ".join(f"{name}.sql" for name in dict.fromkeys(names))
+        vars(error)["location"] = f"in {files}"  # not `add_note`, by which `schema` marks a failed migration
 
 
 def format_error(error: psycopg.Error) -> str:

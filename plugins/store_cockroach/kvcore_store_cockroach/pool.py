@@ -53,6 +53,8 @@ from kvcore_store_cockroach.target import ServerAddress, Target
 
 __all__ = ("Database",)
 
+logger = logging.getLogger(__name__)
+
 _MAX_CONNECTION_AGE_S: Final = 300.0
 """Connections are replaced after this time, so that a server which was down gets its share of them again."""
 _FAILURE_COOLDOWN_S: Final = 10.0
@@ -93,11 +95,12 @@ class Database:
         self._commits_may_wait = False
         self._failed_at: dict[ServerAddress, float] = {}  # when a server last failed a call
         self._connect_failure = (0.0, "")  # when the last failed attempt to connect began, and its error
-        self._limit_error = ""  # the server's message, if the last attempt to connect met the connection limit
+        self._limit_error = ""  # the server's message, while `_connect` waits for a free connection
         self._succeeded_at = 0.0  # when a statement last succeeded
         self._waiters: set[asyncio.Timeout] = set()  # one for each call that waits for a connection
         self._connections: WeakSet[Connection] = WeakSet()
         self._retries = 0
+        self._logged_failure: Failure | None = None
         self.partitions = cycle(map(Int8, random.sample(range(_PARTITIONS), _PARTITIONS)))
         """Yields the partition of the change log for each write on CockroachDB. PostgreSQL's trigger chooses itself."""
 
@@ -200,7 +203,7 @@ class Database:
             return await self._retry(action, on_in_doubt, failures)
         except asyncio.CancelledError as cancellation:
             if failures:  # the node reports this note instead of a missing response
-                cancellation.add_note(str(failures[-1]))
+                cancellation.add_note(self._report(failures[-1]))
             raise
 
     async def _retry(
@@ -226,12 +229,24 @@ class Database:
             if failure.retry is Retry.IN_DOUBT:
                 on_in_doubt()
             if failure.retry is Retry.NEVER or stays_read_only or len(failures) == _MAX_ATTEMPTS:
-                raise unavailable(failure)
+                raise unavailable(self._report(failure))
 
             # The first retry on another connection often works, so it starts without a delay.
             if failure.retry is Retry.SAME_CONNECTION or len(failures) > 1:
                 await asyncio.sleep(random.uniform(0.5, 1.5) * delay_s)  # noqa: S311 - not used for security
             self._retries += 1
+
+    def _report(self, failure: Failure) -> str:
+        """Return a description that anybody may read, and log what it leaves out.
+
+        The description reaches all clients whose requests shared the call. Through the circuit breaker it also reaches
+        later clients, and /health, which needs no token.
+        """
+        if failure.public_evidence != failure.evidence and failure != self._logged_failure:
+            self._logged_failure = failure
+            logger.warning("a statement has failed: %s", failure)
+
+        return f"{failure.reason} ({failure.public_evidence})"
 
     @asynccontextmanager
     async def _connection(self) -> AsyncIterator[Connection]:
@@ -354,9 +369,6 @@ class Database:
         try:
             connection = await connect_to_any(self._settings, addresses, self.servers.admit, should_retry)
         except UnavailableError as error:
-            if self._limit_error not in str(error):  # the server now fails for another reason
-                self._limit_error = ""
-
             if self._succeeded_at > started_at and self.stats().open:
                 # Other connections still work, so the server is only busy. The waiting calls go on waiting for them.
                 raise
@@ -365,8 +377,9 @@ class Database:
             while self._waiters:
                 self._waiters.pop().reschedule(0)  # wakes a call that waits in `_acquire`
             raise
+        finally:
+            self._limit_error = ""
 
-        self._limit_error = ""
         connection.is_pooled = True
         self._connections.add(connection)
         self.server = connection.server

@@ -10,12 +10,14 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
+import psycopg
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
 from kvcore.plugin import ZERO, Commit, Entry, RejectedByStoreError, Snapshot, Transaction, UnavailableError
 from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, split
 from kvcore_store_cockroach.connection import Connection
+from kvcore_store_cockroach.errors import note_statement
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
@@ -78,7 +80,7 @@ class TransactionRunner:
 
             script += await connection.render("lock_keys", {"keys": TextArray(self._transaction.keys)})
             script += await connection.render("snapshot", self._snapshot_parameters)
-            snapshot = self._parse_snapshot(await _send(connection, script))
+            snapshot = self._parse_snapshot(await _send(connection, script, ["lock_keys", "snapshot"]))
 
             commit = self._decide(snapshot)
             # Commit even without writes if the snapshot has a saved result. After a restart, a primary can show a
@@ -115,16 +117,18 @@ class TransactionRunner:
                 raise RejectedByStoreError(reason)
 
         script = b""
+        names = []
         for name, parameters in self._build_statements(snapshot, commit):
             script += await connection.render(name, parameters)
+            names.append(name)
             # If the connection has been dropped, send now, so that the error comes before COMMIT. The transaction can
             # then start again, instead of ending with an unknown outcome.
             if len(script) > _MESSAGE_BYTES or connection.was_dropped:
-                await _send(connection, script)
-                script = b""
+                await _send(connection, script, names)
+                script, names = b"", []
 
         self._has_sent_commit = True
-        await _send(connection, script + b"COMMIT")
+        await _send(connection, script + b"COMMIT", names)
 
     def _build_statements(self, snapshot: Snapshot, commit: Commit) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield the names and parameters of the statements of a commit.
@@ -152,8 +156,13 @@ class TransactionRunner:
             yield "write_locked", build_entry_parameters(writes, partition)
 
 
-async def _send(connection: Connection, script: bytes) -> Sequence[TupleRow]:
-    """Run a script, and return the rows of its last statement."""
+async def _send(connection: Connection, script: bytes, names: Sequence[str]) -> Sequence[TupleRow]:
+    """Run a script, and return the rows of its last statement. An error names all the statements in `names`."""
     if connection.server.kind == "CockroachDB" and len(script) > _MAX_COCKROACH_MESSAGE_BYTES:
         raise RejectedByStoreError("the keys of the transaction are too large for CockroachDB")
-    return await connection.send(script)
+
+    try:
+        return await connection.send(script)
+    except psycopg.Error as error:
+        note_statement(error, *names)
+        raise

@@ -41,7 +41,7 @@ class FailingDatabase(Database):
 @pytest.mark.parametrize("kind", sorted(set(classes(psycopg.Error)), key=str), ids=lambda kind: kind.__name__)
 @pytest.mark.sampled
 async def test_translates_every_exception_of_the_driver(
-    kind: type[psycopg.Error], monkeypatch: pytest.MonkeyPatch
+    kind: type[psycopg.Error], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each has an explanation, and the caller learns whether the statement may have run."""
     monkeypatch.setattr(pool, "_MIN_RETRY_DELAY_S", 0.0)
@@ -49,8 +49,13 @@ async def test_translates_every_exception_of_the_driver(
         assert state in _BY_STATE or state[:2] in _BY_STATE
     retry = classify_error(kind("words")).retry
     in_doubt_calls: list[None] = []
-    with pytest.raises(RejectedByStoreError if retry is Retry.REFUSED else UnavailableError, match="words"):
+    with pytest.raises(
+        RejectedByStoreError if retry is Retry.REFUSED else UnavailableError, match=kind.__name__
+    ) as raised:
         await FailingDatabase(kind("words")).run("upsert", on_in_doubt=lambda: in_doubt_calls.append(None))
+
+    is_only_logged = "log has the message" in str(raised.value)
+    assert "words" in (caplog.text if is_only_logged else str(raised.value))
     assert bool(in_doubt_calls) == (retry is Retry.IN_DOUBT)
 
 
