@@ -118,8 +118,8 @@ def _check_health(snapshot: NodeSnapshot) -> Iterator[Finding]:
     problems = [
         f"{tier} ({component.backend}): {component.detail}"
         for tier, component in health.components.items()
-        # A tier that is up can have a detail too: why its breaker is open. `health.detail` repeats it for the store.
-        if component.status != "up" or component.detail not in health.detail
+        # `health.detail` already says why the breaker of the store is open.
+        if component.status != "up" or (tier != "store" and component.breaker not in ("", "closed"))
     ]
     problems += [
         f"{kind} ({tier.backend}): {text}" for kind, tier in health.components.items() for text in tier.warnings

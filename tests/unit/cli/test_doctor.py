@@ -201,3 +201,13 @@ def test_doctor_takes_the_url_from_the_variable(node: FakeNode, monkeypatch: pyt
     result = kvctl("doctor")
     assert (result.exit_code, result.stdout) == (1, expected)
     assert A not in kvctl("doctor", "--url", B).stdout
+
+
+@pytest.mark.parametrize(("breaker", "is_problem"), [("closed", False), ("open", True)])
+def test_the_detail_of_a_working_cache_is_no_problem(breaker: str, is_problem: bool) -> None:
+    """With a closed breaker, the detail is only a limitation of the backends."""
+    degraded = health("degraded", cache=tier(breaker=breaker, detail="the detail"), queue=tier(status="down"))
+
+    finding = diagnose([make_snapshot(health=degraded)])[0].findings[0]
+
+    assert ("the detail" in finding.evidence) is is_problem
