@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import Counter
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -17,8 +18,9 @@ from kvcore.system.secret import redact_all
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
+    from kvcore.backends import Finding
     from kvcore.cli._findings import NodeFindings
-    from kvcore.cli.exercise.runner import ExerciseFindings
+    from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding
     from kvcore.node.admin.doctor import TierFindings
 
 __all__ = ("doctor",)
@@ -65,7 +67,7 @@ def doctor(
 
     With --exercise it tests a running node instead, by default the one at 127.0.0.1:8000. It tries every kind of
     request below a fresh prefix, says which failed and why, and removes its keys. The token needs the scopes read,
-    write and admin. Steps that the node's settings rule out are reported as skipped.
+    write and admin for all keys, even with --prefix. Steps that the node's settings rule out are skipped.
 
     \b
     kvctl doctor --profile production
@@ -89,18 +91,22 @@ def doctor(
     elif not exercise:
         print_message("to check the servers of cache, queue and store too, add --config or --profile")
 
-    if url and exercise:
-        parent = _EXERCISE_PREFIX if prefix is None else prefix
-        sections += [_exercise_node(connection, node_url, parent) for node_url in dict.fromkeys(url)]
-    elif url:
+    if url and not exercise:
         from kvcore.cli._findings import diagnose
         from kvcore.cli._snapshots import take_snapshots
 
         print_message("checking nodes and workers")
         sections += diagnose(asyncio.run(take_snapshots(url, connection)))
 
-    sections = redact_all(sections)
-    show(sections, escape_controls("\n".join(map(_format_section, sections))), as_json=as_json)
+    if sections and not as_json:
+        _print("\n".join(map(_format_section, redact_all(sections))))
+
+    if url and exercise:
+        parent = _EXERCISE_PREFIX if prefix is None else prefix
+        sections += [_exercise_node(connection, node_url, parent, as_json=as_json) for node_url in dict.fromkeys(url)]
+
+    if as_json:
+        show(redact_all(sections), "", as_json=True)
 
     errors = sum(finding.level == "error" for section in sections for finding in section.findings)
     if errors:
@@ -108,18 +114,40 @@ def doctor(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _exercise_node(connection: Connection, url: str, parent: str) -> ExerciseFindings:
+def _exercise_node(connection: Connection, url: str, parent: str, *, as_json: bool) -> ExerciseFindings:
+    """Run the self-test, and print its verdict. Without `as_json`, also print each step when it ends."""
     from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding, exercise
     from kvcore.client import Client
+
+    findings: list[StepFinding] = []
+
+    def report(finding: StepFinding) -> None:
+        findings.append(finding)
+        if not as_json:
+            _print(_format_finding(redact_all(finding)))
+
+    if not as_json:
+        _print(redact_all(url))
 
     with (
         signal_handler("SIGTERM", lambda number: sys.exit(128 + number)),  # unlike the default, this cleans up
         Client(url, token=connection.token, ssl_context=connection.load_tls(url)) as client,
     ):
         try:
-            return ExerciseFindings(url, exercise(client, parent))
+            exercise(client, parent, report)
         except KvcoreError as error:
-            return ExerciseFindings(url, [StepFinding("error", "start", "nothing was tried", format_error(error))])
+            report(StepFinding("error", "start", "nothing was tried", format_error(error)))
+
+    counts = Counter(finding.level for finding in findings)
+    verdict = "failed" if counts["error"] else "passed"
+    print_message(
+        f"the self-test has {verdict}: {counts['ok']} ok, {counts['skipped']} skipped, {counts['error']} failed"
+    )
+    return ExerciseFindings(url, findings)
+
+
+def _print(text: str) -> None:
+    show(None, escape_controls(text), as_json=False)
 
 
 def _format_section(section: TierFindings | NodeFindings | ExerciseFindings) -> str:
@@ -130,10 +158,14 @@ def _format_section(section: TierFindings | NodeFindings | ExerciseFindings) -> 
     else:
         lines = [section.url or "all nodes and workers"]
 
-    for finding in section.findings:
-        lines.append(f"  {finding.level:8} {finding.subject}: {finding.summary}")
-        if finding.evidence:
-            lines.append(f"           because: {finding.evidence}")
-        if finding.remedy:
-            lines.append(f"           to do:   {finding.remedy}")
+    lines += [_format_finding(finding) for finding in section.findings]
+    return "\n".join(lines)
+
+
+def _format_finding(finding: Finding | StepFinding) -> str:
+    lines = [f"  {finding.level:8} {finding.subject}: {finding.summary}"]
+    if finding.evidence:
+        lines.append(f"           because: {finding.evidence}")
+    if finding.remedy:
+        lines.append(f"           to do:   {finding.remedy}")
     return "\n".join(lines)

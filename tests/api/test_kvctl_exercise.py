@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.servers.process import wait_until
-from kvcore.cli.exercise.steps import STEPS
+from kvcore.cli.exercise.steps import STEPS, Sandbox, WrongResultError
 from kvcore.client import Client
 from kvcore.errors import RefusedByPluginError
 from kvcore.plugin import ApplyResult, ApplyStatus, ProposedWrite, hookimpl
@@ -116,6 +116,32 @@ def test_it_does_not_fill_a_small_history(kvcore_url: str) -> None:
     assert find_steps("ok", kvcore_url)["status"].endswith("no problems")
 
 
+@pytest.mark.usefixtures("_without_expiry")
+@pytest.mark.parametrize("kvcore_config", [{"limits": {"batch_bytes": size}} for size in (1000, 50_000)])
+def test_it_passes_with_small_batches(kvcore_url: str) -> None:
+    """The longest key does not fit into such a batch."""
+    result = kvctl("doctor", "--exercise", "--url", kvcore_url)
+
+    assert "the self-test has passed" in result.stderr, result.stdout
+
+
+def test_a_deletion_without_an_id_fails_and_is_erased_at_once(
+    kvcore_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The step runs without the cleanup, as if kvctl were killed after the step."""
+    delete_prefix = Client.delete_prefix
+    monkeypatch.setattr(
+        Client, "delete_prefix", lambda *arguments: replace(delete_prefix(*arguments), deletion_id=None)
+    )
+    limits = kvcore_client.health().limits
+    assert limits is not None
+
+    with pytest.raises(WrongResultError, match="no id"):
+        STEPS["undo"](kvcore_client, Sandbox(kvcore_client, limits, "test/", set()))
+
+    assert list(kvcore_client.deletions()) == []
+
+
 def test_a_run_that_may_write_nothing_fails(kvcore_url: str) -> None:
     """It has proved nothing. The cleanup succeeds although its deletes are refused too."""
     errors = find_steps("error", kvcore_url, "--prefix", "closed/")
@@ -185,9 +211,13 @@ def test_it_cleans_up_after_a_signal(
     def is_waiting() -> bool:
         return any(write.value == b'"brief"' for write in kvcore_plugins["gate"].writes)
 
-    with subprocess.Popen([*KVCTL, "doctor", "--exercise", "--url", kvcore_url]) as process:
+    command = [*KVCTL, "doctor", "--exercise", "--url", kvcore_url]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         wait_until(is_waiting, timeout_s=30, what="the self-test waits for the expiry")
         process.send_signal(number)
+        before, _, after = process.communicate()[0].partition("interrupted")
 
+    assert "ok       write and read" in before
+    assert "ok       cleanup" in after
     assert process.returncode == 128 + number
     assert list(kvcore_client.keys()) == []

@@ -11,8 +11,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvcore.cli._output import print_message, progress_bar
-from kvcore.cli.exercise.steps import STEPS, TTL_S, Sandbox, WrongResultError
+from kvcore.cli._output import print_message
+from kvcore.cli.exercise.steps import REQUIRED_STEP, STEPS, TTL_S, Sandbox, WrongResultError
 from kvcore.client import Client, Limits
 from kvcore.errors import (
     ForbiddenError,
@@ -50,28 +50,29 @@ class ExerciseFindings(msgspec.Struct, frozen=True):
     findings: Sequence[StepFinding]
 
 
-def exercise(client: Client, parent: str) -> list[StepFinding]:
+def exercise(client: Client, parent: str, report: Callable[[StepFinding], None]) -> None:
     """Run all steps below a new prefix that begins with `parent`. Clean up even after Ctrl-C.
 
+    `report` gets the result of each step as soon as the step has ended, and last the result of the cleanup.
+
     Raises:
-        KvcoreError: the self-test cannot start, or could not clean up with this token and URL. Nothing was written.
+        KvcoreError: the self-test cannot start, or would be unable to clean up. Nothing was written.
     """
     prefix = f"{parent}{secrets.token_hex(6)}/"
     limits = _read_limits(client, prefix)
     _check_access(client)
     print_message(f"trying every kind of request below {prefix!r}")
 
-    findings: list[StepFinding] = []
     used_keys: set[str] = set()
     try:
-        with progress_bar("steps", len(STEPS)) as show_progress:
-            for number, (name, step) in enumerate(STEPS.items(), 1):
-                sandbox = Sandbox(client, limits, f"{prefix}{number}/", used_keys)
-                findings.append(_run_step(name, partial(step, client, sandbox), is_required=number == 1))
-                show_progress(number, number)
+        for number, (name, step) in enumerate(STEPS.items(), 1):
+            sandbox = Sandbox(client, limits, f"{prefix}{number}/", used_keys)
+            report(_run_step(name, partial(step, client, sandbox)))
+    except (KeyboardInterrupt, SystemExit):
+        print_message("interrupted: the self-test is incomplete, and now cleans up")
+        raise
     finally:
-        findings.append(_clean_up(client, prefix, used_keys))
-    return findings
+        report(_clean_up(client, prefix, used_keys))
 
 
 def _read_limits(client: Client, prefix: str) -> Limits:
@@ -102,12 +103,11 @@ def _check_access(client: Client) -> None:
         ) from None
 
 
-def _run_step(name: str, step: Callable[[], str], *, is_required: bool) -> StepFinding:
-    """Run a step. A required step is never skipped, because a run that can write nothing must not pass."""
+def _run_step(name: str, step: Callable[[], str]) -> StepFinding:
     try:
         return StepFinding("ok", name, step())
     except _RULED_OUT as error:
-        if is_required:
+        if name == REQUIRED_STEP:
             return StepFinding("error", name, "the node refuses it", str(error), "choose another --prefix")
         return StepFinding("skipped", name, str(error))
     except KvcoreError as error:

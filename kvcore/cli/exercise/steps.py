@@ -24,8 +24,10 @@ from kvcore.wire.changes import BEGINNING
 from kvcore.wire.idempotency import generate_idempotency_key
 from kvcore.wire.kv import Data
 
-__all__ = ("STEPS", "TTL_S", "Sandbox", "WrongResultError")
+__all__ = ("REQUIRED_STEP", "STEPS", "TTL_S", "Sandbox", "WrongResultError")
 
+REQUIRED_STEP: Final = "write and read"
+"""This step is never skipped, because a run that can write nothing must not pass."""
 TTL_S: Final = 600
 _WAIT_S: Final = 10.0
 """How long a step waits for a key to expire, or for a change to appear in the feed."""
@@ -171,7 +173,9 @@ def _try_large_value(client: Client, sandbox: Sandbox) -> str:
 
 
 def _try_long_key(client: Client, sandbox: Sandbox) -> str:
-    size_bytes = _fit_into_history(sandbox, sandbox.limits.max_key_bytes)
+    # One batch has both keys, and the JSON around them.
+    max_bytes = min(sandbox.limits.max_key_bytes, _read_setting(client, "limits.batch_bytes") // 4)
+    size_bytes = _fit_into_history(sandbox, max_bytes)
     length = size_bytes - len(sandbox.prefix.encode())
     names = [ending.rjust(length, "k") for ending in "ab"]
     first, second = map(sandbox.key, names)
@@ -331,12 +335,16 @@ def _try_undo(client: Client, sandbox: Sandbox) -> str:
         raise UnsupportedError("this node keeps no deletions (history.undo_s, or its store)")
 
     sandbox.store_names("a", "b")
-    deletion = client.delete_prefix(sandbox.prefix)
-    _expect("a deleted key", sandbox.read("a"), None)
+    try:
+        deletion = client.delete_prefix(sandbox.prefix)
+        if not deletion.deletion_id:
+            raise WrongResultError("the deletion has no id, so it cannot be undone")
 
-    client.undo(deletion.deletion_id or "")
-    # Do not leave this to the cleanup. If kvctl were killed before then, `kvctl undo --last` would pick this deletion.
-    client.admin.erase_history(prefix=sandbox.prefix)
+        _expect("a deleted key", sandbox.read("a"), None)
+        client.undo(deletion.deletion_id)
+    finally:
+        # Do not wait for the cleanup. If kvctl were killed before then, `kvctl undo --last` would pick this deletion.
+        client.admin.erase_history(prefix=sandbox.prefix)
 
     _expect("the values after the undo", [sandbox.read("a"), sandbox.read("b")], ["a", "b"])
     _expect("the erased deletions", [item.id for item in client.deletions() if item.prefix == sandbox.prefix], [])
@@ -377,7 +385,7 @@ def _try_status(client: Client, _: Sandbox) -> str:
 
 
 STEPS: Final[Mapping[str, Callable[[Client, Sandbox], str]]] = {
-    "write and read": _try_writes,
+    REQUIRED_STEP: _try_writes,
     "queue": _try_queue,
     "batches": _try_batches,
     "conditions": _try_conditions,
