@@ -16,18 +16,25 @@ from cryptography import x509
 from urllib3.exceptions import InsecureRequestWarning
 
 from kvcore.client import Client
-from kvcore.errors import KvcoreError, UnauthenticatedError
+from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
 
 _CERTIFICATE: Final = Path("/nginx/tls.pem")
 _TOKEN_FILE: Final = Path("/secrets/admin/api_token")
 _NODE_URL: Final = "http://api-1:8000"
 """The self-test needs /admin, which NGINX refuses to other containers."""
+_PREFIX: Final = "smoke-test/"
 _TIMEOUT_S: Final = 120.0
+_SELF_TEST_TIMEOUT_S: Final = 180.0
+"""A run takes seconds, unless its requests fail and are retried."""
 
 
 def main() -> None:
-    """Run the job. Exit with the reason if a step still fails after two minutes."""
-    _wait_until(_passes_self_test, "`kvctl doctor --exercise` passes")
+    """Run the job. Exit with the reason if a step fails."""
+    token = _TOKEN_FILE.read_text(encoding="utf-8").strip()
+    with Client(_NODE_URL, token=token) as node:
+        _wait_until(lambda: _is_healthy(node), "the first node is healthy")
+        _wait_until(lambda: node.admin.lag() is not None, "a worker reads the queue")
+    _run_self_test()
 
     url, context = "http://nginx:8080", None
     if os.environ["TRANSPORT"] == "tls":
@@ -38,23 +45,54 @@ def main() -> None:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         warnings.simplefilter("ignore", InsecureRequestWarning)
 
-    key = f"smoke-test/{time.time_ns()}"
-    with Client(url, token=_TOKEN_FILE.read_text(encoding="utf-8").strip(), ssl_context=context) as client:
-        _wait_until(lambda: client.health().status == "healthy", "/health says that the cluster is healthy")
-        _wait_until(lambda: client.put(key, "hello", ttl_s=1), "NGINX passes a write on")
+    key = f"{_PREFIX}{time.time_ns()}"
+    with Client(url, token=token, ssl_context=context) as client:
+        _wait_until(lambda: _is_healthy(client), "/health says that the cluster is healthy")
+        _wait_until(lambda: _serves_key(client, key), "NGINX passes on a write, a read and a delete")
 
     if os.environ["TRANSPORT"] != "open":
         with Client(url, ssl_context=context) as stranger:
             _wait_until(lambda: _is_refused(stranger, key), "a request without a token is refused")
 
 
-def _passes_self_test() -> bool:
-    """Return True, or raise `ChildProcessError` with the report of the self-test."""
-    command = ["kvctl", "doctor", "--exercise", f"--url={_NODE_URL}", f"--token-file={_TOKEN_FILE}"]
-    result = subprocess.run(command, check=False, capture_output=True, text=True)  # noqa: S603 - our own command
-    if result.returncode:
-        raise ChildProcessError(f"\n{result.stdout or result.stderr}")
+def _run_self_test() -> None:
+    """Allow one failure, because the servers have just started. More attempts would hide an intermittent fault."""
+    failure = _try_self_test()
+    if failure:
+        sys.stderr.write(f"{failure}\nThe self-test has failed. Trying once more.\n")
+        failure = _try_self_test()
+
+    if failure:
+        sys.exit(f"{failure}\n`kvctl doctor --exercise` has failed twice.")
+
+
+def _try_self_test() -> str | None:
+    """Return the report of the self-test if it fails."""
+    options = [f"--url={_NODE_URL}", f"--token-file={_TOKEN_FILE}", f"--prefix={_PREFIX}"]
+    command = ["kvctl", "doctor", "--exercise", *options]
+    try:
+        subprocess.check_output(command, stderr=subprocess.STDOUT, timeout=_SELF_TEST_TIMEOUT_S)  # noqa: S603 - our own
+    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
+        report = (error.output or b"").decode(errors="replace")
+        return f"{report}{error}"
+    return None
+
+
+def _is_healthy(client: Client) -> bool:
+    """Return True, or raise `UnavailableError` with the response, which has the reason."""
+    health = client.health()
+    if health.status != "healthy":
+        raise UnavailableError(f"it is {health.status}: {health.detail or health.components}")
     return True
+
+
+def _serves_key(client: Client, key: str) -> bool:
+    client.put(key, "hello", ttl_s=600, ack="stored")
+    value = client.get(key, from_store=True)
+
+    client.delete(key, ack="stored")
+    is_deleted = client.get(key, from_store=True) is None
+    return value is not None and value.json() == "hello" and is_deleted
 
 
 def _is_refused(client: Client, key: str) -> bool:
