@@ -36,7 +36,7 @@ _CLIENT_ERRORS: Final = (KvcoreError, redis.RedisError)
 
 def clients(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """The Python client and its near cache, compared with redis-py."""
-    servers = stack.enter_context(RedisServers())
+    servers = stack.enter_context(RedisServers(protect_sentinels=True))
     redis_url = f"redis://:{servers.password}@{servers.master.address}"
     with redis.Redis.from_url(redis_url) as connection:
         connection.mset(dict.fromkeys(KEYS, _VALUE))

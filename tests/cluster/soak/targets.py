@@ -82,7 +82,8 @@ def embedded() -> Iterator[Target]:
 def production() -> Iterator[Target]:
     """Run two nodes and a worker on private servers. There is no proxy, so slow clients reach the nodes."""
     with ExitStack() as stack:
-        redis, rabbit = stack.enter_context(RedisServers()), stack.enter_context(RabbitCluster())
+        redis = stack.enter_context(RedisServers(protect_sentinels=True))
+        rabbit = stack.enter_context(RabbitCluster())
         database = stack.enter_context(database_class()())
         name = database.create_database()
         settings = connection_settings(redis, rabbit, database, name="soak", database_name=name)

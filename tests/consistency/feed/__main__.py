@@ -27,7 +27,7 @@ def main() -> int:
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with (
-        RedisServers() as redis,
+        RedisServers(protect_sentinels=True) as redis,
         RabbitCluster() as rabbit,
         database_class()() as database,
         Topology(redis, rabbit, database) as topology,

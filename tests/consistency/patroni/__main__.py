@@ -42,7 +42,7 @@ def main() -> int:
     violations: list[str] = []
     with (
         PatroniCluster() as patroni,
-        RedisServers() as redis,
+        RedisServers(protect_sentinels=True) as redis,
         RabbitCluster() as rabbit,
         Topology(redis, rabbit, patroni, name="patroni") as topology,
     ):

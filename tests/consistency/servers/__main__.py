@@ -78,7 +78,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     totals, random = _Totals(), Random(arguments.seed)
     print(f"seed {arguments.seed}", flush=True)
-    with RedisServers() as redis, RabbitCluster() as rabbit, ExitStack() as stack:
+    with RedisServers(protect_sentinels=True) as redis, RabbitCluster() as rabbit, ExitStack() as stack:
         if database_class() is CockroachCluster and not (
             arguments.failovers or arguments.pauses or arguments.pgbouncer
         ):
