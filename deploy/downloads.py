@@ -121,6 +121,7 @@ def _provide(group: str) -> None:
 
 
 def _create_link(link: Path, folder: Path) -> None:
+    """Let users find the programs, to run or delete them. The scripts do not follow the link: see `_is_own`."""
     if link.exists():
         if link.stat().st_uid != os.geteuid():  # under sudo: the owner of the clone still needs these programs
             return

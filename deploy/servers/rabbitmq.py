@@ -24,8 +24,9 @@ _HEALTHY_TIMEOUT_S = 60.0
 _RECOVERY_TIMEOUT_S = 25.0
 _NET_TICKTIME_S = 10
 _LOOPBACK = "-kernel inet_dist_use_interface {127,0,0,1}"
-_LOG_LIMIT = "-rabbit quorum_wal_max_size_bytes 32000000"
-"""Quorum queues hold their log in memory. From RabbitMQ 4.3 on, they read this limit in place of the one in `_CONF`."""
+_MAX_LOG_BYTES = 32_000_000
+"""Quorum queues hold their log in memory. RabbitMQ 4.2 reads this limit from `_CONF`, and 4.3 from `_LOG_LIMIT`."""
+_LOG_LIMIT = f"-rabbit quorum_wal_max_size_bytes {_MAX_LOG_BYTES}"
 
 _CONF = """\
 default_user = {username}
@@ -35,7 +36,7 @@ cluster_formation.peer_discovery_backend = classic_config
 cluster_partition_handling = autoheal
 vm_memory_high_watermark.absolute = 1GB
 disk_free_limit.absolute = 10MB
-raft.wal_max_size_bytes = 32000000
+raft.wal_max_size_bytes = {max_log_bytes}
 log.console = true
 log.console.level = warning
 log.console.use_colors = off
@@ -208,7 +209,10 @@ class RabbitCluster(ServerGroup):
         )
         self._config = self.folder / "rabbitmq.conf"
         self._config.touch(mode=0o600)
-        self._config.write_text(_CONF.format(username=self.username, password=self.password, peers="\n".join(peers)))
+        config = _CONF.format(
+            username=self.username, password=self.password, peers="\n".join(peers), max_log_bytes=_MAX_LOG_BYTES
+        )
+        self._config.write_text(config)
         self._plugins = self.folder / "enabled_plugins"
         self._plugins.write_text("[].\n")
         read_or_create_secret(self.folder / ".erlang.cookie")

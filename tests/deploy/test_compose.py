@@ -17,6 +17,7 @@ import yaml
 
 from deploy.compose import prepare
 from deploy.compose.certificate import read_certificate
+from deploy.servers.rabbitmq import _MAX_LOG_BYTES
 from kvcore import __version__
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
@@ -263,6 +264,8 @@ def test_compose_and_kubernetes_use_the_same_servers() -> None:
 def test_the_log_of_rabbitmq_is_limited_in_both_versions(paths: list[str]) -> None:
     """RabbitMQ 4.2 and 4.3 each ignore the setting of the other, and the tests can run only 4.2."""
     text = "".join((ROOT / "deploy" / path).read_text(encoding="utf-8") for path in paths)
+    text = re.sub(r"(?i)\{_?max_log_bytes\}", str(_MAX_LOG_BYTES), text)  # the local stack fills in a constant
+
     assert re.findall(r"(?:raft\.|-ra )wal_max_size_bytes[ =]+(\d+)", text) == ["32000000"]
     assert re.findall(r"quorum_wal_max_size_bytes[ ,]+(\d+)", text) == ["32000000"]
 
