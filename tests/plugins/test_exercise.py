@@ -25,7 +25,7 @@ from tests.support.kvctl import kvctl
 # The statements that no client can trigger, by what runs them instead.
 SQLITE_NOT_FOR_CLIENTS = {
     "opening the file": "prepare",
-    "kvctl sqlite": "check check_records check_versions new_backup_series salvage_prepare",
+    "kvctl sqlite": "census check check_records check_versions new_backup_series salvage_prepare",
     "damage, or a full disk": "reindex shorten_log",
     "the end of the retention": "trim_log",
 }

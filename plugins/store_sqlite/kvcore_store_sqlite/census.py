@@ -7,6 +7,7 @@ that a leaf is missing, or that a free page was taken for a leaf.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import closing
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -19,69 +20,94 @@ from kvcore_store_sqlite.pages import Pages, Record
 from kvcore_store_sqlite.rows import SHORT_KEY_BYTES, TABLES
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("Census", "take_census")
+__all__ = ("Census", "count_stray_values", "take_census")
 
 _MAX_RUN: Final = 2
 """The table and its index may each lose one of two neighbours with an interior page."""
-_MIN_KEYS: Final = 200
-"""Fewer keys prove nothing: after two leaves were merged into a root, their old rows can match the index."""
+_MIN_KEYS: Final = 100
+"""More rows than fit into a page. If a table has shrunk into its lost root, its old leaves can match the index."""
+_ONE_OVERFLOW_PAGE: Final = range(4058, 8150)
+"""The sizes in bytes at which an external value has exactly one overflow page."""
 
 
 class Census(NamedTuple):
     """What the pages outside of a freelist contain.
 
     Attributes:
-        has_old_rows: A key has two rows, or an intact index lacks several keys. So the freelist is incomplete.
-        is_consistent: There are no old rows, and the leaves of the entries match the leaves of the index.
+        has_old_rows: A key has two rows, or an intact index lacks a key. So the freelist is incomplete.
+        would_show_old_rows: Enough is left of the tables and their indexes to rely on `has_old_rows`.
+        complete_tables: In how many of the two tables of entries the leaves match the leaves of the index.
     """
 
     has_old_rows: bool
-    is_consistent: bool
+    would_show_old_rows: bool
+    complete_tables: int
 
 
-def take_census(pages: Pages, free: set[int]) -> Census:
+def take_census(pages: Pages, free: Collection[int]) -> Census:
     """Count the rows and the names of each key in the pages that are not `free`."""
+    # Below an intact root, the names are certainly current. Names in other pages are then old, and must not count.
+    index_roots = _find_intact_indexes(pages, free)
+    start_pages = pages.roots | pages.find_tree_pages(free)
+
     # An empty name opens a temporary database, because the keys may be too large for memory.
-    with closing(apsw.Connection("")) as notes:
-        notes.execute("BEGIN; CREATE TABLE census (key PRIMARY KEY, row_count, value_count, name_count) WITHOUT ROWID")
-        for record in pages.read_trees(pages.roots | pages.find_tree_pages(free), free):
-            _count(notes, record)
+    with closing(apsw.Connection("")) as counts:
+        counts.execute("BEGIN; CREATE TABLE census (key PRIMARY KEY, row_count, value_count, name_count) WITHOUT ROWID")
+        for record in pages.read_trees(start_pages, free):
+            _count_row(counts, record)
 
-        leaves_match = _do_leaves_match(notes)
-        has_second_row = bool(notes.execute("SELECT count(*) FROM census WHERE row_count > 1").get)
-        has_old_rows = has_second_row or _has_unlisted_keys(notes, pages, free)
-    return Census(has_old_rows, is_consistent=leaves_match and not has_old_rows)
+        for record in pages.read_trees(index_roots or start_pages, free):
+            match record.columns:
+                case [bytes(name)]:
+                    counts.execute(statement("census"), (name, 0, 0, 1))
+        return _evaluate(counts, are_indexes_intact=bool(index_roots))
 
 
-def _count(notes: apsw.Connection, record: Record) -> None:
+def count_stray_values(pages: Pages, free: Collection[int]) -> int:
+    """Return how many entries have a value with a single overflow page, and have lost the cell that points to it."""
+    wanted_ids = set()
+    found_ids = set()
+    for record in pages.read_trees(pages.roots | pages.find_tree_pages(free), free):
+        match record.columns:
+            case [_, _, _, _, int(size), int(external_id), _, _, _, _] if size in _ONE_OVERFLOW_PAGE:
+                wanted_ids.add(external_id)
+            case [None, bytes(value)] if len(value) in _ONE_OVERFLOW_PAGE:
+                found_ids.add(record.row_id)
+    return len(wanted_ids - found_ids)
+
+
+def _evaluate(counts: apsw.Connection, are_indexes_intact: bool) -> Census:
+    has_second_row = counts.execute("SELECT max(row_count > 1) FROM census").get
+    has_unlisted_key = counts.execute("SELECT max(value_count > name_count) FROM census").get
+    has_old_rows = bool(has_second_row or (are_indexes_intact and has_unlisted_key))
+
+    query = "SELECT length(key) > ?, count(*) FROM census WHERE value_count > 0 GROUP BY 1"
+    key_counts = dict(counts.execute(query, (SHORT_KEY_BYTES,)))  # by whether the table has the long keys
+    large_tables = [has_long_keys for has_long_keys, count in key_counts.items() if count >= _MIN_KEYS]
+    complete_tables = sum(_do_leaves_match(counts, has_long_keys) for has_long_keys in large_tables)
+
+    checked_tables = len(large_tables) if are_indexes_intact else complete_tables
+    return Census(has_old_rows, would_show_old_rows=checked_tables == len(key_counts), complete_tables=complete_tables)
+
+
+def _count_row(counts: apsw.Connection, record: Record) -> None:
     match record.columns:
-        case [bytes(name)]:
-            notes.execute(statement("census"), (name, 0, 0, 1))
         case [bytes(key), bytes(version), bytes(media_type), int() | None as expiry, size, _, _, int(checksum), _, _]:
             if not isinstance(verify_metadata(key, version, media_type, expiry, checksum, None), UnreadableEntry):
-                notes.execute(statement("census"), (key, 1, size is not None, 0))
+                counts.execute(statement("census"), (key, 1, size is not None, 0))
 
 
-def _do_leaves_match(notes: apsw.Connection) -> bool:
-    """Return True if no run of keys lacks its rows or its names. Long keys are in other trees, and are left out."""
+def _find_intact_indexes(pages: Pages, free: Collection[int]) -> list[int]:
+    """Return the roots of both indexes for listings, or no roots if any of their pages is unreadable."""
+    roots = [root for table in TABLES if (root := pages.roots_by_name.get(f"{table}_live".encode()))]
+    for _ in pages.read_trees(roots, free):
+        pass
+    return roots if len(roots) == len(TABLES) and not pages.unreadable else []
+
+
+def _do_leaves_match(counts: apsw.Connection, has_long_keys: bool) -> bool:
+    """Return True if no run of keys in one of the two tables lacks its rows or its names."""
     query = """SELECT value_count = name_count FROM census
-        WHERE value_count + name_count > 0 AND length(key) <= ? ORDER BY key"""
-    matching_keys = 0
-    for (is_match,), run in groupby(notes.execute(query, (SHORT_KEY_BYTES,))):
-        length = sum(1 for _ in run)
-        if is_match:
-            matching_keys += length
-        elif length > _MAX_RUN:
-            return False
-    return matching_keys >= _MIN_KEYS
-
-
-def _has_unlisted_keys(notes: apsw.Connection, pages: Pages, free: set[int]) -> bool:
-    """Return True if the indexes are intact from their roots down, but lack keys. This removes keys from `notes`."""
-    roots = [pages.roots_by_name.get(f"{table}_live".encode()) for table in TABLES]
-    for record in pages.read_trees(filter(None, roots), free):
-        notes.execute("DELETE FROM census WHERE key = ?", (record.columns[0],))
-
-    are_indexes_intact = all(roots) and not pages.unreadable
-    unlisted_keys: int = notes.execute("SELECT count(*) FROM census WHERE value_count > 0").get
-    return are_indexes_intact and unlisted_keys > 1  # a single name may be garbled in the index
+        WHERE value_count + name_count > 0 AND (length(key) > ?) = ? ORDER BY key"""
+    runs = groupby(counts.execute(query, (SHORT_KEY_BYTES, has_long_keys)))
+    return all(is_match or sum(1 for _ in run) <= _MAX_RUN for (is_match,), run in runs)

@@ -8,29 +8,26 @@ any content: an array of small integers looks like a trunk, and the end of a tar
 the search relies on the pointers between pages, which no value can affect: only free pages point to a free page. If
 page 90 looks like a trunk, but a row in page 5 continues in page 90, then page 90 is part of a value.
 
-The damage may also have destroyed that pointer. So `census` checks the result against the index for listings.
-
-One limit remains. If no pointer contradicts an exact imitation of a freelist, and the census cannot decide either, the
-pages in that list count as free. Their keys are then lost, which is safer than bringing back deleted keys.
+The damage may also have destroyed that pointer. So `census` compares the remaining candidates. If several are equally
+good, the pages of all of them count as free. An exact imitation of a freelist then costs the keys in the pages that it
+lists. No rule can avoid that, because deleting these keys could have left the same bytes.
 """
 
 from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
 from kvcore_store_sqlite.cells import PAGE_BYTES, POINTER_BYTES, TreePage, read_pointer
-from kvcore_store_sqlite.census import take_census
+from kvcore_store_sqlite.census import count_stray_values, take_census
 from kvcore_store_sqlite.pages import INITIAL_PAGES, Pages
 
 __all__ = ("read_freelist", "search_freelist")
 
 _FREELIST_OFFSET: Final = 32
-_MAX_CANDIDATES: Final = 8
-"""How many possible freelists get a census of their own. Each census reads the whole file."""
 _FULL_TRUNK: Final = PAGE_BYTES // POINTER_BYTES - 8
 """How many pages a full trunk lists. SQLite changes only the first trunk, and puts a new trunk before it when it is
 full, so all other trunks are full. See `freePage2` and `allocateBtreePage` in SQLite's btree.c."""
@@ -45,46 +42,29 @@ def read_freelist(pages: Pages) -> set[int] | None:
 
 def search_freelist(pages: Pages) -> set[int] | None:
     """Return the free pages of a file without its header, or None if they cannot be told from the used pages."""
-    candidates = _find_candidates(pages)
-    free = _combine(candidates)
-    census = take_census(pages, free)
-    if census.is_consistent:
-        return free
+    censuses = {free: take_census(pages, free) for free in (frozenset[int](), *_find_candidates(pages))}
+    possible = {free: census for free, census in censuses.items() if not census.has_old_rows}
+    if not possible:
+        return None
 
-    # Either leaves are destroyed, or a value imitates a freelist. At most one candidate is real.
-    lists = sorted((listed for listed in candidates.values() if len(listed) > 1), key=len)
-    for candidate in (set[int](), *lists[-_MAX_CANDIDATES:]):
-        if candidate != free and take_census(pages, candidate).is_consistent:
-            return candidate
+    most_tables = max(census.complete_tables for census in possible.values())
+    best = {free: census for free, census in possible.items() if census.complete_tables == most_tables}
+    free = set(chain(*best))
 
-    # Damage that goes on beyond the roots may have destroyed a trunk, and also the index that would show old rows.
-    may_lack_trunk = all(_looks_destroyed(pages, number) for number in (*INITIAL_PAGES, INITIAL_PAGES.stop))
-    return None if census.has_old_rows or may_lack_trunk else free
+    is_confirmed = all(census.would_show_old_rows for census in best.values())
+    return free if is_confirmed or not _may_lack_trunk(pages, free) else None
 
 
-def _find_candidates(pages: Pages) -> dict[int, set[int]]:
-    """Return the pages of each possible freelist, by its first trunk."""
+def _find_candidates(pages: Pages) -> Iterator[frozenset[int]]:
+    """Yield the pages of each possible freelist. A trunk that lists nothing is left out, because it hides no rows."""
     numbers = range(2, pages.count + 1)
     targets = {number: tuple(chain(*pages.read_pointers(number))) for number in numbers}
     references = Counter(chain(pages.roots, *targets.values()))
 
-    candidates = {}
     for number in numbers:
         listed = _follow_trunks(pages, number)
-        if listed and _has_no_outside_reference(listed, targets, references):
-            candidates[number] = listed
-    return candidates
-
-
-def _combine(candidates: Mapping[int, set[int]]) -> set[int]:
-    """Return the pages of all candidates, except for imitations in deleted values, which the real freelist names."""
-    imitations = {
-        other
-        for trunk, listed in candidates.items()
-        for other in listed
-        if other in candidates and trunk not in candidates[other]
-    }
-    return {number for trunk in candidates.keys() - imitations for number in candidates[trunk]}
+        if listed and len(listed) > 1 and _has_no_outside_reference(listed, targets, references):
+            yield frozenset(listed)
 
 
 def _follow_trunks(pages: Pages, trunk: int) -> set[int] | None:
@@ -111,8 +91,34 @@ def _has_no_outside_reference(listed: set[int], targets: Mapping[int, Sequence[i
     return all(references[number] == inner_references[number] for number in listed)
 
 
-def _looks_destroyed(pages: Pages, number: int) -> bool:
-    """Return True if a page has no cells, and consists of zeros or begins with an impossible page number."""
-    page = pages.read(number)
-    _, is_intact_tree_page = TreePage(page).find_cells()
-    return not is_intact_tree_page and (not any(page) or read_pointer(page) > pages.count)
+def _may_lack_trunk(pages: Pages, free: set[int]) -> bool:
+    """Return True if the damage may have destroyed the first trunk."""
+    # A list of full trunks may be the rest of a longer list. And if the lost start of the file goes on beyond the
+    # roots, the list that was found may be an imitation in place of the real list.
+    has_first_trunk = len(free) % (_FULL_TRUNK + 1) != 0
+    if has_first_trunk and _is_tree_page(pages, INITIAL_PAGES[-1]):
+        return False
+
+    # A stray page is destroyed, is an empty trunk, or is the only overflow page of a value whose cell is lost.
+    strays = _find_stray_pages(pages) - free
+    if len(strays) == count_stray_values(pages, free):
+        return False
+
+    # The entries do not explain these pages. Zeros may still be a value, but a wrong guess brings back deleted keys.
+    return any(read_pointer(page) or not any(page) for page in map(pages.read, strays))
+
+
+def _find_stray_pages(pages: Pages) -> set[int]:
+    """Return the pages that are neither b-tree pages nor linked into a chain of pages."""
+    strays = set(range(INITIAL_PAGES.stop, pages.count + 1))
+    for number in range(2, pages.count + 1):
+        _, continuations = pages.read_pointers(number)
+        strays.difference_update(continuations)
+        if continuations or _is_tree_page(pages, number):
+            strays.discard(number)
+    return strays
+
+
+def _is_tree_page(pages: Pages, number: int) -> bool:
+    _, is_intact = TreePage(pages.read(number)).find_cells()
+    return is_intact

@@ -135,7 +135,7 @@ def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
         is_archived = replace_database(path, salvage.write, archive_path, is_restore=source != path)
 
     lines = [f"lost key: {key!r}" for key in salvage.lost_keys]
-    lost_count = f"at least {len(salvage.lost_keys)}" if salvage.may_have_lost_more else len(salvage.lost_keys)
+    lost_count = f"at least {salvage.min_lost_count}" if salvage.may_have_lost_more else len(salvage.lost_keys)
     lines.append(f"{source} was damaged. Saved {salvage.keys} keys in {path}, and lost {lost_count}")
     if is_archived:
         lines.append(f"the old database is now {archive_path}")
@@ -155,7 +155,9 @@ def _replace_with_intact_keys(path: Path, source: Path, as_json: bool) -> None:
             "parts of the file were missing or unreadable, so more keys may be lost together with their names"
         )
     if not is_complete:
-        print_message("the new database is in place. Start the node, and write the lost keys again")
+        print_message(
+            "the new database is in place. Start the node, and write the lost keys again or take them from a backup"
+        )
         raise typer.Exit(1)
 
 

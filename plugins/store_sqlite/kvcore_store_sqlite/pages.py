@@ -20,8 +20,8 @@ from kvcore_store_sqlite.schema import APPLICATION_ID
 
 __all__ = ("INITIAL_PAGES", "Pages", "Record")
 
-INITIAL_PAGES: Final = range(2, 20)
-"""The first migration creates 18 tables and indexes, so in every database these pages hold a root or the schema."""
+INITIAL_PAGES: Final = range(2, 22)
+"""The first migration fills these pages with 18 roots and 2 pages of the schema, so they are never free."""
 _FILE_HEADER_BYTES: Final = 100
 _PAGE_COUNT_OFFSET: Final = 28
 _APPLICATION_ID_OFFSET: Final = 68
@@ -61,7 +61,7 @@ class Pages:
         self._in_wal = {} if wal is None else _find_committed_pages(wal)
         self.count = max([os.fstat(file).st_size // PAGE_BYTES, *self._in_wal])
 
-        # The fields that a repair uses lie between these two marks.
+        # The fields that a repair uses lie between the word "SQLite" and the application id.
         header = self.read(1)
         (application_id,) = struct.unpack_from(">I", header, _APPLICATION_ID_OFFSET)
         self.has_header: bool = header.startswith(b"SQLite") and application_id == APPLICATION_ID
@@ -78,11 +78,11 @@ class Pages:
             return os.pread(file, PAGE_BYTES, offset).ljust(PAGE_BYTES, b"\0")
         return bytes(PAGE_BYTES)
 
-    def read_trees(self, tops: Iterable[int], free: Collection[int] = ()) -> Iterator[Record]:
-        """Yield the records in the pages `tops` and below them, each once. Follow no pointer into a `free` page."""
+    def read_trees(self, start_pages: Iterable[int], free: Collection[int] = ()) -> Iterator[Record]:
+        """Yield the records in `start_pages` and below them, each once. Follow no pointer into a `free` page."""
         self.unreadable = set()
         visited = set()
-        waiting = sorted(tops, reverse=True)
+        waiting = sorted(start_pages, reverse=True)
 
         while waiting:
             number = waiting.pop()
@@ -155,7 +155,7 @@ class Pages:
         """Return the payload of a cell, and whether its chain of overflow pages is broken.
 
         An undo can use the intact parts of a damaged value. So after a break, go on with the next page of the file,
-        which is usually the next page of the chain. If it is not, the checksums reject that part.
+        which is the next page of the chain unless SQLite has reused free pages. The checksums reject a wrong part.
         """
         parts = [cell.local_payload]
         is_broken = False

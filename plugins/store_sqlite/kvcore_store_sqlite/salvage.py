@@ -1,7 +1,7 @@
 """Copies the intact rows of a damaged database into a new database, for `repair` and `restore --allow-damaged`.
 
 This is the only code that skips damaged pages. The schema of the old file may be damaged too, so records are recognised
-by their columns. A migration that changes a table must adapt the patterns here.
+by their columns. A migration that changes a table must adapt the patterns here and in `census`.
 
 An entry is saved if both of its checksums are right. The index for listings has a second copy of each key's name, and
 so tells which keys are lost. The change log is not copied, because the losses are not in it: watchers must start again.
@@ -47,6 +47,8 @@ class Salvage:
         lost_keys: The names of the other keys. A name may be damaged itself.
         may_have_lost_more: The file is truncated or several pages are unreadable, so a key may have lost both its row
             and its name in the index.
+        min_lost_count: How many keys are certainly lost. A garbled name in `lost_keys` may belong to a saved key, or
+            repeat another name, so the list can be longer.
     """
 
     _pages: Pages
@@ -56,6 +58,7 @@ class Salvage:
         self.keys = 0
         self.lost_keys: list[str] = []
         self.may_have_lost_more = False
+        self.min_lost_count = 0
         self._source = source
         self._file = file
         self._on_progress = on_progress
@@ -74,14 +77,14 @@ class Salvage:
             self._new = stack.enter_context(closing(apsw.Connection(str(target))))
             migrate_schema(self._new, 0)
             self._refuse_newer_schema()
-            tops, free = self._choose_pages()
+            start_pages, free = self._choose_pages()
 
             with self._new:
                 self._new.execute(statement("salvage_prepare"))
                 self._new.execute(statement("new_backup_series"))
                 # Entries come second, because they need the positions of the external values.
                 for save in (self._save_other, self._save_entry):
-                    for record in self._pages.read_trees(tops, free):
+                    for record in self._pages.read_trees(start_pages, free):
                         save(record)
 
                 self._count_losses()
@@ -202,7 +205,7 @@ class Salvage:
             self._damaged_names.add(key)
 
     def _count_losses(self) -> None:
-        """Set `keys`, `lost_keys` and `may_have_lost_more`. Raise `SettingsError` if no key was saved.
+        """Set the public attributes. Raise `SettingsError` if no key was saved.
 
         A key is lost if it is in `listed`, the names from the old index for listings, but not in `saved`.
         """
@@ -230,6 +233,9 @@ class Salvage:
 
         lost = execute("SELECT CAST(key AS BLOB) FROM (SELECT key FROM listed EXCEPT SELECT key FROM saved) ORDER BY 1")
         self.lost_keys = [describe_key(name) for (name,) in lost]
+
+        # The index and the rows each have a key only once, even if its name is garbled.
+        self.min_lost_count = min(len(self.lost_keys), max(listed_count - self.keys, len(self._damaged_names)))
 
 
 def _is_external(value: bytes) -> bool:

@@ -17,14 +17,16 @@ import pytest
 from kvcore.errors import SettingsError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore_store_sqlite import rows
+from kvcore_store_sqlite.pages import INITIAL_PAGES
 from kvcore_store_sqlite.salvage import Salvage
 from kvcore_store_sqlite.schema import migrate_schema
 from tests.plugins.store_sqlite.damage import PAGE_BYTES, SHOP, VERSION
 
 pytestmark = pytest.mark.slow
 
+ENTRIES_ROOT = 3
 DAMAGES = 30
-"""For each of five kinds of values, with and without free pages."""
+"""For each of five kinds of values, with and without free pages, in a large and a small database."""
 
 
 def make_archive(random: Random) -> bytes:
@@ -77,18 +79,20 @@ def put(connection: apsw.Connection, entries: dict[str, Entry]) -> None:
         rows.put(connection, [Mutation(key, entry) for key, entry in entries.items()])
 
 
-def build(path: Path, files: list[bytes], has_free_pages: bool) -> tuple[bytes, dict[str, Entry]]:
-    """Return the content and the entries of a database with 1,000 keys, some of which have the `files` as values."""
-    entries = {f"key/{number:04}": Entry(VERSION, b"%100d" % number) for number in Random(0).sample(range(1000), 1000)}
+def build(path: Path, files: list[bytes], key_count: int, has_free_pages: bool) -> tuple[bytes, dict[str, Entry]]:
+    """Return the content and the entries of a database in which some keys have the `files` as values."""
+    numbers = Random(0).sample(range(key_count), key_count)
+    entries = {f"key/{number:04}": Entry(VERSION, b"%100d" % number) for number in numbers}
     entries |= {f"key/{number * 50:04}": Entry(VERSION, file) for number, file in enumerate(files)}
 
     with closing(apsw.Connection(str(path))) as connection:
         migrate_schema(connection, 0)
         put(connection, entries)
         if has_free_pages:  # they keep old rows, both of deleted keys and of overwritten keys
-            connection.execute("DELETE FROM kvcore_entries WHERE key < 'key/0250'")
+            first_kept = f"key/{key_count // 4:04}"
+            connection.execute("DELETE FROM kvcore_entries WHERE key < ?", (first_kept,))
             newer = version_at((1 << 40) + 1)
-            entries = {key: Entry(newer, entry.value) for key, entry in entries.items() if key >= "key/0250"}
+            entries = {key: Entry(newer, entry.value) for key, entry in entries.items() if key >= first_kept}
             put(connection, entries)
     return path.read_bytes(), entries
 
@@ -144,26 +148,42 @@ def count_saved(folder: Path, content: bytes, entries: dict[str, Entry]) -> int:
         wrong_keys = [key for key, entry in rows.iterate(connection, keys) if entry != entries.get(key)]
 
     assert wrong_keys == []
+    assert len(keys) + salvage.min_lost_count <= len(entries)
     if not salvage.may_have_lost_more:
         assert len(keys) + len(salvage.lost_keys) >= len(entries)
     return len(keys)
 
 
+def may_be_refused(content: bytes, damaged: bytes) -> bool:
+    """Return True if the damage has hit both the root of the entries and the first trunk, or if little is left."""
+
+    def is_hit(number: int) -> bool:
+        page = slice((number - 1) * PAGE_BYTES, number * PAGE_BYTES)
+        return damaged[page] != content[page]
+
+    first_trunk = int.from_bytes(content[32:36])
+    has_only_roots = len(damaged) < INITIAL_PAGES.stop * PAGE_BYTES
+    return has_only_roots or (is_hit(ENTRIES_ROOT) and first_trunk > 0 and is_hit(first_trunk))
+
+
+@pytest.mark.parametrize("key_count", [150, 1000])
 @pytest.mark.parametrize("has_free_pages", [False, True])
 @pytest.mark.parametrize("make_file", [make_archive, make_image, make_zeros, make_integers, make_database])
 def test_a_repair_saves_as_many_keys_as_with_plain_values(
-    tmp_path: Path, make_file: Callable[[Random], bytes], has_free_pages: bool
+    tmp_path: Path, make_file: Callable[[Random], bytes], has_free_pages: bool, key_count: int
 ) -> None:
     """No key is wrong or invented, and each repair saves the same number of keys within 1 %."""
-    files = [make_file(Random(number)) for number in range(20)]
-    content, entries = build(tmp_path / "files.db", files, has_free_pages)
-    plain_content, plain_entries = build(tmp_path / "plain.db", list(map(make_plain, files)), has_free_pages)
+    files = [make_file(Random(number)) for number in range(key_count // 50)]
+    content, entries = build(tmp_path / "files.db", files, key_count, has_free_pages)
+    plain_content, plain_entries = build(tmp_path / "plain.db", list(map(make_plain, files)), key_count, has_free_pages)
     total = 0
 
     for number in range(DAMAGES):
         seed = f"{make_file.__name__} {has_free_pages} {number}"
         expected = count_saved(tmp_path, damage(plain_content, seed), plain_entries)
-        saved = count_saved(tmp_path, damage(content, seed), entries)
+        damaged = damage(content, seed)
+        saved = count_saved(tmp_path, damaged, entries)
+        assert saved or may_be_refused(content, damaged), seed
         assert saved == pytest.approx(expected, rel=0.01), seed
         total += saved
 

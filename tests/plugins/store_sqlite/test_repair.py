@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import struct
 from collections.abc import Callable, Iterable
@@ -17,7 +18,7 @@ import pytest
 from kvcore.model import Entry, Mutation, version_at
 from kvcore_store_sqlite import SqliteSettings, rows, salvage, schema
 from kvcore_store_sqlite.copies import read_database
-from kvcore_store_sqlite.pages import Pages
+from kvcore_store_sqlite.pages import INITIAL_PAGES, Pages
 from kvcore_store_sqlite.schema import read_backup_series
 from kvcore_store_sqlite.sql import migrations
 from kvcore_store_sqlite.store import open_sqlite
@@ -230,6 +231,54 @@ async def test_a_value_decides_nothing_about_other_keys(
     assert read(path, DELETED) == {}
 
 
+@pytest.mark.parametrize(("padding", "lost_pages"), [("", 8), ("x" * 400, 16)], ids=["short keys", "long keys"])
+async def test_the_index_refutes_an_imitated_freelist(path: Path, padding: str, lost_pages: int) -> None:
+    """A value whose row is lost lists all other pages of a small database as free."""
+    entries = {f"{number:03}{padding}": Entry(VERSION, bytes(100)) for number in range(150)}
+    await write(path, entries)
+    listed = range(INITIAL_PAGES.stop, path.stat().st_size // PAGE_BYTES + 1)
+    content = path.read_bytes()
+    tree_pages = [number for number in listed if content[(number - 1) * PAGE_BYTES] in (2, 10)]
+    imitation = struct.pack(f">{len(tree_pages) + 1}I", len(tree_pages), *tree_pages)
+    await write(path, {"file": Entry(VERSION, b"?" * 900 + imitation.ljust(4092, b"?"))})
+    path.write_bytes(bytes(lost_pages * PAGE_BYTES) + path.read_bytes()[lost_pages * PAGE_BYTES :])
+
+    kvctl("sqlite", "repair", "--path", path)
+    assert len(read(path, entries)) > 140
+
+
+@pytest.mark.parametrize("lost_pages", [4, 16])
+async def test_old_rows_stay_lost_without_the_header_and_the_trunk(path: Path, lost_pages: int) -> None:
+    """The table has shrunk into its lost root, so only old rows are left, and no newer row contradicts them."""
+    keys = DELETED[:30]
+    await write(path, dict.fromkeys(keys, Entry(VERSION, bytes(400))))
+    with closing(apsw.Connection(str(path))) as connection, connection:
+        connection.execute("DELETE FROM kvcore_entries WHERE key > ''")
+        rows.put(connection, [Mutation(key, Entry(LATER, b"new")) for key in keys])
+
+    content = bytearray(path.read_bytes())
+    trunk = follow(content, 32)
+    content[trunk : trunk + PAGE_BYTES] = bytes(PAGE_BYTES)
+    content[: lost_pages * PAGE_BYTES] = bytes(lost_pages * PAGE_BYTES)
+    path.write_bytes(content)
+
+    assert "Restore a good backup" in kvctl("sqlite", "repair", "--path", path).stderr
+
+
+async def test_all_initial_pages_may_be_lost(path: Path) -> None:
+    """They are the pages that the first migration fills."""
+    with closing(apsw.Connection(":memory:")) as connection:
+        connection.execute(migrations()[1])
+        assert connection.pragma("page_count") == INITIAL_PAGES[-1]
+
+    await write(path, SHOP)
+    lost_bytes = INITIAL_PAGES[-1] * PAGE_BYTES
+    path.write_bytes(bytes(lost_bytes) + path.read_bytes()[lost_bytes:])
+
+    kvctl("sqlite", "repair", "--path", path)
+    assert len(read(path)) > 290
+
+
 async def forge_page(path: Path) -> bytes:
     """Return a page whose only cell is a valid row of the key "forged"."""
     other = path.with_name("other.db")
@@ -271,6 +320,17 @@ async def test_a_truncated_file_has_lost_at_least_the_listed_keys(path: Path) ->
     result = kvctl("sqlite", "repair", "--path", path)
     assert "and lost at least " in result.stdout
     assert result.exit_code == 1
+
+
+async def test_a_garbled_name_is_not_counted_as_another_lost_key(path: Path) -> None:
+    """The file ends in the middle of a row's name, which the index has too."""
+    await write(path, SHOP)
+    content = path.read_bytes()
+    path.write_bytes(content[: content.rindex(b"shop/250" + VERSION.encode()) + len("shop")])
+
+    output = kvctl("sqlite", "repair", "--path", path).stdout
+    (lost_count,) = re.findall(r"lost at least (\d+)", output)
+    assert int(lost_count) == len(SHOP) - len(read(path))
 
 
 async def test_a_later_migration_may_put_its_tables_anywhere(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
