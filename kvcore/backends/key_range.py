@@ -16,15 +16,11 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
     """The keys with `start <= key < end`, and the direction in which to list them. None as `end` means no limit.
 
     The bounds are valid Unicode without NUL, but need not be valid keys. If `start` is above `end`, the range is empty.
-
-    `limit_counts_expired` is a hint that a store may ignore. The caller needs only the first key, and reads ahead. So
-    once a scan has found a key, the expired keys that it has skipped should count towards its limit.
     """
 
     start: str = ""
     end: str | None = None
     reverse: bool = False
-    limit_counts_expired: bool = False
 
     def __contains__(self, key: str) -> bool:
         return self.start <= key and (self.end is None or key < self.end)
@@ -32,7 +28,7 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
     def within(self, start: str = "", end: str | None = None) -> KeyRange:
         """Return the part that is also within these bounds."""
         ends = [bound for bound in (self.end, end) if bound is not None]
-        return KeyRange(max(self.start, start), min(ends, default=None), self.reverse, self.limit_counts_expired)
+        return KeyRange(max(self.start, start), min(ends, default=None), self.reverse)
 
     def with_prefix(self, prefix: str) -> KeyRange:
         """Return the part whose keys begin with a prefix."""

@@ -5,32 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable
 
-from kvcore.backends import Capability, KeyRange, Listing, ScanPage, Store, require
-from kvcore.model import Entry, Mutation
+from kvcore.backends import KeyRange, Listing
 from kvcore.node.prefixes.folders import FolderRequest, scan_folder
-from kvcore.testing.samples import version
 
-__all__ = ("assert_expired_keys_are_not_read_ahead", "assert_folder_cost_is_constant")
-
-
-async def assert_expired_keys_are_not_read_ahead(store: Store) -> None:
-    """List folders in which only the first key has not expired. No scan may go deep into a folder."""
-    live = Entry(version(1), b"")
-    expired = Entry(version(1), b"", expires_at_ms=1)
-    folders = ["a/", "b/", "c/"]
-    for folder in folders:
-        await store.apply([Mutation(f"{folder}{number:02}", expired if number else live) for number in range(50)])
-
-    last_keys = []
-
-    async def scan(key_range: KeyRange, limit: int) -> ScanPage:
-        page = await require(store, Capability.LISTING).scan(key_range, limit)
-        last_keys.append(page.after)
-        return page
-
-    page = await scan_folder(scan, FolderRequest(prefix="", delimiters=["/"], limit=100, max_bytes=1 << 20))
-    assert page.folders == folders
-    assert last_keys == ["a/00", "b/07", "c/07", None]
+__all__ = ("assert_folder_cost_is_constant",)
 
 
 async def assert_folder_cost_is_constant(store: Listing, load: Callable[[int], Awaitable[None]]) -> None:

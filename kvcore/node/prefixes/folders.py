@@ -7,7 +7,7 @@ begin with `a/`. The cost therefore depends on the number of folders, and not on
 But a scan costs much more than a key, so small folders must share a scan. Each name that a scan finds therefore allows
 the next scan to read 8 keys. Among folders of one key, the scans grow to 8, 64 and 512 keys. Among large folders, each
 scan finds one name, so the scans stay at 8 keys. No mix of folders costs more than 8 keys and one scan for each name.
-Expired keys count towards these 8 keys. Otherwise, a scan would read all expired keys of a folder that it has found.
+A scan also passes over the expired keys in between, but the purge removes those within seconds.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
     scan_limit = 1
 
     while True:
-        page = await scan(msgspec.structs.replace(rest, limit_counts_expired=True), scan_limit)
+        page = await scan(rest, scan_limit)
         count_before = len(items) + len(folders)
         for item in page.items:
             if item.key not in rest:  # in the folder that was just listed

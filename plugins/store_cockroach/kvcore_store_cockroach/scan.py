@@ -33,7 +33,6 @@ async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
 
     items: list[KeyMetadata] = []
     last_key = ""
-    read_rows = 0
     read_bytes = 0
     extra_rows = 1  # rows to read beyond those that the page needs, to learn whether more keys follow
     rows_to_read = min(limit + extra_rows, _LONG_KEY_ROWS)
@@ -41,12 +40,10 @@ async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
     while True:
         rows, may_have_more = await _next_rows(database, key_range, rows_to_read)
         for row in rows:
-            counted_keys = read_rows if items and key_range.limit_counts_expired else len(items)
-            if counted_keys >= limit:
+            if len(items) == limit:
                 return ScanPage(items, last_key)
 
             last_key, _, size_bytes, _, expires_at_ms = row
-            read_rows += 1
             read_bytes += len(last_key)
             # Another program may have removed a value without setting `deleted_at_ms`.
             if size_bytes is not None and (expires_at_ms is None or expires_at_ms > now_ms):

@@ -119,8 +119,7 @@ class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
         )
 
         for number, next_key in enumerate(keys):
-            counted_keys = number if items and key_range.limit_counts_expired else len(items)
-            if counted_keys >= limit or number == _MAX_SCAN_KEYS:
+            if len(items) == limit or number == _MAX_SCAN_KEYS:
                 return ScanPage(items, last_key)
             last_key, entry = next_key, self._entries[next_key]
             if entry.value is not None and entry.is_live(now_ms):

@@ -45,8 +45,7 @@ def scan(connection: apsw.Connection, key_range: KeyRange, limit: int, now_ms: i
         closing(_scan_table(connection, LONG_ENTRIES, key_range)) as long_keys,
     ):
         for count, row in enumerate(heapq.merge(short_keys, long_keys, reverse=key_range.reverse)):
-            counted_keys = count if items and key_range.limit_counts_expired else len(items)
-            if counted_keys >= limit or count == max_rows or characters > _MAX_CHARACTERS:
+            if len(items) == limit or count == max_rows or characters > _MAX_CHARACTERS:
                 return ScanPage(items, last_key)
 
             key, size_bytes, checksum, joined_metadata = row

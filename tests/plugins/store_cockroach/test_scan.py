@@ -12,7 +12,7 @@ from kvcore_store_cockroach import CockroachSettings, scan
 from kvcore_store_cockroach.connection import Connection, connect
 from kvcore_store_cockroach.store import PgwireStore
 from tests.plugins.store_cockroach.calls import postgresql_only, query
-from tests.support.folder_cost import assert_expired_keys_are_not_read_ahead, assert_folder_cost_is_constant
+from tests.support.folder_cost import assert_folder_cost_is_constant
 from tests.support.listing_cost import REMOVALS, add_live_keys, add_removed_keys, list_in_every_way
 
 pytestmark = pytest.mark.slow
@@ -110,8 +110,3 @@ async def test_the_cost_of_folders_does_not_depend_on_their_keys(
             )
 
     await assert_folder_cost_is_constant(store, load)
-
-
-async def test_a_folder_costs_the_same_with_expired_keys(store: PgwireStore) -> None:
-    """The purge may be far behind."""
-    await assert_expired_keys_are_not_read_ahead(store)

@@ -13,7 +13,6 @@ from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.store import SqliteStore
-from tests.support.folder_cost import assert_expired_keys_are_not_read_ahead
 from tests.support.listing_cost import REMOVALS, add_live_keys, add_removed_keys, list_in_every_way
 
 paddings = pytest.mark.parametrize("padding", ["", "x" * 400], ids=["short", "long"])
@@ -71,8 +70,3 @@ async def test_an_overwrite_changes_no_index(store: SqliteStore, database: Datab
     await store.apply([Mutation("key", Entry(version(2), b"second"))])
     await commit_entries(store, {"key": Entry(version(3), b"third")})
     assert database.writer.status(apsw.SQLITE_DBSTATUS_CACHE_WRITE)[0] - before == 2 * 2
-
-
-async def test_a_folder_costs_the_same_with_expired_keys(store: SqliteStore) -> None:
-    """The purge may be far behind."""
-    await assert_expired_keys_are_not_read_ahead(store)
