@@ -105,7 +105,7 @@ async def explain_problem(request: Request[Any, Any, Any]) -> ASGIApp:
     return make_response(explain(name), b"text/plain; charset=utf-8", NO_CACHE)
 
 
-def _refuse_unknown_asset(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:
+async def _refuse_unknown_asset(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:
     # This guard also keeps the file system from raising an error for a name that is too long or has a NUL.
     if str(connection.path_params.get("file_path", "")).lstrip("/") not in _SWAGGER_FILES:
         raise NotFoundException
