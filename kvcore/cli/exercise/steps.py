@@ -225,7 +225,7 @@ def _try_expiry(client: Client, sandbox: Sandbox) -> str:
     while sandbox.read("a") is not None:
         if time.monotonic() > deadline_at:
             raise WrongResultError(f"a key with a TTL of 1 s still exists after {_WAIT_S:g} s")
-        time.sleep(_POLL_INTERVAL_S)
+        time.sleep(_POLL_INTERVAL_S)  # the node's clock decides when the key expires
 
     # The same purge runs every second anyway, but only logs its errors. `admin.purge` would wait for a whole backlog.
     client.admin.post("/purge", {}, Data[Purged])
