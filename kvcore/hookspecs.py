@@ -23,10 +23,9 @@ if TYPE_CHECKING:
 
     from kvcore.backends import BackendFactory, Cache, Queue, Store, StoreWrapper
     from kvcore.backends.authenticator import AuthenticatorFactory
+    from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
     from kvcore.backends.tracer import TracerFactory
     from kvcore.config.settings import Settings
-    from kvcore.node.lifespans.runner import PluginContext
-    from kvcore.node.writes.checks import ProposedWrite
 
 __all__ = ("PROJECT", "hookimpl")
 

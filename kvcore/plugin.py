@@ -1,7 +1,7 @@
 """Everything that a plugin needs from kvcore. A plugin imports only this module and `kvcore.client`.
 
 Every process loads every installed plugin, so this module imports neither the server nor Typer until a plugin asks for
-a name that needs them: `PluginContext`, `ReadResult`, `Service`, `Settings`, and the helpers for commands.
+a name that needs them: `Settings` and the helpers for commands.
 """
 
 from __future__ import annotations
@@ -66,6 +66,9 @@ from kvcore.backends import (
 )
 from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
+from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
+from kvcore.backends.operations import ABSENT, Check, Condition, Get, Patch, ReadResult, Write, WriteResult
+from kvcore.backends.service import Service
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.tracer import Span, SpanKind, Tracer, TracerFactory
 from kvcore.backends.wrapper import UnreadableEntry, strip_labels, unreadable_result
@@ -107,9 +110,6 @@ from kvcore.model import (
     version_ms,
     version_stamp,
 )
-from kvcore.node.transactions.operations import Check, Get, Patch
-from kvcore.node.writes.checks import ProposedWrite
-from kvcore.node.writes.requests import ABSENT, Condition, Write, WriteResult
 from kvcore.system.backoff import exponential_delays
 from kvcore.system.certificates import load_tls_context
 from kvcore.system.reloading import ReloadedFile, ReloadedFiles
@@ -124,9 +124,6 @@ if TYPE_CHECKING:
     from kvcore.cli._output import AsJson, format_table, print_message, progress_bar, show
     from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
     from kvcore.config.settings import Settings
-    from kvcore.node.lifespans.runner import PluginContext
-    from kvcore.node.plugin_service import Service
-    from kvcore.node.reads import ReadResult
 
 __all__ = (
     "ABSENT",
@@ -276,9 +273,6 @@ _LAZY: Final = {
     "ConfigFile": "kvcore.cli.settings",
     "load_plugin_settings": "kvcore.cli.settings",
     "load_settings": "kvcore.cli.settings",
-    "PluginContext": "kvcore.node.lifespans.runner",
-    "ReadResult": "kvcore.node.reads",
-    "Service": "kvcore.node.plugin_service",
     "Settings": "kvcore.config.settings",
 }
 

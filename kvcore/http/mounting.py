@@ -8,10 +8,10 @@ from urllib.parse import quote, unquote
 
 from litestar.types import ASGIApp, Message, Receive, Send
 
+from kvcore.backends.operations import Requester
 from kvcore.http.problems import problem
 from kvcore.http.responses import Response
 from kvcore.http.scope import REQUESTER
-from kvcore.node.requester import Requester
 
 __all__ = ("serve_mounted",)
 

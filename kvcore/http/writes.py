@@ -12,12 +12,12 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.operations import Requester
 from kvcore.errors import KvcoreError
 from kvcore.http.headers import WriteHeaders
 from kvcore.http.problems import problem_response
 from kvcore.http.responses import Response, json_response
 from kvcore.model import JSON, Ack, Entry, to_datetime, to_unix_ms
-from kvcore.node.requester import Requester
 from kvcore.node.service import Condition, Patch, Write, WriteResult
 from kvcore.wire.batch import PatchOperation
 from kvcore.wire.kv import PatchData, PatchedValue, PatchResponse, PutData, RawPutQuery, embed_value

@@ -20,9 +20,8 @@ from functools import partial
 from itertools import repeat
 from typing import Final, Literal
 
-import msgspec
-
 from kvcore.backends import Store
+from kvcore.backends.operations import CacheStatus, ReadResult
 from kvcore.backends.wrapper import find_unreadable
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -49,7 +48,7 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.system.backoff import exponential_delays
 from kvcore.wire.validation.entries import EntryValidator
 
-__all__ = ("ReadPath", "ReadResult")
+__all__ = ("ReadPath",)
 
 logger = logging.getLogger(__name__)
 
@@ -61,23 +60,6 @@ _CLAIM_STEP_BYTES: Final = 2048
 """Small values are added to the memory of their request in steps of this size, because each step takes time."""
 _FILL_WAIT_S: Final = 0.2
 """How long a reader waits for another reader's fill. After that, the reader asks the store itself."""
-
-CacheStatus = Literal["hit", "miss", "stale", "bypass", "unconfirmed"]
-"""How a read has used the cache.
-
-* hit: The cache had the answer.
-* miss: The cache did not have the key.
-* stale: The cached entry was too old or was not trusted, so the store was asked.
-* bypass: The cache was skipped, or did not respond.
-* unconfirmed: The cached entry was not trusted, but was served because the store is down.
-"""
-
-
-class ReadResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of a read. `entry` is None if the key does not exist. `cache` says how the cache was used."""
-
-    entry: Entry | None
-    cache: CacheStatus
 
 
 class ReadPath:

@@ -19,11 +19,10 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Final
 
-import msgspec
-
+from kvcore.backends.operations import Requester
 from kvcore.errors import UnavailableError
 
-__all__ = ("CURRENT_REQUESTER", "Requester", "abandoned_error", "check_requester", "get_requester", "poll_requesters")
+__all__ = ("CURRENT_REQUESTER", "abandoned_error", "check_requester", "get_requester", "poll_requesters")
 
 _HANG_UP: Final = 0x2000 if sys.platform == "linux" else 0x10
 """POLLRDHUP of poll(2), which reports a FIN even behind bytes that were not read. Elsewhere, POLLHUP.
@@ -31,18 +30,6 @@ _HANG_UP: Final = 0x2000 if sys.platform == "linux" else 0x10
 These are numbers, because some builds of Python lack `select.POLLRDHUP`. Windows lacks both names, and kvctl imports
 this module there.
 """
-
-
-class Requester(msgspec.Struct, eq=False, gc=False):
-    """The client at the other end of a connection.
-
-    Attributes:
-        fileno: The socket, or -1 if the node has no access to it.
-        is_gone: The client has closed the connection, or only its sending side: TCP shows no difference.
-    """
-
-    fileno: int = -1
-    is_gone: bool = False
 
 
 _NOBODY: Final = Requester()

@@ -21,6 +21,7 @@ from functools import partial
 from typing import TypeVar, cast
 
 from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
+from kvcore.backends.operations import ABSENT, PRESENT, Check, Condition, Get, Patch, ReadResult, Write, WriteResult
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, NotInHistoryError, SettingsError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
@@ -36,24 +37,16 @@ from kvcore.node.history.versions import Versions
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.prefixes.folders import FolderPage, FolderRequest
 from kvcore.node.prefixes.operations import DeletionPosition, DeletionResult, PrefixOperations
-from kvcore.node.reads import ReadPath, ReadResult
+from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.groups import ResultCallback, TransactionPath
-from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.node.transactions.operations import Operation, TransactionRequest, TransactionResult
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.queued import QueuedWriter
-from kvcore.node.writes.requests import (
-    ABSENT,
-    PRESENT,
-    Condition,
-    EarlyResultCallback,
-    RestoreStatus,
-    Write,
-    WriteResult,
-)
+from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus
 from kvcore.node.writes.unconditional import WritePath
 from kvcore.wire.validation.entries import EntryValidator
 
@@ -77,7 +70,7 @@ T = TypeVar("T")
 
 
 class KeyValueService:
-    """Reads and writes keys. Plugins know this class only as `kvcore.node.plugin_service.Service`.
+    """Reads and writes keys. Plugins know this class only as `kvcore.backends.service.Service`.
 
     Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
     the whole call is raised. Writes to the same key in one call count as concurrent writes.

@@ -206,7 +206,7 @@ def _quote_class(class_: ast.ClassDef) -> Iterator[str]:
     yield from _format_text(ast.get_docstring(class_))
 
     methods = {node.name: node for node in class_.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
-    if "__init__" in methods and class_.name != "PluginContext":  # only kvcore creates a context
+    if "__init__" in methods:
         yield from _quote_function(methods["__init__"])
     for name, method in methods.items():
         if not name.startswith("_") and ast.get_docstring(method):

@@ -12,6 +12,7 @@ from litestar import Controller
 from msgspec import UNSET, Raw
 
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.operations import Requester
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import ForbiddenError, KvcoreError
 from kvcore.http.bodies import Body
@@ -24,7 +25,6 @@ from kvcore.http.writes import convert_patch, embed_entry, require_stored, write
 from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version, to_unix_ms
 from kvcore.node.memory import NoMemoryError
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.requester import Requester
 from kvcore.node.service import (
     ABSENT,
     PRESENT,

@@ -8,6 +8,7 @@ from abc import abstractmethod
 from collections import OrderedDict
 from typing import Any, Final, Literal, cast
 
+from kvcore.backends.operations import Requester
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError
 from kvcore.http.problems import problem, problem_response
@@ -17,7 +18,6 @@ from kvcore.http.server.system import limit_unsent_bytes, raise_file_limit, retu
 from kvcore.http.server.uvicorn_adapter import ServerState, UvicornProtocol
 from kvcore.node.memory import SMALL_BYTES, MemoryBudget, MemoryClaim
 from kvcore.node.metrics.families import Limit, Metrics
-from kvcore.node.requester import Requester
 
 __all__ = ("NO_MEMORY", "TINY_BYTES", "ConnectionManager", "LimitedConnection", "WaitState")
 

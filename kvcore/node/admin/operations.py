@@ -18,6 +18,7 @@ from kvcore.backends import (
     QueueStats,
     require,
 )
+from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied
 from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.clock import now_ms
@@ -25,7 +26,7 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.poison import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.writes.checks import ProposedWrite, WriteChecks
+from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 
 __all__ = ("Administration",)

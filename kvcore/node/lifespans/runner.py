@@ -15,6 +15,8 @@ from typing import Any, Final, Literal, cast
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
+from kvcore.backends.hook_arguments import PluginContext
+from kvcore.backends.service import Service
 from kvcore.backends.store import Store
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError, PluginError, RequestError, SettingsError, UnavailableError, UnsupportedError
@@ -22,12 +24,11 @@ from kvcore.model import Entry
 from kvcore.node.changes.feed import Feed
 from kvcore.node.lifespans.follower import Follower
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.plugin_service import Service
 from kvcore.registry import PluginRegistry
 from kvcore.system.backoff import exponential_delays
 from kvcore.system.secret import redact
 
-__all__ = ("Lifespan", "PluginContext", "run_lifespans")
+__all__ = ("Lifespan", "run_lifespans")
 
 logger = logging.getLogger(__name__)
 
@@ -41,19 +42,7 @@ _FAILURES: Final = (Exception, SystemExit, asyncio.CancelledError)
 """`SystemExit` would end the event loop. A plugin gets `CancelledError` if it awaits a task that was cancelled."""
 
 
-class PluginContext:
-    """What a plugin gets in `kvcore_lifespan`.
-
-    Attributes:
-        role: Whether this process is a node or a worker.
-        service: Reads, writes and transactions.
-        caller: `plugin:<name>`. Pass it as the `caller` of your writes.
-        metrics: A registry of prometheus-client. `/metrics` shows what you register in it.
-        problem: Set it to say what is wrong, and `/health` is degraded. Set it to "" when all is well again.
-        info: Functions that return a number or None, by name. `/health` calls them, and shows their results.
-        store: The open store without its wrappers, if this plugin provides the store. Other plugins get None.
-    """
-
+class _Context(PluginContext):
     def __init__(
         self,
         lifespan: Lifespan,
@@ -67,32 +56,15 @@ class PluginContext:
         self.caller = f"plugin:{lifespan.plugin}"
         self.metrics = CollectorRegistry(auto_describe=True)
         self.problem = ""
-        self.info: dict[str, Callable[[], float | None]] = {}
+        self.info = {}
         self.store = store
         self._lifespan = lifespan
         self._feed = feed
 
     def start_task(self, job: Callable[[], Awaitable[None]]) -> None:
-        """Run an async function in the background, until it returns or the process stops.
-
-        If the function raises an exception, kvcore logs the error, shows it in `/health`, and calls the function again
-        after 1 to 10 seconds. The task is cancelled before the lifespan continues after its `yield`.
-        """
         self._lifespan.start_task(job)
 
     async def follow(self, prefix: str, handle: Callable[[Mapping[str, Entry]], Awaitable[None]]) -> None:
-        """Call `await handle(changes)` in the background for the keys that begin with a prefix.
-
-        `changes` maps each changed key to its current `Entry`, whose `value` is None after a deletion. Only one of all
-        nodes and workers calls `handle` at a time. If `handle` raises or its process crashes, the changes come again.
-
-        When a plugin follows a prefix for the first time, it gets the changes from then on. After a restart, it
-        continues at the saved cursor. If the store is down, this method waits for it.
-
-        Raises:
-            UnsupportedError: the store has no change feed.
-            RequestError: the prefix is not valid or is followed already, or a plugin refuses the key of the cursor.
-        """
         if self._feed is None:
             raise UnsupportedError("the store has no change feed: choose another backend")
         if any(follower.prefix == prefix for follower in self._lifespan.followers):  # they would share one cursor
@@ -129,7 +101,7 @@ class Lifespan(Collector):
         metrics: Metrics,
     ) -> None:
         self.plugin = plugin
-        self.context = PluginContext(self, role, service, feed, store)
+        self.context = _Context(self, role, service, feed, store)
         self.started: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self.followers: list[Follower] = []
         self._metrics = metrics

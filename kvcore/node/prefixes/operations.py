@@ -26,6 +26,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
+from kvcore.backends.hook_arguments import ProposedWrite
+from kvcore.backends.operations import Write, WriteResult
 from kvcore.errors import KvcoreError, RequestError, UnavailableError, outcome_not_applied, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -37,8 +39,7 @@ from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
-from kvcore.node.writes.checks import ProposedWrite, WriteChecks
-from kvcore.node.writes.requests import Write, WriteResult
+from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("DeletionPosition", "DeletionResult", "PrefixOperations")

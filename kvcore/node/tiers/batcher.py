@@ -16,9 +16,10 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from kvcore.backends.operations import Requester
 from kvcore.backends.tracer import REQUEST_CONTEXT, merge_contexts
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
-from kvcore.node.requester import Requester, abandoned_error
+from kvcore.node.requester import abandoned_error
 from kvcore.node.tuning import TierTuning
 
 __all__ = ("Batcher", "BatcherFullError", "linger")

@@ -12,6 +12,8 @@ from typing import Final
 import msgspec
 from msgspec import UNSET
 
+from kvcore.backends.hook_arguments import ProposedWrite
+from kvcore.backends.operations import Check, Get, Patch, Write
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
 from kvcore.errors import (
     ClockSkewError,
@@ -28,18 +30,9 @@ from kvcore.node.commits.history_rows import CommitBuilder, list_name
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
-from kvcore.node.transactions.operations import (
-    Check,
-    Get,
-    Operation,
-    Patch,
-    TransactionRequest,
-    TransactionResult,
-    conditions_error,
-)
+from kvcore.node.transactions.operations import Operation, TransactionRequest, TransactionResult, conditions_error
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
-from kvcore.node.writes.checks import ProposedWrite, WriteChecks
-from kvcore.node.writes.requests import Write
+from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = (

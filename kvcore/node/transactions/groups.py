@@ -15,6 +15,7 @@ from typing import Final
 from msgspec import UNSET
 
 from kvcore.backends import Store, Transaction
+from kvcore.backends.operations import Check, Patch, Write
 from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -47,10 +48,10 @@ from kvcore.node.transactions.evaluation import (
     response_too_large_error,
 )
 from kvcore.node.transactions.json_values import COUNTER_RANGE
-from kvcore.node.transactions.operations import Check, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.node.transactions.operations import Operation, TransactionRequest, TransactionResult
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
-from kvcore.node.writes.requests import Write, check_ttl, check_write
+from kvcore.node.writes.requests import check_ttl, check_write
 from kvcore.wire.validation.entries import EntryValidator
 from kvcore.wire.validation.strict_json import check_json
 

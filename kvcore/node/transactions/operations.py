@@ -1,57 +1,16 @@
-"""The operations of a transaction. A put or a delete is a `kvcore.node.writes.requests.Write`."""
+"""The request and the result of a transaction."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 import msgspec
-from msgspec import UNSET, UnsetType
 
+from kvcore.backends.operations import Check, Get, Patch, Requester, Write
 from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError, RequestError
 from kvcore.model import Entry
-from kvcore.node.requester import Requester
-from kvcore.node.writes.requests import Condition, Write
 
-__all__ = ("Check", "Get", "Operation", "Patch", "TransactionRequest", "TransactionResult", "conditions_error")
-
-
-class Get(msgspec.Struct, frozen=True, gc=False):
-    """A read of a key."""
-
-    key: str
-
-
-class Check(msgspec.Struct, frozen=True, gc=False):
-    """A test of a key: either a `condition`, or the `value` that the key must have.
-
-    If the key has a JSON value, whitespace and the order of members do not matter.
-    """
-
-    key: str
-    condition: Condition | None = None
-    value: bytes | None = None
-
-
-class Patch(msgspec.Struct, frozen=True, gc=False):
-    """An update of a key: add `increment` to a counter, apply the JSON merge patch `merge`, or only set the TTL.
-
-    Attributes:
-        ttl_s: The new TTL in whole seconds, or None to remove the expiry. Together with `increment` or `merge`, it
-            applies only if the patch creates the key.
-        condition: As in `Write`.
-        idempotency_key: As in `Write`, except that a patch may have one without a condition.
-        is_merge_checked: `merge` has passed `check_json`, so the service need not parse it again.
-        requester: As in `Write`.
-    """
-
-    key: str
-    increment: int | None = None
-    merge: bytes | None = None
-    ttl_s: int | UnsetType | None = UNSET
-    condition: Condition | None = None
-    idempotency_key: bytes = b""
-    is_merge_checked: bool = False
-    requester: Requester | None = None
+__all__ = ("Operation", "TransactionRequest", "TransactionResult", "conditions_error")
 
 
 Operation = Get | Check | Write | Patch

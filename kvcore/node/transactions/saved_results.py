@@ -21,6 +21,7 @@ import msgspec
 from msgspec import UNSET
 
 from kvcore.backends import SavedResult
+from kvcore.backends.operations import Check, Get, Patch
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
@@ -36,15 +37,7 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, Entry, Version
-from kvcore.node.transactions.operations import (
-    Check,
-    Get,
-    Operation,
-    Patch,
-    TransactionRequest,
-    TransactionResult,
-    conditions_error,
-)
+from kvcore.node.transactions.operations import Operation, TransactionRequest, TransactionResult, conditions_error
 from kvcore.wire.decoding import msgpack_decoder
 from kvcore.wire.idempotency import result_ttl_s
 

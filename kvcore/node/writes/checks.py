@@ -11,47 +11,18 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Self
+from typing import Final
 
-import msgspec
-
+from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.errors import RefusedByPluginError
-from kvcore.model import JSON, Entry
 
-__all__ = ("ProposedWrite", "WriteChecks")
+__all__ = ("WriteChecks",)
 
 logger = logging.getLogger(__name__)
 
 _LOG_INTERVAL_S: Final = 10.0
 """The crashes of a check are logged at most this often, because it may crash at every write."""
 _MAX_REASON_CHARACTERS: Final = 300
-
-
-class ProposedWrite(msgspec.Struct, frozen=True, gc=False):
-    """A write that has not happened yet.
-
-    Attributes:
-        key: The key. With `is_prefix`, the prefix.
-        value: The new value, or None for a deletion. For a patch, it is the whole result.
-        media_type: The media type of the value.
-        ttl_s: The seconds until the value expires, rounded up. None: it does not expire.
-        caller: The name of the token. It is "anybody" on a node without tokens. For the write of a plugin, it is the
-            `caller` that the plugin has passed, or empty.
-        is_prefix: The caller is about to delete all keys that begin with `key`. Each key is checked too.
-    """
-
-    key: str
-    value: bytes | None = None
-    media_type: str = JSON
-    ttl_s: int | None = None
-    caller: str = ""
-    is_prefix: bool = False
-
-    @classmethod
-    def from_entry(cls, key: str, entry: Entry, caller: str, now_ms: int) -> Self:
-        """Return the write that would give a key this entry."""
-        ttl_s = None if entry.expires_at_ms is None else math.ceil((entry.expires_at_ms - now_ms) / 1000)
-        return cls(key, entry.value, entry.media_type, ttl_s, caller)
 
 
 class WriteChecks:

@@ -7,12 +7,12 @@ from functools import partial
 from operator import attrgetter
 
 from kvcore.backends import Store
+from kvcore.backends.operations import Requester
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, copy_error
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.requester import Requester
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import BulkCall, bisect, isolated_apply, split_on_damage
 from kvcore.node.tiers.tier import Tier

@@ -16,16 +16,15 @@ from operator import attrgetter
 from typing import Final
 
 from kvcore.backends import Queue
+from kvcore.backends.operations import Requester, WriteResult
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.requester import Requester
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated, result_of_repeat
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.direct import DirectWriter
-from kvcore.node.writes.requests import WriteResult
 
 __all__ = ("QueuedWriter", "SendResult")
 

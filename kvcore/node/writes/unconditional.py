@@ -19,6 +19,8 @@ from typing import Final
 
 import msgspec
 
+from kvcore.backends.hook_arguments import ProposedWrite
+from kvcore.backends.operations import Requester, Write, WriteResult
 from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -35,11 +37,11 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.requester import Requester, abandoned_error, get_requester, poll_requesters
-from kvcore.node.writes.checks import ProposedWrite, WriteChecks
+from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
+from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.queued import QueuedWriter, SendResult
-from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, Write, WriteResult, check_write
+from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, check_write
 from kvcore.system.backoff import exponential_delays
 from kvcore.wire.validation.entries import EntryValidator
 

@@ -13,12 +13,12 @@ import uvicorn
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from kvcore.asgi import Application
+from kvcore.backends.hook_arguments import PluginContext
 from kvcore.config import resolve_mapping
 from kvcore.config.settings import Settings
 from kvcore.errors import PluginError
 from kvcore.hookspecs import hookimpl
 from kvcore.http.problems import problem
-from kvcore.node.lifespans.runner import PluginContext
 from kvcore.node.service import KeyValueService
 from kvcore.registry import GROUP, load_plugins
 

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import pytest
 
+from kvcore.backends.operations import ABSENT, Condition
 from kvcore.model import ApplyStatus, Entry, Mutation, Version, evaluate_mutation, successor, version_at
-from kvcore.node.writes.requests import ABSENT, Condition
 
 FIRST = Entry(version_at(1), b"first")
 

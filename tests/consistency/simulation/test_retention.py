@@ -10,12 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import QueueStats, Snapshot
+from kvcore.backends.operations import WriteResult
 from kvcore.model import ZERO, Mutation, evaluate_mutation
 from kvcore.node import retention, worker
 from kvcore.node.cache import invalidator, refresher
 from kvcore.node.history.deletions import Deletions
 from kvcore.node.prefixes.operations import PrefixOperations
-from kvcore.node.writes.requests import WriteResult
 from kvcore.node.writes.unconditional import WritePath
 from kvcore_store_memory import store
 from kvcore_store_memory.store import MemoryStore

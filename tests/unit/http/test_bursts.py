@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 import uvloop
 
+from kvcore.backends.operations import Requester
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import OverloadedError
 from kvcore.http.routes import changes
@@ -22,7 +23,7 @@ from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.uvicorn_adapter import UvicornServer
 from kvcore.http.turns import Turns, WeightedSemaphore
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.requester import CURRENT_REQUESTER, Requester
+from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
 from kvcore.node.service import Write
 from kvcore.node.tuning import TierTuning, Tuning

@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol, final
 
 import msgspec
 
+from kvcore.backends.operations import Requester
 from kvcore.backends.tracer import new_traceparent, parse_traceparent, should_sample
 from kvcore.errors import KvcoreError
 from kvcore.http.bodies import INLINE_PARSE_BYTES
@@ -28,7 +29,6 @@ from kvcore.http.headers import (
 from kvcore.http.monitor import RequestMonitor
 from kvcore.http.requests import parse_query
 from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version
-from kvcore.node.requester import Requester
 from kvcore.node.runtime import Node
 from kvcore.wire.kv import DeleteQuery, RawPutQuery, ReadQuery, WriteQuery
 

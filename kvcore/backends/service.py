@@ -6,11 +6,9 @@ from collections.abc import Sequence
 from typing import Literal, Protocol, runtime_checkable
 
 from kvcore.backends import KeyRange, ScanPage
+from kvcore.backends.operations import Check, Get, Patch, ReadResult, Write, WriteResult
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry
-from kvcore.node.reads import ReadResult
-from kvcore.node.transactions.operations import Check, Get, Patch
-from kvcore.node.writes.requests import Write, WriteResult
 
 __all__ = ("Service",)
 
