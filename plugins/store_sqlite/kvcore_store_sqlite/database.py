@@ -91,11 +91,7 @@ class DatabaseFile:
 
     def is_in_place(self) -> bool:
         """Return True if no file of the database was removed or replaced. Any thread may call this."""
-        try:
-            self._files.check_all_paths()
-        except ReadOnlyError:
-            return False
-        return True
+        return self._files.are_in_place()
 
     def begin(self) -> None:
         """Begin a transaction on `writer`. If this raises, the transaction may be open, so the caller must roll back.
@@ -104,7 +100,7 @@ class DatabaseFile:
             ReadOnlyError: a file was removed, replaced or truncated, so a restart would lose the write.
         """
         try:
-            self._files.check_all_paths()
+            self._files.check()
         except ReadOnlyError:
             # This process can still read a removed WAL through its open descriptor, but SIGKILL would lose the writes
             # in it. So copy them into the database file now.
@@ -112,8 +108,6 @@ class DatabaseFile:
                 self.writer.wal_checkpoint()
             raise
 
-        self._files.check_wal_size()
-        self._files.check_file()
         self.writer.execute("BEGIN IMMEDIATE")
 
     def checkpoint_if_due(self) -> None:
@@ -185,9 +179,7 @@ class DatabaseFile:
     def _can_checkpoint(self) -> bool:
         """Return True if it is safe to move the WAL into the database file. Call this outside a transaction."""
         try:
-            self._files.check_database_path()
-            self._files.check_wal_size()
-            self._files.check_file()
+            self._files.check(may_lack_wal=True)
         except (ReadOnlyError, apsw.Error):
             return False
         return True

@@ -50,67 +50,49 @@ class OpenFiles:
         self._path = str(path.absolute())
         self._wal = f"{real_path}-wal"
         self._shm = f"{real_path}-shm"
-        self._initial_stats = {name: Path(name).stat() for name in (self._path, self._wal, self._shm)}
+        stats = {name: Path(name).stat() for name in (self._path, self._wal, self._shm)}
+        self._identities = {name: (stat.st_dev, stat.st_ino) for name, stat in stats.items()}
         self._file_bytes = self._wal_bytes = 0
 
-    def check_database_path(self) -> None:
-        """Check that the path of the database still leads to the file that is open.
-
-        Raises:
-            ReadOnlyError: the file was removed or replaced.
-        """
-        if not self._is_in_place(self._path):
-            raise read_only("not-applied")(_FILE_LOST)
-
-    def check_all_paths(self) -> None:
-        """Check the paths of the database file, the -wal file and the -shm file. Any thread may call this.
-
-        Raises:
-            ReadOnlyError: a file was removed or replaced.
-        """
-        self.check_database_path()
-        if not (self._is_in_place(self._wal) and self._is_in_place(self._shm)):
-            raise read_only("not-applied")(_WAL_LOST)
+    def are_in_place(self) -> bool:
+        """Return True if all paths still lead to the files that are open. Any thread may call this."""
+        return all(map(self._stat_if_in_place, self._identities))
 
     def is_wal_missing(self) -> bool:
-        """Return True if the WAL was removed and not replaced."""
+        """Return True if the write-ahead log (WAL) was removed and not replaced."""
         return not Path(self._wal).exists()
 
-    def check_wal_size(self) -> None:
-        """Check that no other program has truncated the write-ahead log (WAL). Call this outside a transaction.
+    def check(self, *, may_lack_wal: bool = False) -> None:
+        """Check that no other program has changed the files. Call this outside a transaction.
 
         Raises:
-            ReadOnlyError: the WAL was truncated.
+            ReadOnlyError: a file was removed, replaced or truncated, or a backup was copied over the database.
         """
-        try:
-            stat = os.stat(self._wal)  # noqa: PTH116 - see `__init__`
-        except OSError:
-            return
-
-        if stat.st_size < self._wal_bytes and os.path.samestat(stat, self._initial_stats[self._wal]):
-            # The WAL has shrunk, but SQLite itself truncates it after some checkpoints. So ask SQLite how many frames
-            # it expects, and check that the file is large enough for them.
-            frames, _ = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            if stat.st_size < frames * (self._page_bytes + _FRAME_HEADER_BYTES):
-                raise read_only("not-applied")(_FILE_LOST)
-
-        self._wal_bytes = stat.st_size
-
-    def check_file(self) -> None:
-        """Check that no other program has truncated the database file, or copied a backup over it.
-
-        Raises:
-            ReadOnlyError: the file was truncated or overwritten.
-        """
-        # SQLite never shrinks this file, so compare with the size at the last check. The page count in the file's
-        # header would not do, because it can be wrong after the disk was full.
-        size = os.fstat(self._file).st_size
-        if size < self._file_bytes or is_backup(self._file):
+        database, wal, shm = map(self._stat_if_in_place, self._identities)
+        if database is None:
             raise read_only("not-applied")(_FILE_LOST)
-        self._file_bytes = size
+        if (wal is None or shm is None) and not may_lack_wal:
+            raise read_only("not-applied")(_WAL_LOST)
 
-    def _is_in_place(self, path: str) -> bool:
+        if wal is not None:
+            # SQLite itself truncates the WAL after some checkpoints.
+            if wal.st_size < self._wal_bytes and wal.st_size < self._expected_wal_bytes():
+                raise read_only("not-applied")(_FILE_LOST)
+            self._wal_bytes = wal.st_size
+
+        # SQLite never shrinks the database file, so compare with the size at the last check. The page count in the
+        # file's header would not do, because it can be wrong after the disk was full.
+        if database.st_size < self._file_bytes or is_backup(self._file):
+            raise read_only("not-applied")(_FILE_LOST)
+        self._file_bytes = database.st_size
+
+    def _expected_wal_bytes(self) -> int:
+        frames, _ = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+        return frames * (self._page_bytes + _FRAME_HEADER_BYTES)
+
+    def _stat_if_in_place(self, path: str) -> os.stat_result | None:
         try:
-            return os.path.samestat(os.stat(path), self._initial_stats[path])  # noqa: PTH116 - see `__init__`
+            stat = os.stat(path)  # noqa: PTH116 - see `__init__`
         except OSError:
-            return False
+            return None
+        return stat if (stat.st_dev, stat.st_ino) == self._identities[path] else None

@@ -62,11 +62,12 @@ from kvcore_store_sqlite.schema import BackupSeries, read_backup_series, read_id
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import statement
-from kvcore_store_sqlite.writer import DiskWriter
+from kvcore_store_sqlite.writer import DiskWriter, Written
 
 __all__ = ("SqliteStore", "open_sqlite")
 
 _LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=64 << 20)
+_APPLIED: Final = ApplyStatus.APPLIED
 _RECENT_COMMIT_S: Final = 1.0
 """How long a successful commit counts as a sign that the store can write."""
 _LOCK_SHARE: Final = 0.8
@@ -201,17 +202,19 @@ class SqliteStore(Store, Status):
 
         On a full disk, a call that only deletes may be split into several transactions.
         """
-        if not _has_puts(mutations):
-            return await self._delete(mutations)
-
         try:
-            results = await self._writer.run(partial(self._write, mutations), frees_space=False)
+            results = await self._writer.run(
+                partial(self._write, mutations), frees_space=lambda: not _has_puts(mutations)
+            )
         except DiskFullError:
-            # `ping` reports a full disk until this much fits, or until a put succeeds.
-            self._refused_bytes = sum(mutation.size_bytes for mutation in mutations)
+            if _has_puts(mutations):
+                self._refused_bytes = sum(mutation.size_bytes for mutation in mutations)
+            elif len(mutations) > 1:
+                return await self._delete_in_halves(mutations)
             raise
 
-        self._refused_bytes = 0
+        if self._refused_bytes and _has_puts(mutations):
+            self._refused_bytes = 0
         return results
 
     async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
@@ -224,7 +227,7 @@ class SqliteStore(Store, Status):
 
         commit = Commit()
 
-        def work() -> tuple[None, bool]:
+        def work() -> Written[None]:
             nonlocal commit
             commit = decide(read_snapshot(self._connection, transaction, self._damage))
             for mutation in commit.writes:
@@ -232,18 +235,16 @@ class SqliteStore(Store, Status):
                     raise RejectedByStoreError(reason)
 
             write_commit(self._connection, commit, self._now_ms())
-            # The writer expects a result, and whether there is anything to commit.
-            return None, bool(commit.writes or commit.results)
+            return Written(None, has_changes=bool(commit.writes or commit.results))
 
         try:
             await self._writer.run(work, frees_space=lambda: self._counts_as_delete(commit))
         except DiskFullError:
-            # `ping` reports a full disk until this much fits, or until a put succeeds.
             self._refused_bytes = sum(mutation.size_bytes for mutation in commit.writes)
             self._refused_bytes += sum(len(result.data) for result in commit.results.values())
             raise
 
-        if _has_puts(commit.writes):
+        if self._refused_bytes and _has_puts(commit.writes):
             self._refused_bytes = 0
 
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:
@@ -292,89 +293,81 @@ class SqliteStore(Store, Status):
 
         return f"SQLite {apsw.sqlite_lib_version()}"
 
-    async def _delete(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
-        """Apply deletes. If they do not fit on the disk together, apply one half first, to free space for the other."""
-        try:
-            return await self._writer.run(partial(self._write, mutations), frees_space=True)
-        except DiskFullError:
-            if len(mutations) <= 1:
-                raise
-
+    async def _delete_in_halves(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
+        """Apply deletes that do not fit on the disk together. The first half frees space for the second half."""
         middle = len(mutations) // 2
-        first = await self._delete(mutations[:middle])
+        first = await self.apply(mutations[:middle])
         try:
-            return first + await self._delete(mutations[middle:])
+            return [*first, *await self.apply(mutations[middle:])]
         except UnavailableError as error:
             raise error.after(may_have_applied=True) from None
 
     # --- in a transaction: see `writer.Work` --------------------------------------------------------------------------
 
-    def _write(self, mutations: Sequence[Mutation]) -> tuple[list[ApplyResult], bool]:
-        """Write mutations in the open transaction. Return their results, and whether there is anything to commit."""
-        now = self._now_ms()
-        # `results` has only the mutations that are not written. All others get the status APPLIED at the end.
-        results = self._find_unwritable(mutations, now)
-        # A mutation with the version ZERO is a probe, which writes nothing.
-        allowed = [mutation for mutation in mutations if mutation.key not in results and mutation.entry.version != ZERO]
-        written = build_change_record(rows.write(self._connection, allowed))
+    def _write(self, mutations: Sequence[Mutation]) -> Written[list[ApplyResult]]:
+        """Write the rows of mutations and their record in the change log."""
+        allowed, unapplied = self._check_rules(mutations)
+        written = rows.write(self._connection, allowed)
+        record = build_change_record(written)
 
         # Mutations that have lost against the stored version still need a result, or may repair a damaged entry.
-        if len(written) + len(results) < len(mutations):
-            unwritten = [write for write in mutations if write.key not in written and write.key not in results]
-            stored = self._read_intact(unwritten)
-            repairs = [mutation for mutation in unwritten if self._repairs(mutation, stored.get(mutation.key))]
+        if len(record) + len(unapplied) < len(mutations):
+            losers = [write for write in mutations if write.key not in record and write.key not in unapplied]
+            stored = self._read_intact(losers)
+            repairs = [mutation for mutation in losers if self._repairs(mutation, stored.get(mutation.key))]
             rows.put(self._connection, repairs)
-            written = {**written, **build_change_record(repairs)}
+            record = {**record, **build_change_record(repairs)}
 
-            for mutation in unwritten:
-                if mutation.key not in written:
-                    results[mutation.key] = evaluate_mutation(mutation, stored.get(mutation.key), now)
+            for mutation in losers:
+                if mutation.key not in record:
+                    unapplied[mutation.key] = evaluate_mutation(mutation, stored.get(mutation.key), self._now_ms())
 
-        changelog.append(self._connection, written)
+        changelog.append(self._connection, record)
 
-        applied = ApplyStatus.APPLIED
-        in_order = [results.get(mutation.key) or ApplyResult(applied, mutation.entry.version) for mutation in mutations]
-        return in_order, bool(written)
+        results = [unapplied.get(write.key) or ApplyResult(_APPLIED, write.entry.version) for write in mutations]
+        return Written(results, has_changes=bool(record))
 
     def _repairs(self, mutation: Mutation, stored: Entry | None) -> bool:
         """Return True if a mutation has lost only against a damaged entry. `stored` is from `_read_intact`."""
         if stored is None:
-            return not mutation.is_probe
+            return True
         if mutation.restored and stored.version == mutation.version:  # an import may have the value undamaged
             return isinstance(rows.read(self._connection, [mutation.key])[0], UnreadableEntry)
         return stored.version < mutation.version
 
-    def _find_unwritable(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
-        """Return the results, by key, of the mutations that must not be written even if their version is newer.
+    def _check_rules(self, mutations: Sequence[Mutation]) -> tuple[list[Mutation], dict[str, ApplyResult]]:
+        """Return the mutations that may be written if their versions are newer, and the results of others by key.
 
-        `rows.write` only compares versions, so the other rules are checked here. They stop a mutation that is too
-        large, that is below a prefix fence or the purge horizon, or that restores an entry which a later write has
-        replaced.
+        `rows.write` only compares versions, so the other rules are checked here. They stop a probe, and a mutation that
+        is too large, that is below a prefix fence or the purge horizon, or that restores an entry which a later write
+        has replaced.
         """
-        results: dict[str, ApplyResult] = {}
         purge_horizon, has_fences = self._connection.execute(statement("horizon")).get
         fences: dict[str, Version] = {}
         if has_fences:
             fences = find_fences(self._connection, ((mutation.key, mutation.version) for mutation in mutations))
 
-        candidates = [
-            mutation
-            for mutation in mutations
-            if mutation.key in fences or mutation.restored or mutation.entry.version < purge_horizon
-        ]
-
-        stored = self._read_intact(candidates) if candidates else {}
-        for mutation in candidates:
-            result = evaluate_mutation(
-                mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)], purge_horizon
-            )
-            if result.status is ApplyStatus.SUPERSEDED:
-                results[mutation.key] = result
-
+        allowed, doubtful = [], []
+        unapplied: dict[str, ApplyResult] = {}
         for mutation in mutations:
+            version = mutation.entry.version
             if reason := _LIMITS.size_error(mutation):
-                results[mutation.key] = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
-        return results
+                unapplied[mutation.key] = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
+            elif mutation.key in fences or mutation.restored or version < purge_horizon or version == ZERO:
+                doubtful.append(mutation)
+            else:
+                allowed.append(mutation)
+        if not doubtful:
+            return allowed, unapplied
+
+        stored = self._read_intact(doubtful)
+        now_ms = self._now_ms()
+        for mutation in doubtful:
+            fence = fences.get(mutation.key, ZERO)
+            result = evaluate_mutation(mutation, stored.get(mutation.key), now_ms, [fence], purge_horizon)
+            if result.status is ApplyStatus.SUPERSEDED:
+                unapplied[mutation.key] = result
+        return [mutation for mutation in mutations if mutation.key not in unapplied], unapplied
 
     def _read_intact(self, mutations: Sequence[Mutation]) -> dict[str, Entry]:
         """Return the stored metadata of the keys of mutations, except metadata that is damaged."""
@@ -392,22 +385,22 @@ class SqliteStore(Store, Status):
             return not _has_puts(commit.writes)
         return self._database.space.has_half_the_spare_space()
 
-    def _execute(self, name: str, bindings: apsw.Bindings) -> tuple[None, bool]:
+    def _execute(self, name: str, bindings: apsw.Bindings) -> Written[None]:
         self._connection.execute(statement(name), bindings)
-        return None, self._connection.changes() > 0
+        return Written(None, has_changes=self._connection.changes() > 0)
 
-    def _purge(self, before: Version, limit: int) -> tuple[PurgeResult, bool]:
+    def _purge(self, before: Version, limit: int) -> Written[PurgeResult]:
         result = purge.purge(self._connection, now_ms=self._now_ms(), before_ms=version_ms(before), limit=limit)
-        return result, result.removed > 0
+        return Written(result, has_changes=result.removed > 0)
 
-    def _test_write(self) -> tuple[bool, bool]:
+    def _test_write(self) -> Written[bool]:
         # A value is written twice: to the write-ahead log, then to the database file.
         has_space = self._database.space.has_space(_MIN_FREE_BYTES + 2 * self._refused_bytes)
         if has_space:
             self._refused_bytes = 0
             # Write a page of the database without changing its content.
             self._connection.pragma("user_version", self._connection.pragma("user_version"))
-        return has_space, has_space
+        return Written(has_space, has_changes=has_space)
 
 
 def _has_puts(mutations: Sequence[Mutation]) -> bool:

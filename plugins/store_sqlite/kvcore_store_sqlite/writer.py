@@ -6,11 +6,11 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, Generic, TypeVar
 
 import apsw
+import msgspec
 
 from kvcore.plugin import DamagedStoreError, DiskFullError, ReadOnlyError
 from kvcore_store_sqlite import changelog
@@ -20,13 +20,22 @@ from kvcore_store_sqlite.errors import DRIVER_ERRORS, disk_full, to_write_error,
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("DiskWriter",)
+__all__ = ("DiskWriter", "Written")
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Work = Callable[[], tuple[T, bool]]
-"""A function that writes in an open transaction, and returns its result and whether there is anything to commit.
+
+
+class Written(msgspec.Struct, Generic[T]):
+    """The result of `Work`. Without changes, its transaction is rolled back, which needs no write to the disk."""
+
+    result: T
+    has_changes: bool
+
+
+Work = Callable[[], Written[T]]
+"""A function that writes in an open transaction.
 
 If the disk is full or an index is damaged, the transaction is rolled back and the function is called again.
 """
@@ -79,36 +88,47 @@ class DiskWriter:
             UnavailableError: the database cannot be written.
         """
         give_up_at = time.monotonic() + self.lock_timeout_s
+        is_disk_full = False
         while True:
             try:
                 await self._wait_for_writer()
-                with suppress(DiskFullError):
-                    if in_thread:
-                        return await self._thread.run(partial(self._write_and_commit, work))
-                    result = self._write(work, self._space.adjust_disk_reserve)
-                    # `_write` leaves the transaction open only if there is something to commit.
-                    if self._connection.in_transaction:
-                        await self._thread.run(self._commit)
-                    return result
+                if is_disk_full:
+                    return await self._thread.run(partial(self._on_full_disk, work, frees_space=frees_space))
+                if in_thread:
+                    return await self._thread.run(partial(self._write_and_commit, work))
 
-                # The transaction did not fit on the disk.
-                await self._wait_for_writer()
-                return await self._thread.run(partial(self._on_full_disk, work, frees_space=frees_space))
+                written = self._begin_and_write(work, self._space.adjust_disk_reserve)
+                if written.has_changes:
+                    await self._thread.run(self._commit)
+            except DiskFullError:
+                if is_disk_full:
+                    raise
+                is_disk_full = True
             except (ReadOnlyError, DamagedStoreError) as error:
-                if isinstance(error, DamagedStoreError):
-                    self._database.damage.add(str(error))
-                # Retry only if nothing was written: while another program holds the lock, or with rebuilt indexes.
-                if error.outcome != "not-applied":
+                is_disk_full = False
+                may_retry = await self._prepare_retry(error, give_up_at)
+                if not may_retry:
                     raise
+            else:
+                return written.result
 
-                if isinstance(error.__cause__, apsw.BusyError) and time.monotonic() < give_up_at:
-                    await asyncio.sleep(_LOCK_POLL_S)  # SQLite's own busy timeout would block the event loop
-                elif _is_index_damaged(error.__cause__) and self._may_rebuild_indexes:
-                    self._may_rebuild_indexes = False
-                    await self._wait_for_writer()
-                    await self._thread.run(partial(self._write_and_commit, self._rebuild_indexes))
-                else:
-                    raise
+    async def _prepare_retry(self, error: ReadOnlyError | DamagedStoreError, give_up_at: float) -> bool:
+        """Wait for another program's lock, or rebuild damaged indexes. Return False if no retry can help."""
+        if isinstance(error, DamagedStoreError):
+            self._database.damage.add(str(error))
+        if error.outcome != "not-applied":
+            return False
+
+        if isinstance(error.__cause__, apsw.BusyError) and time.monotonic() < give_up_at:
+            await asyncio.sleep(_LOCK_POLL_S)  # SQLite's own busy timeout would block the event loop
+            return True
+
+        if _is_index_damaged(error.__cause__) and self._may_rebuild_indexes:
+            self._may_rebuild_indexes = False
+            await self._wait_for_writer()
+            await self._thread.run(partial(self._write_and_commit, self._rebuild_indexes))
+            return True
+        return False
 
     async def checkpoint_if_due(self) -> None:
         """Run `DatabaseFile.checkpoint_if_due` between two transactions."""
@@ -120,25 +140,25 @@ class DiskWriter:
         if self._closed:
             raise unavailable("not-applied")("it has been closed")
 
-    def _write(self, work: Work[T], fits: Callable[[], bool]) -> T:
+    def _begin_and_write(self, work: Work[T], make_room: Callable[[], bool]) -> Written[T]:
         """Run `work` in a new transaction, and leave the transaction open if there is anything to commit.
 
-        If `fits` returns False after `work`, roll back and raise `DiskFullError`.
+        If `make_room` returns False after `work`, roll back and raise `DiskFullError`.
         """
         stays_open = False
         try:
             try:
                 self._database.begin()
-                result, changed = work()
-                if changed and not fits():
+                written = work()
+                if written.has_changes and not make_room():
                     raise disk_full()
-                stays_open = changed
+                stays_open = written.has_changes
             finally:
                 if not stays_open:
                     self._roll_back()
         except DRIVER_ERRORS as error:
             raise to_write_error(error, "not-applied") from error
-        return result
+        return written
 
     def _roll_back(self) -> None:
         if self._connection.in_transaction:  # SQLite rolls back after some errors
@@ -147,12 +167,12 @@ class DiskWriter:
     # --- in the disk thread -------------------------------------------------------------------------------------------
 
     def _write_and_commit(self, work: Work[T]) -> T:
-        result = self._write(work, self._space.adjust_disk_reserve)
-        if self._connection.in_transaction:
+        written = self._begin_and_write(work, self._space.adjust_disk_reserve)
+        if written.has_changes:
             self._commit()
-        return result
+        return written.result
 
-    def _rebuild_indexes(self) -> tuple[None, bool]:
+    def _rebuild_indexes(self) -> Written[None]:
         """Make the indexes agree with the rows, because SQLite refuses to change a row that differs from its index."""
         logger.error("the database is damaged, so its indexes are rebuilt; `kvctl sqlite check` lists the damaged keys")
         self._connection.pragma("temp_store", "file")  # there may be too many keys to sort them in memory
@@ -161,7 +181,7 @@ class DiskWriter:
                 self._connection.execute(statement("reindex", table))
         finally:
             self._connection.pragma("temp_store", "memory")
-        return None, True
+        return Written(None, has_changes=True)
 
     def _commit(self) -> None:
         try:
@@ -182,7 +202,7 @@ class DiskWriter:
     def _on_full_disk(self, work: Work[T], *, frees_space: bool | Callable[[], bool]) -> T:
         """Repeat a transaction that did not fit, with space from the disk reserve and from the change log."""
 
-        def fits() -> bool:
+        def borrow() -> bool:
             is_delete = frees_space() if callable(frees_space) else frees_space
             return self._space.may_borrow(frees_space=is_delete)
 
@@ -190,7 +210,7 @@ class DiskWriter:
         try:
             for _ in range(_MAX_LOG_TRIM_ATTEMPTS):
                 try:
-                    result = self._write(work, fits)
+                    result = self._begin_and_write(work, borrow).result
                 except DiskFullError:
                     is_trimmed = self._trim_change_log_early()
                     if not is_trimmed:
@@ -219,11 +239,11 @@ class DiskWriter:
 
         Deleting keys does not shrink the log, so on a full disk this is the only way to free its space.
         """
-        self._write(
-            lambda: (None, changelog.shorten(self._connection)), partial(self._space.may_borrow, frees_space=True)
+        written = self._begin_and_write(
+            lambda: Written(None, has_changes=changelog.shorten(self._connection)),
+            partial(self._space.may_borrow, frees_space=True),
         )
-        # `_write` leaves the transaction open only if `shorten` has removed a record.
-        if not self._connection.in_transaction:
+        if not written.has_changes:
             return False
 
         self._commit_with_disk_reserve()
