@@ -24,6 +24,7 @@ __all__ = ("PageGuard", "get_page_headers", "is_from_browser", "may_be_cross_ori
 
 _OWN_SITES: Final = (b"same-origin", b"none")
 """`Sec-Fetch-Site` for a page of the node, and for an address that a person has typed."""
+_UNKNOWN_HOST_PAGE: Final = PROBLEMS["unknown-host"].uri
 _MAX_HOST_BYTES: Final = 300
 _PORT: Final = re.compile(r":[0-9]*$")
 
@@ -88,7 +89,7 @@ class PageGuard:
             InvalidRequestError: `Host` is not a name of this node.
             ForbiddenError: the request may come from a page of another origin.
         """
-        if path == PROBLEMS["unknown-host"].uri:
+        if path == _UNKNOWN_HOST_PAGE:
             return  # this constant page explains the error to clients that use an unknown name
 
         is_browser = is_from_browser(headers)

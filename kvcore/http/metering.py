@@ -24,14 +24,14 @@ _MAX_AHEAD_BYTES: Final = 8 << 20
 def meter_receive(claim: MemoryClaim, scope: Any, receive: Receive) -> Receive:
     """Return a `receive` that waits for the memory of the body before it reads. It may raise `NoMemoryError`."""
     # The body of a GET is only discarded. Otherwise a client without a token could claim memory by announcing a body.
-    has_started = scope["method"] == "GET"
+    must_claim = scope["method"] != "GET"
     claimed_bytes = needed_bytes = 0
 
     async def receive_body() -> Any:
-        nonlocal has_started, claimed_bytes, needed_bytes
+        nonlocal must_claim, claimed_bytes, needed_bytes
         # Before the first read, claim the memory for the whole length that the client has declared.
-        if not has_started:
-            has_started = True
+        if must_claim:
+            must_claim = False
             claimed_bytes = _BODY_COPIES * (_content_length(scope["headers"]) or 0)
             await claim.wait_for(claimed_bytes)
 

@@ -255,7 +255,7 @@ class _Sender:
         self.status = message["status"]
         headers = list(message.get("headers", ()))
         names = {name.lower() for name, _ in headers} - {b"vary"}  # `Vary` is a list, so it may appear twice
-        common_headers = asgi_headers(build_common_headers() % self._request_id + self._cors_headers)
+        common_headers = asgi_headers(build_common_headers() + self._request_id + b"\r\n" + self._cors_headers)
         message["headers"] = headers + [header for header in common_headers if header[0] not in names]
         await self._send(message)
 

@@ -75,8 +75,8 @@ def json_response(body: msgspec.Struct, headers: bytes, *, status: int = 200) ->
 
 
 def build_common_headers() -> bytes:
-    """Return the header lines that every response gets now, with `%s` in place of the request id."""
-    return b"date: %s\r\n%sx-request-id: %%s\r\n" % (http_date(int(time.time())), _SECURITY_HEADERS)
+    """Return the header lines that every response gets now. The last line still needs the request id and CRLF."""
+    return b"date: %s\r\n%sx-request-id: " % (http_date(int(time.time())), _SECURITY_HEADERS)
 
 
 def asgi_headers(headers: bytes) -> list[tuple[bytes, bytes]]:

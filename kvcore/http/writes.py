@@ -115,24 +115,26 @@ def build_delete(
     )
 
 
-def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Response:
+def build_write_response(
+    key: str, condition: Condition | None, result: WriteResult | KvcoreError, *, is_put: bool
+) -> Response:
     """Return the response to a write or a delete."""
     if not isinstance(result, WriteResult):
         return problem_response(result)
 
     version = result.version.encode()
     body = b'{"data":{"key":%s,"version":"%s"},"detail":"%s"}' % (
-        _encode(write.key),
+        _encode(key),
         version,
         b"stored" if result.stored else b"queued",
     )
     headers = b'etag: "%s"\r\ncontent-type: application/json\r\ncontent-length: %d\r\n' % (version, len(body))
-    return Response(write_status(write, result), headers, body)
+    return Response(write_status(condition, result, is_put=is_put), headers, body)
 
 
-def write_status(write: Write, result: WriteResult) -> Literal[200, 201, 202]:
-    """Return the status of a write. It is 201 if the write had the condition that the key does not exist."""
-    if write.condition is not None and not write.condition.exists and write.value is not None:
+def write_status(condition: Condition | None, result: WriteResult, *, is_put: bool) -> Literal[200, 201, 202]:
+    """Return the status of a write. It is 201 if a put had the condition that the key does not exist."""
+    if is_put and condition is not None and not condition.exists:
         return 201
     return 200 if result.stored else 202
 

@@ -137,11 +137,7 @@ class HybridClock:
 
     def is_ahead(self, version: Version) -> bool:
         """Return True if the version is so far in the future that the node which stamped it had a wrong clock."""
-        return max(version_base(version), version_stamp(version)) >= self.future_version()
-
-    def future_version(self) -> Version:
-        """Return the lowest timestamp that is more than `max_ahead_ms` in the future, and so counts as wrong."""
-        return version_at(self.now_ms() + self._max_ahead_ms + 1)
+        return latest_timestamp([version]) >= version_at(self.now_ms() + self._max_ahead_ms + 1)
 
     def is_set_back(self) -> bool:
         """Return True if `stamp` would raise an error, because the wall clock was set back."""

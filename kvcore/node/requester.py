@@ -15,14 +15,14 @@ from __future__ import annotations
 
 import select
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Set
 from contextvars import ContextVar
 from typing import Final
 
 from kvcore.backends.operations import Requester
 from kvcore.errors import UnavailableError
 
-__all__ = ("CURRENT_REQUESTER", "abandoned_error", "check_requester", "get_requester", "poll_requesters")
+__all__ = ("CURRENT_REQUESTER", "NOBODY", "abandoned_error", "check_requester", "get_requester", "poll_requesters")
 
 _HANG_UP: Final = 0x2000 if sys.platform == "linux" else 0x10
 """POLLRDHUP of poll(2), which reports a FIN even behind bytes that were not read. Elsewhere, POLLHUP.
@@ -32,25 +32,27 @@ this module there.
 """
 
 
-_NOBODY: Final = Requester()
+NOBODY: Final = Requester()
+"""Stands for the client of background work, and never leaves."""
 
-CURRENT_REQUESTER: Final[ContextVar[Callable[[], Requester | None]]] = ContextVar("requester", default=lambda: None)
+CURRENT_REQUESTER: Final[ContextVar[Callable[[], Requester | None]]] = ContextVar("requester")
 """Returns the client of the current request, or None after the response, because a task can outlive its request."""
 
 
 def get_requester() -> Requester:
-    """Return the client that waits for the current task. If there is none, return one that never leaves."""
-    return CURRENT_REQUESTER.get()() or _NOBODY
+    """Return the client that waits for the current task, or `NOBODY`."""
+    get_client = CURRENT_REQUESTER.get(None)
+    return (get_client and get_client()) or NOBODY
 
 
-def poll_requesters(requesters: Sequence[Requester]) -> None:
+def poll_requesters(requesters: Set[Requester]) -> None:
     """Update `is_gone` with one system call. Any thread may call this.
 
     The event loop cannot tell this in time. After a pause it may run the write before it looks at the socket again, and
     it does not notice a close at all while reading from the socket is paused.
     """
     poller = select.poll()
-    for requester in set(requesters):  # the writes of a batch share their client
+    for requester in requesters:
         if requester.fileno >= 0:
             poller.register(requester.fileno, _HANG_UP)
 
@@ -65,7 +67,7 @@ def poll_requesters(requesters: Sequence[Requester]) -> None:
 
 def check_requester(requester: Requester) -> None:
     """Raise `abandoned_error` if a client has left. Any thread may call this."""
-    poll_requesters([requester])
+    poll_requesters({requester})
     if requester.is_gone:
         raise abandoned_error()
 

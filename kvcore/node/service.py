@@ -16,9 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
 from kvcore.backends.operations import ABSENT, PRESENT, Check, Condition, Get, Patch, ReadResult, Write, WriteResult
@@ -34,19 +34,20 @@ from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.history.erasure import Eraser
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.history.versions import Versions
+from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.prefixes.folders import FolderPage, FolderRequest
 from kvcore.node.prefixes.operations import DeletionPosition, DeletionResult, PrefixOperations
 from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.transactions.groups import ResultCallback, TransactionPath
-from kvcore.node.transactions.operations import Operation, TransactionRequest, TransactionResult
+from kvcore.node.transactions.groups import TransactionPath
+from kvcore.node.transactions.operations import Operation, RefusedWrite, TransactionRequest, TransactionResult
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.queued import QueuedWriter
-from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus
+from kvcore.node.writes.requests import RestoreStatus
 from kvcore.node.writes.unconditional import WritePath
 from kvcore.wire.validation.entries import EntryValidator
 
@@ -66,8 +67,6 @@ __all__ = (
     "WriteResult",
 )
 
-T = TypeVar("T")
-
 
 class KeyValueService:
     """Reads and writes keys. Plugins know this class only as `kvcore.backends.service.Service`.
@@ -81,7 +80,8 @@ class KeyValueService:
     A write whose client has closed the connection gets `UnavailableError`: see `kvcore.node.requester`.
 
     Attributes:
-        reads: Has faster ways to `read`, for the fast path.
+        reads: Serves reads. The fast path gives it items that respond by themselves: see `kvcore.node.items`.
+        transactions: The same for transactions and patches.
         versions: Reads the versions of keys.
         deletions: Lists the deletions that `undo` can restore.
         eraser: Erases versions and deletions.
@@ -102,7 +102,7 @@ class KeyValueService:
     ) -> None:
         self.validator = validator = EntryValidator(
             Limits(max_key_bytes=settings.limits.max_key_bytes, max_value_bytes=settings.limits.max_value_bytes),
-            lambda: store.backend.limits,
+            store.backend,
         )
 
         has_durable_queue = queue is not None and Capability.DURABLE in queue.backend.capabilities
@@ -147,7 +147,7 @@ class KeyValueService:
         self.deletions = Deletions(history, size, clock=clock, metrics=metrics)
         self.eraser = Eraser(history, size, validator)
 
-        self._transactions = TransactionPath(
+        self.transactions = TransactionPath(
             settings,
             clock=clock,
             cache=cache,
@@ -171,7 +171,7 @@ class KeyValueService:
 
     async def aclose(self) -> None:
         """Wait for running calls."""
-        await self._transactions.aclose()
+        await self.transactions.aclose()
         await self.reads.aclose()
         await self._write_path.aclose()
 
@@ -225,50 +225,38 @@ class KeyValueService:
         return await self._prefixes.scan_folder(request)
 
     async def write(
-        self,
-        writes: Sequence[Write],
-        *,
-        ack: Ack | None = None,
-        caller: str = "",
-        on_early_result: EarlyResultCallback | None = None,
+        self, writes: Sequence[Write], *, ack: Ack | None = None, caller: str = ""
     ) -> list[WriteResult | KvcoreError]:
         """Write and delete keys. Deleting a key that does not exist succeeds.
 
         `ack` says when a write counts as done, and defaults to `default_ack`. A write may be stored although `ack` is
-        "accepted", for example if it has a condition or its key has a history. If some writes need more time, the
-        finished ones may be passed to `on_early_result` first. They are in the returned list too.
+        "accepted", for example if it has a condition or its key has a history.
 
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was
         changed), `UnavailableError` (`outcome` says whether the write may have happened).
         """
+        items = list(map(WriteItem, writes))
+        await self.serve_writes(items, ack, caller)
+        return [item.result for item in items]
+
+    def serve_writes(self, items: Iterable[WriteItem], ack: Ack | None, caller: str) -> Awaitable[object]:
+        """Like `write`, but finish each item as soon as it has its result."""
+        unconditional, transactional = [], []
+        for item in items:
+            has_history = self._history_prefixes and item.write.key.startswith(self._history_prefixes)
+            if item.write.condition is not None or has_history:
+                transactional.append(item)
+            else:
+                unconditional.append(item)
+
         ack = ack or self.default_ack
-        prefixes = self._history_prefixes
-        # A write needs a transaction if it has a condition, or if its key has a history.
-        transaction_positions = [
-            position
-            for position, write in enumerate(writes)
-            if write.condition is not None or (prefixes and write.key.startswith(prefixes))
-        ]
-
-        if not transaction_positions:
-            return await self._write_path.write(writes, ack=ack, caller=caller, on_early_result=on_early_result)
-        if len(transaction_positions) == len(writes):
-            return await self._transact_each(writes, caller, _to_write_result, on_early_result)
-
-        # The call has both kinds of writes, so write the two parts at the same time.
-        results: dict[int, WriteResult | KvcoreError] = {}
-
-        async def write_part(positions: Sequence[int]) -> None:
-            part = await self.write([writes[position] for position in positions], ack=ack, caller=caller)
-            results.update(zip(positions, part, strict=True))
-            # The part that finishes first passes on its results, so that they do not wait for the other part.
-            if on_early_result is not None and len(results) < len(writes):
-                for position in positions:
-                    on_early_result(position, results[position])
-
-        plain_positions = sorted(set(range(len(writes))).difference(transaction_positions))
-        await asyncio.gather(write_part(transaction_positions), write_part(plain_positions))
-        return [results[position] for position in range(len(writes))]
+        if not transactional:
+            return self._write_path.write(unconditional, ack, caller)
+        if not unconditional:
+            return self.transactions.run(transactional, caller)
+        return asyncio.gather(
+            self.transactions.run(transactional, caller), self._write_path.write(unconditional, ack, caller)
+        )
 
     async def transact(
         self, operations: Sequence[Operation], *, idempotency_key: bytes = b"", caller: str = ""
@@ -286,50 +274,23 @@ class KeyValueService:
         (result,) = await self.transact_many([TransactionRequest(operations, idempotency_key, caller)])
         return unwrap(result)
 
-    async def transact_many(
-        self, requests: Sequence[TransactionRequest], *, on_early_result: ResultCallback | None = None
-    ) -> list[TransactionResult]:
-        """Run independent transactions. Return for each what `transact` would return or raise.
-
-        If some transactions must wait until accepted writes are stored, `on_early_result` is called with the position
-        and the result of each finished transaction first.
-        """
-        return await self._transactions.run(requests, is_batch=True, on_early_result=on_early_result)
+    async def transact_many(self, requests: Sequence[TransactionRequest]) -> list[TransactionResult]:
+        """Run independent transactions. Return for each what `transact` would return or raise."""
+        items = list(map(TransactionItem, requests))
+        await self.transactions.run(items, is_batch=True)
+        return [item.result for item in items]
 
     async def patch(
-        self,
-        patches: Iterable[Patch],
-        *,
-        caller: str = "",
-        max_bytes: int | None = None,
-        on_early_result: Callable[[int, Entry | KvcoreError], None] | None = None,
+        self, patches: Iterable[Patch], *, caller: str = "", max_bytes: float = math.inf
     ) -> list[Entry | KvcoreError]:
         """Update keys, each in its own transaction. Return the new entry of each, or an error of `transact`.
 
         When the new values together exceed `max_bytes`, the patches that have not started get `OverloadedError`.
-        `on_early_result` works as in `transact_many`. `TransactionResult` describes the entry that a retry gets.
+        `TransactionResult` describes the entry that a retry gets.
         """
-        return await self._transact_each(patches, caller, _to_entry, on_early_result, max_bytes)
-
-    async def _transact_each(
-        self,
-        operations: Iterable[Write | Patch],
-        caller: str,
-        convert: Callable[[TransactionResult], T],
-        on_early_result: Callable[[int, T], None] | None,
-        max_bytes: int | None = None,
-    ) -> list[T]:
-        """Run each operation as a transaction of its own."""
-        results = await self._transactions.run(
-            [
-                TransactionRequest((operation,), operation.idempotency_key, caller, operation.requester)
-                for operation in operations
-            ],
-            is_batch=False,
-            max_bytes=max_bytes,
-            on_early_result=on_early_result and (lambda position, result: on_early_result(position, convert(result))),
-        )
-        return list(map(convert, results))
+        items = list(map(PatchItem, patches))
+        await self.transactions.run(items, caller, max_bytes=max_bytes)
+        return [item.result for item in items]
 
     async def revert(
         self,
@@ -348,16 +309,13 @@ class KeyValueService:
         Raises:
             KvcoreError: any other error of `Versions.read`.
         """
-        # If the version is gone, the request still runs, to look for a saved result. This write is then only a
-        # placeholder: without a saved result, the request gets `refusal` and writes nothing.
-        write = Write(key)
-        refusal = None
+        write: Write
         try:
             entry = await self.versions.read(key, version)
         except NotInHistoryError as error:
             if not idempotency_key:
                 return error
-            refusal = NotInHistoryError(str(error))  # a traceback would form a cycle with the request
+            write = RefusedWrite(key, error=NotInHistoryError(str(error)))  # a traceback would form a cycle
         else:
             # The original TTL is the time from the write to its expiry. It is None if the version had no expiry.
             ttl_s = entry.expires_at_ms and max(1, round((entry.expires_at_ms - version_ms(entry.version)) / 1000))
@@ -366,9 +324,12 @@ class KeyValueService:
         # A retry is recognised by this description, because its write differs if the version is gone by then.
         described_condition = (condition.exists, condition.version) if condition else None
         description = ("revert", key, version, described_condition)
-        request = TransactionRequest((write,), idempotency_key, caller, description=description, refusal=refusal)
-        (result,) = await self._transactions.run([request], is_batch=False)
-        return _to_write_result(result)
+        item = TransactionItem(TransactionRequest((write,), idempotency_key, caller, description=description))
+        await self.transactions.run([item])
+
+        if isinstance(item.result, KvcoreError):
+            return item.result
+        return WriteResult(cast("Entry", item.result[0]).version, stored=True)
 
     async def delete_prefix(
         self,
@@ -434,12 +395,3 @@ class KeyValueService:
 
         by_key = dict(zip([*without_history, *recorded], results, strict=True))
         return [by_key[key] for key in entries]
-
-
-def _to_entry(result: TransactionResult) -> Entry | KvcoreError:
-    return cast("Entry", result[0]) if isinstance(result, list) else result
-
-
-def _to_write_result(result: TransactionResult) -> WriteResult | KvcoreError:
-    entry = _to_entry(result)
-    return WriteResult(entry.version, stored=True) if isinstance(entry, Entry) else entry

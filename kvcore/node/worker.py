@@ -28,10 +28,10 @@ from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics, RetryOperation
 from kvcore.node.metrics.types import Counter
-from kvcore.node.tiers.poison import KEY_UNAVAILABLE, PROBE, isolated_apply
+from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TUNING, Tuning
-from kvcore.node.writes.apply import WriteObserver, apply_all, mutation_log_fields
+from kvcore.node.writes.apply import KEY_UNAVAILABLE, StoreApplier, WriteObserver, mutation_log_fields
 from kvcore.system.backoff import exponential_delays
 
 __all__ = ("Worker",)
@@ -112,7 +112,7 @@ class Worker:
             "publish", partial(queue.backend.publish, "refreshes"), deadline_s=deadline_s
         )
         self._publish_write = queue.guarded("publish", partial(queue.backend.publish, "writes"), deadline_s=deadline_s)
-        self._apply = isolated_apply(store, deadline_s=deadline_s, skip_unavailable_keys=True)
+        self._applier = StoreApplier(store.for_writes(), deadline_s=deadline_s, skip_unavailable_keys=True)
 
         self._last_unavailable_key = ""
         self._force_stop = asyncio.Event()
@@ -236,12 +236,12 @@ class Worker:
 
         await self._settle(delivery, results)
 
-    async def _apply_or_requeue(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
+    async def _apply_or_requeue(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Apply mutations. If the store is unavailable for some keys only, publish their mutations again.
 
         Otherwise one such key would hold up the writes of all other keys.
         """
-        results = await apply_all(self._apply, mutations)
+        results = await self._applier.apply(mutations)
         unavailable = [
             mutation for mutation, result in zip(mutations, results, strict=True) if result is KEY_UNAVAILABLE
         ]

@@ -245,7 +245,7 @@ def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreErro
     """Return what the response says about one operation. A `result` of None means that the key does not exist."""
     key = operation.key
     if type(operation) is Write and type(result) is WriteResult:
-        status = write_status(operation, result)
+        status = write_status(operation.condition, result, is_put=operation.value is not None)
         return BatchResult(status, key, result.version, "stored" if result.stored else "queued")
     if isinstance(result, KvcoreError):
         return _build_error_result(key, problem_response(result))

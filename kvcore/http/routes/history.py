@@ -22,7 +22,7 @@ from kvcore.http.turns import Turns
 from kvcore.http.writes import build_write_response
 from kvcore.model import Version, to_datetime, version_ms
 from kvcore.node.commits.history_rows import DeletionRecord, VersionRecord
-from kvcore.node.service import KeyValueService, ReadResult, Write
+from kvcore.node.service import KeyValueService, ReadResult
 from kvcore.wire import history as wire
 from kvcore.wire.kv import Data, WriteConditions, WriteResponse
 
@@ -98,8 +98,7 @@ class HistoryController(Controller):
                 caller=grant.name,
             )
 
-        # The value is a placeholder, because a retry may not know it. Only the condition decides between 200 and 201.
-        return build_write_response(Write(data.key, b"", condition=headers.condition), result)
+        return build_write_response(data.key, headers.condition, result, is_put=True)
 
     @endpoint("GET", "/deletions", operation_id="listDeletions", access="token")
     async def list_deletions(

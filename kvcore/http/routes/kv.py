@@ -1,4 +1,7 @@
-"""One key: `/kv` with JSON values, and `/kv/{key}` or `/raw` with any bytes."""
+"""One key: `/kv` with JSON values, and `/kv/{key}` or `/raw` with any bytes.
+
+Most of these requests never reach the handlers here, because `kvcore.http.server.fast_path` serves them.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +76,7 @@ _CACHE_STATUS: Final = {
 _SANDBOX: Final = b"content-security-policy: sandbox; default-src 'none'\r\n"
 """Keeps a browser from running a script that somebody stored as a value."""
 _RAW_HEADERS: Final = b"accept-ranges: bytes\r\n" + _SANDBOX
+_VALIDATORS: Final = b'etag: "%s"\r\nlast-modified: %s\r\n'
 _BEFORE_VALUE: Final = b'{"data":{"value":'
 _AFTER_VALUE: Final = b"}}"
 _ENVELOPE_BYTES: Final = len(_BEFORE_VALUE + _AFTER_VALUE)
@@ -332,33 +336,36 @@ async def _read(
         raise result
 
     entry = result.entry
-    now_s = int(time.time())
     if entry is None or entry.value is None:
-        return build_read_response(result, is_raw, now_s)
+        return build_read_response(result, is_raw)
     if if_match is not None and not if_match_holds(if_match, entry.version, headers):
         raise ConditionFailedError("the condition does not hold: the key has another version", version=entry.version)
     if conditions.has_version(entry.version):
-        return build_read_response(result, is_raw, now_s, not_modified=True)
+        return build_read_response(result, is_raw, not_modified=True)
 
     supports_range = is_raw and IS_HEAD not in scope  # HEAD ignores Range (RFC 9110, section 14.2)
     part = select_range(headers, entry.version, len(entry.value)) if supports_range else None
-    return build_read_response(result, is_raw, now_s, part=part)
+    return build_read_response(result, is_raw, part=part)
 
 
 def build_read_response(
-    result: ReadResult, is_raw: bool, now_s: int, not_modified: bool = False, *, part: range | None = None
+    result: ReadResult, is_raw: bool, not_modified: bool = False, *, part: range | None = None
 ) -> Response:
     """Return the response to a read of `/kv` or, if `is_raw`, of `/kv/{key}`.
 
-    `now_s` is the Unix time. With `not_modified`, the client has this version already. `part` is the range of bytes
-    that the client wants of a raw value.
+    With `not_modified`, the client has this version already. `part` is the range of bytes that the client wants of a
+    raw value.
     """
     entry = result.entry
     headers = _CACHE_STATUS[result.cache]
     if entry is None or entry.value is None:
         return problem("key-not-found", KEY_NOT_FOUND, headers)
 
-    headers += _validator_headers(entry.version, now_s)
+    validators, written_s = _build_validators(entry.version)
+    if written_s > time.time():  # the clock of the node that wrote the version is ahead
+        validators = _VALIDATORS % (entry.version.encode(), http_date(int(time.time())))
+
+    headers += validators
     if entry.expires_at_ms is not None:
         headers += b"expires-at: %s\r\n" % _encode(to_datetime(entry.expires_at_ms)).strip(b'"')
     if not_modified:
@@ -389,16 +396,14 @@ def _build_part_response(value: bytes, part: range, media_type: str, headers: by
 
 
 @lru_cache(maxsize=4096)  # popular keys are read many times a second
-def _validator_headers(version: Version, now_s: int) -> bytes:
-    """Return `ETag` and `Last-Modified`.
-
-    `Last-Modified` is never later than `now_s`, even if the clock of the node that wrote the version was ahead.
-    """
-    if not version.isalnum():
+def _build_validators(version: Version) -> tuple[bytes, int]:
+    """Return the headers `ETag` and `Last-Modified` of a version, and its Unix time in seconds."""
+    etag = version.encode()
+    if not etag.isalnum():
         raise ValueError("the entry has a damaged version")
 
-    modified_s = min(version_ms(version) // 1000, now_s)
-    return b'etag: "%s"\r\nlast-modified: %s\r\n' % (version.encode(), http_date(modified_s))
+    written_s = version_ms(version) // 1000
+    return _VALIDATORS % (etag, http_date(written_s)), written_s
 
 
 async def _put_raw(
@@ -425,7 +430,7 @@ async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack
 
 async def _write(service: KeyValueService, write: Write, ack: Ack | None, grant: Grant) -> Response:
     (result,) = await service.write([write], ack=ack, caller=grant.name)
-    return build_write_response(write, result)
+    return build_write_response(write.key, write.condition, result, is_put=write.value is not None)
 
 
 def _authorize(scope: HTTPScope, required_scope: Scope, key: str) -> Grant:

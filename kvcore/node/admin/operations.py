@@ -23,7 +23,7 @@ from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applie
 from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.clock import now_ms
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.poison import PROBE
+from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.checks import WriteChecks

@@ -16,18 +16,26 @@ A node without a queue does the same, because it cannot know whether other nodes
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, Literal, TypeVar
+
+from msgspec.structs import replace
 
 from kvcore.backends import Cache, Capability, RefreshRequest, require
 from kvcore.config.settings import NO_CACHE, LimitSettings
 from kvcore.errors import BackendError, OverloadedError, UnavailableError
+from kvcore.model import ZERO
+from kvcore.node.logs import log_fields
+from kvcore.node.tiers.bisection import PROBE, BulkCall, Failure, Retry, bisect, probe
 from kvcore.node.tiers.circuit_breaker import BreakerState
-from kvcore.node.tiers.poison import BulkCall, isolated_refresh
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("BACKGROUND_DEADLINE_S", "CacheCalls", "background_refresh")
+__all__ = ("BACKGROUND_DEADLINE_S", "CacheCalls", "background_refresh", "refresh_slots")
+
+logger = logging.getLogger(__name__)
 
 BACKGROUND_DEADLINE_S: Final = 1.0
 """The deadline of calls that no client waits for. It is short, because another process may still reach the cache."""
@@ -56,14 +64,14 @@ class CacheCalls:
         # Two thirds of a request's time are left for the store.
         self._stall_s = min(_MAX_STALL_S, limits.read_deadline_s / 3, limits.write_deadline_s / 3)
 
-    def guarded(
+    def with_patience(
         self,
         operation: str,
         call: BulkCall[Item, Result],
         *,
         results_for: Literal["all", "first"] = "all",
         is_repeatable: bool = True,
-        always: bool = False,
+        ignores_open_breaker: bool = False,
     ) -> BulkCall[Item, Result]:
         """Return `call`, an operation of the backend, so that it outlasts a short stall of the cache.
 
@@ -73,8 +81,8 @@ class CacheCalls:
             results_for: See `Tier.guarded`.
             is_repeatable: False if the call must not reach the cache twice. Its only attempt then gets the time of
                 both attempts.
-            always: Make the call even if the circuit breaker is open, and close the breaker if the call succeeds.
-                Writes need this, because other nodes may still read from the cache.
+            ignores_open_breaker: Make the call even if the circuit breaker is open, and close the breaker if the call
+                succeeds. Writes need this, because other nodes may still read from the cache.
         """
         tier = self.tier
         breaker = tier.breaker
@@ -92,9 +100,9 @@ class CacheCalls:
         # While the breaker is open, this call fails at once, unless it is time to test whether the cache is back.
         trial = tier.guarded(operation, call, results_for=results_for)
 
-        async def wrapper(items: Sequence[Item]) -> Sequence[Result]:
+        async def call_cache(items: Sequence[Item]) -> Sequence[Result]:
             if breaker.state is not BreakerState.CLOSED:
-                attempt = short_attempt if always else trial
+                attempt = short_attempt if ignores_open_breaker else trial
                 results = await attempt(items)
                 breaker.record_success()
                 return results
@@ -103,16 +111,43 @@ class CacheCalls:
                 try:
                     return await short_attempt(items)
                 except UnavailableError as error:
-                    if isinstance(error, (BackendError, OverloadedError)):  # the cache is not silent
+                    has_replied = isinstance(error, (BackendError, OverloadedError))
+                    if has_replied:
                         raise
 
             return await long_attempt(items)
 
-        return wrapper
+        return call_cache
 
 
 def background_refresh(cache: Tier[Cache]) -> BulkCall[RefreshRequest, bool]:
     """Return the cache's `refresh` for callers that no client waits for. It only raises `UnavailableError`."""
-    return isolated_refresh(
-        cache.guarded("refresh", cache.backend.refresh, deadline_s=BACKGROUND_DEADLINE_S, results_for="all")
-    )
+    refresh = cache.guarded("refresh", cache.backend.refresh, deadline_s=BACKGROUND_DEADLINE_S, results_for="all")
+    return partial(refresh_slots, refresh)
+
+
+async def refresh_slots(refresh: BulkCall[RefreshRequest, bool], requests: Sequence[RefreshRequest]) -> Sequence[bool]:
+    """Call the cache's guarded `refresh`. If an entry triggers a bug in the cache, empty its slot instead."""
+    try:
+        return await refresh(requests)
+    except BackendError as error:
+        return await bisect(refresh, Failure(requests, error), partial(_empty_slot, refresh))
+
+
+async def _empty_slot(
+    refresh: BulkCall[RefreshRequest, bool], failure: Failure[RefreshRequest]
+) -> Sequence[bool] | Retry:
+    if not isinstance(failure.error, BackendError):
+        raise failure.error
+    if len(failure.items) > 1:
+        return Retry.IN_HALVES
+
+    await probe(refresh, RefreshRequest(PROBE.key, ZERO, None, 1))
+
+    request = replace(failure.items[0], entry=None)
+    try:
+        return await refresh([request])
+    except BackendError as error:
+        message = "a key may be stale in the cache until it expires there: %s"
+        logger.error(message, error, extra=log_fields(key=request.key))  # noqa: TRY400 - the tier has the traceback
+        return [False]

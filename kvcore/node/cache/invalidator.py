@@ -51,7 +51,7 @@ from kvcore.model import ZERO, Version, just_above, version_stamp
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, background_refresh
 from kvcore.node.changes.log import ChangeLogReader, Position, ReadLimits
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.poison import PROBE
+from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.tier import Tier
 
 __all__ = ("Invalidator", "refresh_version")

@@ -1,4 +1,4 @@
-"""The leases of this process. A lease ends with the block that took it, so no reader waits for a failed request."""
+"""The leases of this process. A lease ends with the attempt that took it, so no reader waits for a failed request."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import contextvars
 import itertools
 import logging
 from collections.abc import Iterable
-from typing import Final, Self
+from typing import Final
 
-from kvcore.backends import Cache, RefreshRequest, ReserveRequest
+import msgspec
+
+from kvcore.backends import Cache, RefreshRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Version
 from kvcore.node.cache.calls import background_refresh
@@ -25,8 +27,8 @@ WRITER_PREFIX: Final = "w"
 """The lease ids of writers begin with this. The lease ids of readers consist of hex digits."""
 
 
-class Leases:
-    """The leases of one attempt to read or write some keys. A `with` block releases the open leases at its end.
+class Leases(msgspec.Struct):
+    """The leases of one attempt to read or write some keys. The attempt must end with `release`.
 
     Attributes:
         id: The id of all these leases. No other attempt has this id.
@@ -35,25 +37,11 @@ class Leases:
         open: The keys whose lease may exist, and has not been filled or dropped yet.
     """
 
-    __slots__ = ("_issuer", "granted", "id", "open", "versions")
-
-    def __init__(self, lease_id: str, issuer: LeaseIssuer) -> None:
-        self.id = lease_id
-        self.granted: set[str] = set()
-        self.versions: dict[str, Version] = {}
-        self.open: set[str] = set()
-        self._issuer = issuer
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.release()
-
-    def build_requests(self, keys: Iterable[str]) -> list[ReserveRequest]:
-        """Return the requests that ask the cache for the leases on keys."""
-        is_reader = self.id[0] != WRITER_PREFIX
-        return [ReserveRequest(key, self.id, is_reader, LEASE_TTL_MS) for key in keys]
+    id: str
+    issuer: LeaseIssuer
+    granted: set[str] = set()
+    versions: dict[str, Version] = {}
+    open: set[str] = set()
 
     def id_of(self, key: str) -> str:
         """Return the id with which the attempt may fill a key's slot, or an empty string.
@@ -67,7 +55,7 @@ class Leases:
     def release(self) -> None:
         """Release the open leases, without waiting for the cache."""
         if self.open:
-            self._issuer.release((key, self.id) for key in sorted(self.open))
+            self.issuer.release((key, self.id) for key in sorted(self.open))
             self.open.clear()
 
 

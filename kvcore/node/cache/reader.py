@@ -3,27 +3,38 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
+from enum import Enum, auto
+from itertools import zip_longest
+from operator import attrgetter
+from typing import Final, TypeVar
 
-from kvcore.backends import MAX_READ_BYTES, InstallRequest
+from kvcore.backends import MAX_READ_BYTES, InstallRequest, ReserveRequest
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Entry, Version
 from kvcore.node.cache.calls import CacheCalls
-from kvcore.node.cache.leases import WRITER_PREFIX, LeaseIssuer, Leases
+from kvcore.node.cache.leases import LEASE_TTL_MS, WRITER_PREFIX, LeaseIssuer, Leases
 from kvcore.node.cache.ttl_policy import TtlPolicy
+from kvcore.node.items import ReadItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher, BatcherFullError
-from kvcore.node.tiers.poison import isolated
 
-__all__ = ("CacheReader", "EntryCallback")
+__all__ = ("CacheReader", "CacheReply", "Fill", "get_key")
 
 logger = logging.getLogger(__name__)
 
-EntryCallback = Callable[[Entry | None], None]
-"""Called with each entry that is read. If it raises, the remaining keys are not read."""
-CachedChunks = AsyncIterator[Iterator[tuple[str, Entry | KvcoreError | None]]]
-"""Chunks of keys, each with its entry, an error, or None if the cache has no entry."""
+T = TypeVar("T")
+CacheReply = Entry | KvcoreError | None
+"""The entry of a key, the error of the cache, or None if the cache has no entry."""
+
+get_key: Final = attrgetter("key")
+
+
+class Fill(Enum):
+    """Why `CacheReader.fill` has not loaded a key."""
+
+    BY_OTHERS = auto()
 
 
 class CacheReader:
@@ -31,7 +42,8 @@ class CacheReader:
 
     Attributes:
         exists: False with `cache.backend = "none"`. The methods then find nothing.
-        is_in_process: The cache is in the memory of this process, so `read_all` never waits.
+        is_in_process: The cache is in the memory of this process, so `read_first` never waits.
+        batcher: Reads the cache.
     """
 
     def __init__(self, calls: CacheCalls, issuer: LeaseIssuer, ttl_policy: TtlPolicy, metrics: Metrics) -> None:
@@ -43,12 +55,14 @@ class CacheReader:
         self._ttl_policy = ttl_policy
         self._leases_refused = metrics.reads.leases_refused
 
-        self._read = calls.guarded("read", backend.read, results_for="first")
+        self._read = calls.with_patience("read", backend.read, results_for="first")
         self._observe_read = metrics.tiers.batch_observer("cache", "read")
-        self._reads = cache.batcher(isolated(self._read), item_size=len, coalesce=True, observe=self._observe_read)
+        self.batcher: Batcher[ReadItem, Entry | None] = cache.batcher(
+            self._read, argument_of=get_key, size_of=len, coalesce=True, observe=self._observe_read
+        )
 
-        peek = calls.guarded("read", backend.read, results_for="first", always=True)
-        self._peeks: Batcher[str, Entry | None] = cache.batcher(isolated(peek), item_size=len, coalesce=True)
+        peek = calls.with_patience("read", backend.read, results_for="first", ignores_open_breaker=True)
+        self._peeks: Batcher[str, Entry | None] = cache.batcher(peek, size_of=len, coalesce=True)
 
         # A read succeeds without its fill. So a fill does not wait for a cache that stalls, and opens no breaker.
         self._reserve = cache.without_breaker().guarded("reserve", backend.reserve, results_for="all")
@@ -56,24 +70,20 @@ class CacheReader:
 
     async def aclose(self) -> None:
         """Wait for running calls."""
-        await self._reads.aclose()
+        await self.batcher.aclose()
         await self._peeks.aclose()
 
-    def read(self, keys: Sequence[str], on_entry: EntryCallback | None = None, *, inline: bool = False) -> CachedChunks:
-        """Yield the keys with their entries or errors, as soon as they are known. For `inline`, see `Batcher`."""
-        return self._reads.iter_results(keys, on_result=on_entry, inline=inline)
-
-    def read_all(self, keys: Sequence[str]) -> Awaitable[Sequence[Entry | KvcoreError | None]]:
-        """Return the entries or errors of the keys, or of the first keys if the values are large.
+    async def read_first(self, items: Sequence[ReadItem]) -> Iterable[tuple[ReadItem, CacheReply]]:
+        """Return each item with its reply. If the values are large, only the first items get their entries.
 
         Raises:
             UnavailableError: the cache has failed for all keys.
         """
         if not self.is_in_process:
-            return _read_first(self._reads, keys)
+            return zip_longest(items, await _read_first(self.batcher, items))
 
-        self._observe_read(len(keys))
-        return self._read(keys)
+        self._observe_read(len(items))
+        return zip_longest(items, await self._read(list(map(get_key, items))))
 
     async def peek_versions(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the versions of the cached keys. Ask the cache even if its circuit breaker is open.
@@ -85,7 +95,7 @@ class CacheReader:
             BatcherFullError: too many requests wait for the cache.
         """
         versions: dict[str, Version] = {}
-        async for chunk in self._peeks.iter_results(keys):
+        async for chunk in self._peeks.stream(keys):
             for key, entry in chunk:
                 if isinstance(entry, Entry):
                     versions[key] = entry.version
@@ -93,27 +103,29 @@ class CacheReader:
                     raise entry
         return versions
 
-    def peek_first(self, keys: Sequence[str]) -> Awaitable[Sequence[Entry | KvcoreError | None]]:
+    def peek_first(self, keys: Sequence[str]) -> Awaitable[Sequence[CacheReply]]:
         """Like `peek_versions`, but return entries. Stop after `MAX_READ_BYTES`, so that values do not pile up."""
         return _read_first(self._peeks, keys)
 
     async def fill(
         self, keys: Sequence[str], load: Callable[[Sequence[str]], Awaitable[Sequence[Entry | KvcoreError]]]
-    ) -> Sequence[Entry | KvcoreError | None]:
+    ) -> Sequence[Entry | KvcoreError | Fill]:
         """Take the leases on keys, `load` their entries from the store, cache the entries and return them.
 
-        The result of a key is None if another reader has its lease, or has filled its slot meanwhile.
+        The result of a key is `Fill.BY_OTHERS` if another reader has its lease, or has filled its slot meanwhile.
 
         If a writer has the lease, the key is loaded but not cached. Waiting for the writer would not help: its write
         may fail, and the writers of a hot key take the lease from each other before any of them fills the slot.
 
         Like `Store.get`, this may return results for the first keys only. It raises only the errors of `load`.
         """
-        with self._issuer.for_reader() as leases:
+        leases = self._issuer.for_reader()
+        requests = [ReserveRequest(key, leases.id, reader=True, ttl_ms=LEASE_TTL_MS) for key in keys]
+        try:
             try:
-                reservations = await self._reserve(leases.build_requests(keys))
+                reservations = await self._reserve(requests)
             except UnavailableError as error:
-                # Go on without the cache. If it may have granted the leases, the end of the block must release them.
+                # Go on without the cache. If it may have granted the leases, they must be released.
                 if error.outcome == "unknown":
                     leases.open.update(keys)
                 return await load(keys)
@@ -127,16 +139,18 @@ class CacheReader:
 
             self._leases_refused.inc(len(keys) - len(keys_to_load))
             if not keys_to_load:
-                return [None] * len(keys)
+                return [Fill.BY_OTHERS] * len(keys)
 
             entries = dict(zip(keys_to_load, await load(keys_to_load), strict=False))
             await self._install_loaded({key: entry for key, entry in entries.items() if key in leases.open}, leases)
+        finally:
+            leases.release()
 
         # If `load` has stopped early, end the results before the first key that it has left out.
         if len(entries) < len(keys_to_load):
             first_left_out = keys_to_load[len(entries)]
             keys = keys[: keys.index(first_left_out)]
-        return [entries.get(key) for key in keys]
+        return [entries.get(key, Fill.BY_OTHERS) for key in keys]
 
     async def _install_loaded(self, loaded: Mapping[str, Entry | KvcoreError], leases: Leases) -> None:
         """Cache the loaded entries, except errors and large values. Filling a slot uses up its lease."""
@@ -155,10 +169,10 @@ class CacheReader:
             leases.open.difference_update(entries)
 
 
-async def _read_first(batcher: Batcher[str, Entry | None], keys: Sequence[str]) -> list[Entry | KvcoreError | None]:
+async def _read_first(batcher: Batcher[T, Entry | None], keys: Sequence[T]) -> list[CacheReply]:
     """Read keys until their values have `MAX_READ_BYTES`."""
-    entries: list[Entry | KvcoreError | None] = []
-    async with aclosing(batcher.iter_results(keys)) as chunks:
+    entries: list[CacheReply] = []
+    async with aclosing(batcher.stream(keys)) as chunks:
         async for chunk in chunks:
             entries += [entry for _, entry in chunk]
             sizes = (len(entry.value or b"") for entry in entries if isinstance(entry, Entry))

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import Final
 
 from kvcore.backends import RefreshRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version, just_above
-from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, CacheCalls, background_refresh
+from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, CacheCalls, background_refresh, refresh_slots
 from kvcore.node.cache.invalidator import Invalidator, refresh_version
 from kvcore.node.cache.leases import LEASE_TTL_MS, LeaseIssuer
 from kvcore.node.cache.ttl_policy import TtlPolicy
-from kvcore.node.tiers.poison import isolated_refresh
 
 __all__ = ("CacheRefresher", "build_refreshes")
 
 logger = logging.getLogger(__name__)
+
+_is_restored: Final = attrgetter("restored")
 
 
 class CacheRefresher:
@@ -34,7 +37,7 @@ class CacheRefresher:
         self._ttl_policy = ttl_policy
         self._invalidator = invalidator
 
-        self._refresh = isolated_refresh(calls.guarded("refresh", cache.backend.refresh, always=True))
+        self._refresh = calls.with_patience("refresh", cache.backend.refresh, ignores_open_breaker=True)
         # A worker uses the circuit breaker, so that a cache that hangs does not delay every delivery.
         self._refresh_for_worker = background_refresh(cache)
         self._invalidate = background_refresh(cache.without_breaker())
@@ -57,10 +60,9 @@ class CacheRefresher:
             requests += _build_invalidations(stored.items())
 
         try:
-            restored = _find_restored(mutations, results)
-            if restored:
-                requests += await self._build_tombstone_invalidations(restored)
-            await self._refresh(requests)
+            if any(map(_is_restored, mutations)):
+                requests += await self._build_tombstone_invalidations(mutations, results)
+            await refresh_slots(self._refresh, requests)
         except UnavailableError:
             self._invalidator.distrust_cache()
             self._issuer.release((mutation.key, mutation.lease_id) for mutation in mutations)
@@ -95,9 +97,8 @@ class CacheRefresher:
             if rejected:
                 await self._prevent_installs(up_to=max(rejected))
 
-            restored = _find_restored(mutations, results)
-            if restored:
-                requests += await self._build_tombstone_invalidations(restored)
+            if any(map(_is_restored, mutations)):
+                requests += await self._build_tombstone_invalidations(mutations, results)
             await self._refresh_for_worker(requests)
         except UnavailableError as error:
             logger.debug("could not refresh the cache: %s", error)
@@ -134,8 +135,15 @@ class CacheRefresher:
 
     # --- both ---------------------------------------------------------------------------------------------------------
 
-    async def _build_tombstone_invalidations(self, restored: Iterable[Mutation]) -> list[RefreshRequest]:
+    async def _build_tombstone_invalidations(
+        self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]
+    ) -> list[RefreshRequest]:
         """Return the requests that drop cached tombstones which would hide restored entries: see `refresh_version`."""
+        pairs = zip(mutations, results, strict=True)
+        restored = [write for write, result in pairs if write.restored and result.status is ApplyStatus.APPLIED]
+        if not restored:
+            return []
+
         purge_horizon = await self._invalidator.read_purge_horizon()
         return _build_invalidations((write.key, refresh_version(write.version, purge_horizon)) for write in restored)
 
@@ -179,8 +187,3 @@ def build_refreshes(
 
 def _build_invalidations(stored: Iterable[tuple[str, Version]]) -> list[RefreshRequest]:
     return [RefreshRequest(key, version, None, LEASE_TTL_MS) for key, version in stored]
-
-
-def _find_restored(mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> list[Mutation]:
-    pairs = zip(mutations, results, strict=True)
-    return [mutation for mutation, result in pairs if mutation.restored and result.status is ApplyStatus.APPLIED]

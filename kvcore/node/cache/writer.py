@@ -9,13 +9,13 @@ from typing import Final
 from kvcore.backends import InstallRequest, ReserveRequest
 from kvcore.backends.slots import Reservation
 from kvcore.errors import KvcoreError
-from kvcore.model import Mutation, Version
+from kvcore.model import Version
 from kvcore.node.cache.calls import CacheCalls
-from kvcore.node.cache.leases import LeaseIssuer, Leases
+from kvcore.node.cache.leases import LEASE_TTL_MS, LeaseIssuer, Leases
 from kvcore.node.cache.ttl_policy import TtlPolicy
+from kvcore.node.items import WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher, BatcherFullError
-from kvcore.node.tiers.poison import isolated
 
 __all__ = ("CacheWriter",)
 
@@ -37,22 +37,22 @@ class CacheWriter:
         self._ttl_ms = ttl_policy.accepted_ms
 
         # `Leases.id_of` explains why a `reserve` must not be repeated.
-        self._reserve = isolated(calls.guarded("reserve", backend.reserve, is_repeatable=False, always=True))
-        self._observe_reserve = observer("cache", "reserve")
-        self._reserves: Batcher[ReserveRequest, Reservation] = cache.batcher(
-            self._reserve, item_size=lambda request: len(request.key), observe=self._observe_reserve
+        self._reserve_batcher: Batcher[ReserveRequest, Reservation] = cache.batcher(
+            calls.with_patience("reserve", backend.reserve, is_repeatable=False, ignores_open_breaker=True),
+            size_of=lambda request: len(request.key),
+            observe=observer("cache", "reserve"),
         )
-
-        self._installs: Batcher[InstallRequest, bool] = cache.batcher(
-            isolated(calls.guarded("install", backend.install)),
-            item_size=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
+        self._install_batcher: Batcher[WriteItem, bool] = cache.batcher(
+            calls.with_patience("install", backend.install),
+            argument_of=self._build_install,
+            size_of=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
             observe=observer("cache", "install"),
         )
 
     async def aclose(self) -> None:
         """Wait for running calls."""
-        await self._reserves.aclose()
-        await self._installs.aclose()
+        await self._reserve_batcher.aclose()
+        await self._install_batcher.aclose()
 
     async def reserve(self, keys: Iterable[str]) -> Leases:
         """For each key that is about to be written, learn its cached version or, if it has none, take its lease.
@@ -67,31 +67,28 @@ class CacheWriter:
         if not self._exists:
             return leases
 
-        unique_keys = dict.fromkeys(keys)
-        requests = leases.build_requests(unique_keys)
+        requests = [ReserveRequest(key, leases.id, reader=False, ttl_ms=LEASE_TTL_MS) for key in dict.fromkeys(keys)]
+        replies: Iterable[tuple[ReserveRequest, Reservation | KvcoreError]]
         try:
-            if self._cache.backend.in_process and requests:  # such a call never waits, so a batcher would only slow it
-                self._observe_reserve(len(requests))
-                reservations = await self._reserve(requests)
+            if self._cache.backend.in_process and requests:  # such a call never waits, so no other call could join it
+                replies = zip(requests, await self._reserve_batcher.call_now(requests), strict=True)
             else:
-                reservations = await self._reserves.many(requests)
+                replies = await self._reserve_batcher.send(requests)
         except asyncio.CancelledError:
             # The cache may have granted any of the leases already, so release them all.
-            leases.open.update(unique_keys)
-            leases.release()
+            self._issuer.release((request.key, leases.id) for request in requests)
             raise
 
-        # Each key has got an error, its cached version, or its lease. `leases.open` collects the leases to release.
         overload = None
-        for key, reservation in zip(unique_keys, reservations, strict=True):
-            if not isinstance(reservation, Reservation):
-                if isinstance(reservation, BatcherFullError):
-                    overload = reservation
-                leases.open.add(key)  # the cache may have granted the lease before the call failed
-            elif reservation.version is not None:
-                leases.versions[key] = reservation.version
-            elif reservation.granted:
-                leases.granted.add(key)
+        for request, reply in replies:
+            if not isinstance(reply, Reservation):
+                if isinstance(reply, BatcherFullError):
+                    overload = reply
+                leases.open.add(request.key)  # the cache may have granted the lease before the call failed
+            elif reply.version is not None:
+                leases.versions[request.key] = reply.version
+            elif reply.granted:
+                leases.granted.add(request.key)
         leases.open |= leases.granted
 
         if overload is not None:
@@ -99,24 +96,25 @@ class CacheWriter:
             raise overload
         return leases
 
-    async def install_accepted(self, mutations: Sequence[Mutation]) -> Sequence[bool | KvcoreError]:
-        """Cache mutations that the queue has confirmed, and end their leases.
+    async def install_accepted(self, items: Sequence[WriteItem]) -> Sequence[tuple[WriteItem, bool | KvcoreError]]:
+        """Cache writes that the queue has confirmed, and end their leases.
 
-        Return for each mutation whether readers now see its version or a newer one, or the error of the cache.
+        Return each write with whether readers now see its version or a newer one, or with the error of the cache.
         """
         # A cache without the capability ACCEPTED_WRITES must not get a write before the store has it.
-        if self._accepted_writes is None:
-            self._issuer.release((write.key, write.lease_id) for write in mutations)
-            return [False] * len(mutations)
+        if self._accepted_writes is not None:
+            replies = await self._install_batcher.send(items)
+        else:
+            replies = [(item, False) for item in items]
 
-        results = await self._installs.many(
-            [InstallRequest(write.key, write.entry, write.lease_id, self._ttl_ms, accepted=True) for write in mutations]
-        )
-        # Release the leases of the writes that the cache has refused (False) or has failed to take (an error).
-        if not all(result is True for result in results):
-            pairs = zip(mutations, results, strict=True)
-            self._issuer.release((write.key, write.lease_id) for write, result in pairs if result is not True)
-        return results
+        for item, is_visible in replies:
+            if is_visible is not True:
+                self._issuer.release([(item.mutation.key, item.mutation.lease_id)])
+        return replies
+
+    def _build_install(self, item: WriteItem) -> InstallRequest:
+        mutation = item.mutation
+        return InstallRequest(mutation.key, mutation.entry, mutation.lease_id, self._ttl_ms, accepted=True)
 
     async def raise_floor_and_scan(self, prefix: str, cache_floor: Version) -> AsyncIterator[Mapping[str, Version]]:
         """Raise the cache floor, and then yield pages of the cached versions under a prefix.

@@ -112,19 +112,20 @@ class Committer:
             transaction = self._with_version_rows(transaction, history_keys)
 
         clock = self._clock.fork()  # the node's clock is not safe to use from another thread
-        # `transact` returns nothing, so `run` leaves its outcome here. The store may repeat `run` after a conflict.
-        last_run: list[tuple[CommitBuilder, T] | KvcoreError] = []  # one item, which each run replaces
+        outcome: tuple[CommitBuilder, T] | KvcoreError | None = None
 
-        def run(snapshot: Snapshot) -> Commit:
+        def build_commit(snapshot: Snapshot) -> Commit:
+            """Run while the store holds its locks, and again after a conflict. Only the last outcome counts."""
+            nonlocal outcome
             builder = CommitBuilder(snapshot, clock)
             try:
-                last_run[:] = [(builder, decide(builder))]
+                outcome = builder, decide(builder)
                 if transaction.read_only:
                     builder.discard_writes()
                 if builder.versions:
                     record_versions(builder, self._history, transaction.value_keys, self._size.free_bytes)
             except KvcoreError as error:  # passed through the store, it would count as a failure of the store
-                last_run[:] = [error]
+                outcome = error
                 return Commit()
 
             return Commit([*builder.writes, *builder.rows.values()], builder.results)
@@ -134,7 +135,7 @@ class Committer:
             transact = self._transact_long_running
 
         try:
-            await transact(transaction, run)
+            await transact(transaction, build_commit)
         except UnavailableError as error:
             if transaction.read_only:
                 raise error.with_outcome("not-applied") from error.__cause__
@@ -143,9 +144,9 @@ class Committer:
         finally:
             self._clock.absorb(clock)
 
-        if not last_run:
+        if outcome is None:
             raise BackendError("the store did not run the transaction")
-        builder, result = unwrap(last_run[0])
+        builder, result = unwrap(outcome)
         await self._finish(builder, leases)
         return result
 
@@ -164,7 +165,6 @@ class Committer:
         if builder.rows or builder.versions:
             self._size.count(builder)
 
-        # `outdated` has the keys that were not written, but need a refresh too.
         writes = builder.writes
         if not (writes or builder.outdated):
             return
@@ -177,9 +177,9 @@ class Committer:
 
         is_refreshed = await self._cache_refresher.refresh(writes, results, builder.outdated)
         # The refresh has ended these leases, so the caller need not release them.
-        if is_refreshed and leases is not None:
+        if is_refreshed and leases is not None and leases.open:
             leases.open.difference_update([write.key for write in writes], builder.outdated)
 
         if writes:
-            self._written.inc(len(writes))
+            self._written.value += len(writes)
             self._observer.add(writes, results)

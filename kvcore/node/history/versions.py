@@ -21,7 +21,7 @@ from kvcore.node.commits.history_rows import (
 )
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
-from kvcore.node.tiers.poison import bisect, split_on_damage
+from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage
 from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("Versions",)
@@ -101,7 +101,10 @@ class Versions:
         page_keys = self._store.committer.max_history_keys
         for start in range(0, len(mutations), page_keys):
             page = mutations[start : start + page_keys]
-            results += await bisect(partial(self._restore_page, author), page, _split_page)
+            try:
+                results += await self._restore_page(author, page)
+            except KvcoreError as error:
+                results += await bisect(partial(self._restore_page, author), Failure(page, error), _split_page)
         return results
 
     async def _restore_page(self, author: str, page: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
@@ -110,11 +113,11 @@ class Versions:
         return await (commit() if len(page) == 1 else commit(max_bytes=self._max_bytes))
 
 
-async def _split_page(page: Sequence[Mutation], error: KvcoreError) -> Sequence[ApplyResult | KvcoreError] | None:
+async def _split_page(failure: Failure[Mutation]) -> Sequence[ApplyResult | KvcoreError] | Retry:
     """Let `bisect` use several commits if the replaced values are too large to read together, or after damage."""
-    if isinstance(error, ResponseTooLargeError) and len(page) > 1:
-        return None
-    return await split_on_damage(page, error)
+    if isinstance(failure.error, ResponseTooLargeError) and len(failure.items) > 1:
+        return Retry.IN_HALVES
+    return await split_on_damage(failure)
 
 
 def _find_records(stored: SnapshotReader, key: str) -> list[VersionRecord]:

@@ -6,8 +6,7 @@ import logging
 import math
 import platform
 import time
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable
 from typing import Any, Literal, get_args
 
 from prometheus_client import CollectorRegistry
@@ -233,16 +232,14 @@ class WriteMetrics:
             " another error of the request, such as a wrong type; unavailable: status 503. A retry counts again.",
             result=("committed", "conflict", "refused", "unavailable"),
         ).initialize_labels()
+        self.committed_transactions = self._transactions.labels("committed")
 
-    def count_transactions(self, results: Sequence[object]) -> None:
-        """Count the results of transactions. A result is a list of entries if it was committed, or else an error."""
-        errors = [result for result in results if not isinstance(result, list)]
-        self._transactions.labels("committed").inc(len(results) - len(errors))
-        for error in errors:
-            if isinstance(error, ConditionFailedError):
-                self._transactions.labels("conflict").inc()
-            else:
-                self._transactions.labels("refused" if isinstance(error, RequestError) else "unavailable").inc()
+    def count_failed_transaction(self, error: Exception) -> None:
+        """Count a transaction that was not committed, or whose outcome is unknown."""
+        if isinstance(error, ConditionFailedError):
+            self._transactions.labels("conflict").inc()
+        else:
+            self._transactions.labels("refused" if isinstance(error, RequestError) else "unavailable").inc()
 
 
 class ChangeMetrics:
@@ -351,18 +348,9 @@ class TierMetrics:
         """Return the function that counts the items of a bulk call."""
         return self._batches.labels(tier, operation).observe
 
-    def call_observer(self, tier: Kind, operation: str) -> Callable[[CallOutcome, float], None]:
-        """Return the function that counts a call, given its outcome and duration in seconds."""
-        get_histogram = partial(self.calls.labels, tier, operation)
-        observers: dict[CallOutcome, Callable[[float], None]] = {"ok": get_histogram("ok").observe}
-
-        def on_call_end(outcome: CallOutcome, seconds: float) -> None:
-            observe = observers.get(outcome)
-            if observe is None:
-                observe = observers[outcome] = get_histogram(outcome).observe
-            observe(seconds)
-
-        return on_call_end
+    def call_observer(self, tier: Kind, operation: str, outcome: CallOutcome) -> Callable[[float], None]:
+        """Return the function that counts a call, given its duration in seconds."""
+        return self.calls.labels(tier, operation, outcome).observe
 
     def count_breaker_transition(self, tier: Kind, state: BreakerState) -> None:
         """Count a state change of a circuit breaker."""

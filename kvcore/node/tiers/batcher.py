@@ -8,18 +8,20 @@ busy node makes large batches.
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import copy
-import itertools
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence, Sized
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence, Sized
+from contextvars import Context
+from itertools import repeat, takewhile
+from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from kvcore.backends.operations import Requester
-from kvcore.backends.tracer import REQUEST_CONTEXT, merge_contexts
+from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext, merge_contexts
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
 from kvcore.node.requester import abandoned_error
+from kvcore.node.tiers.bisection import BulkCall, Failure, Recover, bisect, split_on_bug
+from kvcore.node.tiers.deadlines import Deadlines
 from kvcore.node.tuning import TierTuning
 
 __all__ = ("Batcher", "BatcherFullError", "linger")
@@ -30,10 +32,11 @@ _WAKE_BATCH_SIZE: Final = 100
 """How many callers to wake at once. Waking thousands would delay all other tasks by milliseconds."""
 _TOO_LATE: Final = "no response within the deadline of the request (limits.read_deadline_s, limits.write_deadline_s)"
 _PENDING: Final[Any] = object()
-"""Stands for a result that has not arrived yet."""
+_get_argument: Final = attrgetter("argument")
+_get_item_and_reply: Final = attrgetter("item", "reply")
 
-Item = TypeVar("Item")  # hashable if equal items are coalesced
-Result = TypeVar("Result")
+Item = TypeVar("Item")
+Reply = TypeVar("Reply")
 
 
 class BatcherFullError(OverloadedError):
@@ -50,348 +53,335 @@ async def linger(batch: Sized, max_size: int) -> None:
         await asyncio.sleep(0)  # one iteration
 
 
-class _Caller:
-    """A task that waits for a batcher, and its results so far. `deadline_at` is a time of the event loop."""
+class _Ticket(msgspec.Struct, eq=False):
+    """The place of an item in the waiting list. `argument` is what the bulk call gets for the item."""
 
-    __slots__ = ("_timer", "_wakeup", "context", "error", "is_waiting", "pending_count", "requesters", "results")
+    item: Any
+    argument: Any
+    size_bytes: int
+    caller: _Caller
+    reply: Any = _PENDING
 
-    def __init__(self, count: int, deadline_at: float | None, requesters: Sequence[Requester]) -> None:
-        self.requesters = requesters
-        self.results = [_PENDING] * count
-        self.pending_count = count
-        self.is_waiting = True
-        self.error: BaseException | None = None  # an unexpected exception, which the caller raises
-        self.context = REQUEST_CONTEXT.get()
-        self._wakeup: asyncio.Future[None] | None = None
-        self._timer = None if deadline_at is None else asyncio.get_running_loop().call_at(deadline_at, self._time_out)
 
-    def wait(self) -> asyncio.Future[None]:
-        """Return a future that is done when there are more results."""
-        self._wakeup = asyncio.get_running_loop().create_future()
-        return self._wakeup
+class _Caller(msgspec.Struct, eq=False):
+    """A task that waits for the replies to its tickets. `crash` is an unexpected exception, which the task raises."""
+
+    context: RequestContext
+    pending_count: int
+    wakeup: asyncio.Future[None] | None = None
+    tickets: list[_Ticket] = []
+    is_waiting: bool = True
+    crash: BaseException | None = None
 
     def wake(self) -> None:
-        """Let the caller look at its results."""
-        if self._wakeup is not None and not self._wakeup.done():
-            self._wakeup.set_result(None)
+        """Let the task look at its tickets."""
+        if self.wakeup is not None and not self.wakeup.done():
+            self.wakeup.set_result(None)
 
-    def leave(self) -> None:
-        """Stop waiting."""
-        self.is_waiting = False
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _time_out(self) -> None:
+    def expire(self) -> None:
+        """Give up the pending tickets, because the deadline has passed."""
         self.abort(UnavailableError(_TOO_LATE))
 
     def abort(self, error: KvcoreError) -> None:
-        """Give an error to every item that has no result yet, and ignore later results."""
-        self.results = [_copy_error(error) if result is _PENDING else result for result in self.results]
-        self.pending_count = 0
+        """Make an error the reply to every pending ticket, and ignore later replies."""
+        _fail([ticket for ticket in self.tickets if ticket.reply is _PENDING], error)
         self.is_waiting = False
-        self.wake()
 
-    def pop(self, start: int, on_result: Callable[[Any], None] | None) -> list[Any]:
-        """Return the results from a position up to the first missing result, and free them here.
+    def pop_replies(self, check_reply: Callable[[Any], None] | None) -> list[tuple[Any, Any]]:
+        """Remove the tickets before the first pending ticket, and return their items and replies."""
+        if self.crash is not None:
+            raise self.crash
 
-        For `on_result`, see `Batcher.iter_results`.
-        """
-        if self.error is not None:
-            raise self.error
+        ready = self.tickets
+        if self.pending_count:
+            ready = list(takewhile(lambda ticket: ticket.reply is not _PENDING, ready))
+        self.tickets = self.tickets[len(ready) :]
 
-        stop = self.results.index(_PENDING, start) if self.pending_count else len(self.results)
-        results = self.results[start:stop]
-        self.results[start:stop] = [None] * len(results)
-
-        if on_result is not None:
-            for position, result in enumerate(results):
+        if check_reply is not None:
+            for ticket in ready:
                 try:
-                    if not isinstance(result, KvcoreError):
-                        on_result(result)
+                    if not isinstance(ticket.reply, KvcoreError):
+                        check_reply(ticket.reply)
                 except KvcoreError as error:
-                    results[position] = error.with_traceback(None)  # its frames would keep the results in memory
+                    ticket.reply = error.with_traceback(None)  # its frames would keep the replies in memory
                     if self.pending_count:
                         self.abort(error)
-        return results
+        return list(map(_get_item_and_reply, ready))
 
 
-class _QueuedItem(msgspec.Struct, gc=False):
-    """An item, its size, its caller, and its position among the items of that caller."""
+class Batcher(Generic[Item, Reply]):
+    """Passes the items of many concurrent callers to `call` together, in their order and in a task of its own.
 
-    item: Any
-    size_bytes: int
-    caller: _Caller
-    position: int
+    A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
 
-
-class Batcher(Generic[Item, Result]):
-    """Passes the items of many concurrent callers to `call` together.
-
-    * `call` returns results or errors in the order of its items. It may stop after the first items, and the other
-      items then wait for the next call.
-    * With `coalesce`, equal waiting items are sent once. An item never joins a call that is already running,
-      because that call may have read its result before the item was asked for.
-    * A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
-    * Items keep their order.
-    * `limits` bounds the calls and the waiting items. `item_size` returns the approximate size of an item in bytes.
-    * With `traced`, `REQUEST_CONTEXT` has the traces of all requests during a bulk call.
+    Args:
+        call: Returns a reply or an error for each argument. It may stop after the first arguments, and the others then
+            wait for the next call.
+        name: The backend, for error messages.
+        limits: Bounds the calls and the waiting items.
+        size_of: Returns the approximate size of an argument in bytes.
+        argument_of: Returns what `call` gets for an item. By default, `call` gets the item itself.
+        recover: Decides what happens after `call` has raised a `KvcoreError`.
+        coalesce: Send equal arguments once. An item never joins a call that is already running, because that call may
+            have read its reply before the item was asked for.
+        drops_abandoned: Each item has a `requester`. If that client leaves, the item gets an error and is not sent.
+        observe: Gets the number of arguments of each call.
+        traced: During a call, `REQUEST_CONTEXT` has the traces of all its requests.
     """
 
     def __init__(
         self,
-        call: Callable[[Sequence[Item]], Awaitable[Sequence[Result | KvcoreError]]],
+        call: BulkCall[Any, Reply | KvcoreError],
         name: str,
         limits: TierTuning,
         *,
-        item_size: Callable[[Item], int],
+        size_of: Callable[[Any], int],
+        argument_of: Callable[[Item], object] | None = None,
+        recover: Recover[Any, Reply | KvcoreError] = split_on_bug,
         coalesce: bool = False,
-        observe: Callable[[int], None] | None = None,
+        drops_abandoned: bool = False,
+        observe: Callable[[int], None] = lambda count: None,
         traced: bool = False,
     ) -> None:
         self._call = call
         self._name = name
         self._limits = limits
-        self._item_size = item_size
+        self._size_of = size_of
+        self._argument_of = argument_of
+        self._recover = recover
         self._coalesce = coalesce
+        self._drops_abandoned = drops_abandoned
         self._observe = observe
         self._traced = traced
 
-        self._waiting: list[_QueuedItem] = []
+        self._waiting: list[_Ticket] = []
         self._waiting_bytes = 0
-        self._running: set[asyncio.Task[None]] = set()
-        self._is_collecting = self._is_inline_running = False
+        self._deadlines = Deadlines()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._collecting_task: asyncio.Task[None] | None = None
+        self._running_calls = 0
 
-    async def iter_results(
+    async def send(
+        self, items: Sequence[Item], deadline_at: float | None = None
+    ) -> list[tuple[Item, Reply | KvcoreError]]:
+        """Return the items in order, each with its reply.
+
+        The reply is `BatcherFullError` if too many items wait, and `UnavailableError` if there is no reply by
+        `deadline_at`, which is a time of the event loop.
+        """
+        caller = self._enter(items, deadline_at)
+        try:
+            self._start_call()
+            while caller.pending_count and caller.crash is None:
+                caller.wakeup = asyncio.Future()
+                await caller.wakeup
+
+            if caller.crash is not None:
+                raise caller.crash
+            return list(map(_get_item_and_reply, caller.tickets))
+        finally:
+            self._leave(caller)
+
+    async def stream(
         self,
         items: Sequence[Item],
         deadline_at: float | None = None,
-        on_result: Callable[[Result], None] | None = None,
+        check_reply: Callable[[Reply], None] | None = None,
         *,
         inline: bool = False,
-    ) -> AsyncGenerator[Iterator[tuple[Item, Result | KvcoreError]], None]:
-        """Yield the items with their results, in order, as soon as a bulk call has returned them.
-
-        Instead of a result, an item can have the error of its bulk call, or `BatcherFullError` if too many items wait.
+    ) -> AsyncGenerator[list[tuple[Item, Reply | KvcoreError]], None]:
+        """Like `send`, but yield the replies after each bulk call, so that large values do not pile up.
 
         Args:
             items: The items.
-            deadline_at: A time of the event loop. Items that have no result by then get `UnavailableError`.
-            on_result: Called with each result. If it raises a `KvcoreError`, that error becomes the result of this item
-                and of all items that have no result yet.
+            deadline_at: As in `send`.
+            check_reply: Gets each reply. If it raises a `KvcoreError`, that error becomes the reply to this item and to
+                all items that have no reply yet.
             inline: If the batcher is idle, make the call at once, in this task. That saves a task and two iterations of
                 the event loop. But the call does not wait for the items of other callers, and is cancelled with its
                 caller. So use this only if the caller has collected its items itself, and the call changes nothing.
         """
-        if not items:
-            return
-
-        caller = self._add(items, deadline_at, ())
-        start = 0
+        caller = self._enter(items, deadline_at)
         try:
-            if inline and deadline_at is None and not (self._running or self._is_inline_running):
-                await self._run_inline()
+            if inline and deadline_at is None and not (self._tasks or self._running_calls):
+                await self._make_call(self._pop_batch())
             else:
-                self._schedule()
+                self._start_call()
 
-            # `start` is the first item that was not yielded yet. Wait for its result, and yield all that are ready.
-            while start < len(items):
-                while caller.results[start] is _PENDING and caller.error is None:
-                    await caller.wait()
-                results = caller.pop(start, on_result)
-                yield zip(items[start:], results, strict=False)
-                start += len(results)
+            while caller.tickets:
+                while caller.tickets[0].reply is _PENDING and caller.crash is None:
+                    caller.wakeup = asyncio.Future()
+                    await caller.wakeup
+                yield caller.pop_replies(check_reply)
         finally:
-            caller.leave()
+            self._leave(caller)
 
-    async def many(
-        self, items: Sequence[Item], deadline_at: float | None = None, requesters: Sequence[Requester] = ()
-    ) -> list[Result | KvcoreError]:
-        """Return the result or the error of each item: see `iter_results`.
-
-        `requesters` has the client of each item. If a client leaves before its item is sent, the item gets an error.
-        """
-        caller = self._add(items, deadline_at, requesters)
+    async def call_now(self, arguments: Sequence[Any]) -> Sequence[Reply | KvcoreError]:
+        """Make a bulk call in this task, without the waiting list. If the call fails, let `recover` decide."""
+        self._observe(len(arguments))
         try:
-            self._schedule()
-            while caller.pending_count and caller.error is None:
-                await caller.wait()
-        finally:
-            caller.leave()
-
-        if caller.error is not None:
-            raise caller.error
-        return caller.results
+            return await self._call(arguments)
+        except KvcoreError as error:
+            return await bisect(self._call, Failure(arguments, error), self._recover)
 
     async def aclose(self) -> None:
-        """Wait until all items have a result."""
-        while self._running:
-            await asyncio.wait(self._running)
+        """Wait until all items have a reply."""
+        while self._tasks:
+            done, _ = await asyncio.wait(self._tasks)
+            self._tasks -= done
 
-    def _add(self, items: Sequence[Item], deadline_at: float | None, requesters: Sequence[Requester]) -> _Caller:
+    # --- in the task of a caller --------------------------------------------------------------------------------------
+
+    def _enter(self, items: Sequence[Item], deadline_at: float | None) -> _Caller:
         """Put items on the waiting list, and return their caller. Items that do not fit get `BatcherFullError`."""
-        caller = _Caller(len(items), deadline_at, requesters)
-        sizes = list(map(self._item_size, items))
-        # Each item gets its size, its caller and its position.
-        added = list(map(_QueuedItem, items, sizes, itertools.repeat(caller), itertools.count()))
+        arguments = items if self._argument_of is None else list(map(self._argument_of, items))
+        sizes = list(map(self._size_of, arguments))
+        caller = _Caller(REQUEST_CONTEXT.get(), len(items))
+        caller.tickets = list(map(_Ticket, items, arguments, sizes, repeat(caller)))
+        if deadline_at is not None:
+            self._deadlines.add(caller, deadline_at)
+
+        self._waiting += caller.tickets
         self._waiting_bytes += sum(sizes)
 
-        # Reject items from the end, until the others are within the limits.
-        # The last item's own size does not count, so that an empty list takes an item of any size.
-        rejected: list[_QueuedItem] = []
-        while added and (
-            len(self._waiting) + len(added) > self._limits.waiting
-            or self._waiting_bytes - added[-1].size_bytes >= self._limits.waiting_bytes
-        ):
-            self._waiting_bytes -= added[-1].size_bytes
-            rejected.append(added.pop())
-        if rejected:
-            _fail(rejected, BatcherFullError(f"too many requests wait for {self._name}: try again"))
+        for ticket in reversed(caller.tickets):
+            # A ticket's own size does not count, so that an empty list takes an item of any size.
+            earlier_bytes = self._waiting_bytes - ticket.size_bytes
+            if len(self._waiting) <= self._limits.waiting and earlier_bytes < self._limits.waiting_bytes:
+                break
+            self._waiting_bytes = earlier_bytes
+            _fail([self._waiting.pop()], BatcherFullError(f"too many requests wait for {self._name}: try again"))
 
-        self._waiting += added
         return caller
 
-    def _schedule(self) -> None:
+    def _leave(self, caller: _Caller) -> None:
+        caller.is_waiting = False
+        caller.tickets.clear()  # they refer to the caller, and only a garbage collection would free that cycle
+        self._deadlines.pop(caller, None)
+
+    def _start_call(self) -> None:
         """Start the next bulk call if items wait and fewer than `in_flight` calls run."""
-        if (
-            self._waiting
-            and not self._is_collecting
-            and len(self._running) + self._is_inline_running < self._limits.in_flight
-        ):
-            self._is_collecting = True
-            task = asyncio.create_task(self._run(), context=contextvars.Context())
-            self._running.add(task)
-            task.add_done_callback(self._on_call_end)
+        if self._waiting and self._collecting_task is None and self._running_calls < self._limits.in_flight:
+            self._collecting_task = asyncio.get_running_loop().create_task(self._collect_and_call(), context=Context())
+            self._tasks.add(self._collecting_task)
 
-    def _on_call_end(self, task: asyncio.Task[None]) -> None:
-        self._running.discard(task)
-        self._schedule()
+    # --- in the task of a bulk call -----------------------------------------------------------------------------------
 
-    def _pop_batch(self) -> list[_QueuedItem]:
-        """Take the items of the next bulk call from the list, and return the items whose callers still wait."""
+    async def _collect_and_call(self) -> None:
+        task = self._collecting_task
+        try:
+            # A single item means that the node is idle, and a caller with several items has collected them itself.
+            waiting = self._waiting
+            are_callers_arriving = len(waiting) > 1 and waiting[-1].caller is not waiting[-2].caller
+            if are_callers_arriving and self._waiting_bytes <= self._limits.batch_bytes:
+                await linger(waiting, self._limits.batch)
+
+            batch = self._pop_batch()
+            self._collecting_task = None
+            if self._traced:
+                REQUEST_CONTEXT.set(merge_contexts(ticket.caller.context for ticket in batch))
+            await self._make_call(batch)
+        finally:
+            self._tasks.discard(task)
+
+    def _pop_batch(self) -> list[_Ticket]:
+        """Take the tickets of the next bulk call from the list, and return those whose callers still wait."""
         count = len(self._waiting)
         size_bytes = self._waiting_bytes
         if count > self._limits.batch or size_bytes > self._limits.batch_bytes:
             count = self._count_fitting()
-            size_bytes = sum(queued.size_bytes for queued in self._waiting[:count])
+            size_bytes = sum(ticket.size_bytes for ticket in self._waiting[:count])
 
         batch = []
-        for queued in self._waiting[:count]:
-            caller = queued.caller
-            if caller.requesters and caller.requesters[queued.position].is_gone:
-                _fail([queued], abandoned_error())
-            elif caller.is_waiting:
-                batch.append(queued)
+        for ticket in self._waiting[:count]:
+            if self._drops_abandoned and ticket.item.requester.is_gone:
+                _fail([ticket], abandoned_error())
+            elif ticket.caller.is_waiting:
+                batch.append(ticket)
 
         del self._waiting[:count]
         self._waiting_bytes -= size_bytes
         return batch
 
     def _count_fitting(self) -> int:
-        """Return how many of the waiting items fit into one call."""
+        """Return how many of the waiting tickets fit into one call. The first ticket fits whatever its size."""
         distinct: set[Any] = set()
         total_bytes = 0
-        for count, queued in enumerate(self._waiting):
-            # Equal items count once if they are coalesced. Otherwise the position makes every item distinct.
-            identity = queued.item if self._coalesce else count
-            if identity not in distinct and queued.caller.is_waiting:
-                total_bytes += queued.size_bytes
-                # The first item always fits, whatever its size.
+        for count, ticket in enumerate(self._waiting):
+            identity = ticket.argument if self._coalesce else ticket
+            if identity not in distinct and ticket.caller.is_waiting:
+                total_bytes += ticket.size_bytes
                 if len(distinct) == self._limits.batch or (distinct and total_bytes > self._limits.batch_bytes):
                     return count
                 distinct.add(identity)
         return len(self._waiting)
 
-    async def _run(self) -> None:
-        """Make a bulk call with the items that wait."""
-        # Wait for more items only if several callers are arriving. A single item means that the node is idle. If the
-        # last caller has brought several items, it has already collected them itself.
-        waiting = self._waiting
-        limits = self._limits
-        if len(waiting) > 1 and self._waiting_bytes <= limits.batch_bytes and waiting[-1].position == 0:
-            await linger(waiting, limits.batch)
-
-        batch = self._pop_batch()
-        self._is_collecting = False
-        if self._traced:
-            REQUEST_CONTEXT.set(merge_contexts(queued.caller.context for queued in batch))
-        await self._send(batch)
-
-    async def _run_inline(self) -> None:
-        self._is_inline_running = True
-        try:
-            await self._send(self._pop_batch())
-        finally:
-            self._is_inline_running = False
-            self._schedule()
-
-    async def _send(self, batch: list[_QueuedItem]) -> None:
-        """Make a bulk call, and give the results to the callers."""
-        # Items that did not fit into this batch may start another call meanwhile.
-        self._schedule()
-        if not batch:
-            return
-
-        items = [queued.item for queued in batch]
+    async def _make_call(self, batch: list[_Ticket]) -> None:
+        """Make a bulk call, and give the replies to the callers."""
+        arguments = list(map(_get_argument, batch))
         if self._coalesce:
-            items = list(dict.fromkeys(items))
-        if self._observe is not None:
-            self._observe(len(items))
+            arguments = list(dict.fromkeys(arguments))
 
+        self._running_calls += 1
         try:
-            results = await self._call(items)
-            if not 0 < len(results) <= len(items):
-                raise BackendError(f"{self._name} returned {len(results)} results for {len(items)} items")
+            self._start_call()  # for the tickets that did not fit into this batch
+            if not batch:
+                return
+
+            replies = await self.call_now(arguments)
+            if not 0 < len(replies) <= len(arguments):
+                raise BackendError(f"{self._name} returned {len(replies)} results for {len(arguments)} items")
         except BaseException as error:  # the callers get it
             _fail(batch, error)
             if not isinstance(error, Exception):
                 raise
-            return
-
-        # Either equal items were sent once and must share a result, or the call has stopped early.
-        if len(results) < len(batch):
-            batch, results = self._requeue_unfinished(batch, items, results)
-        for count, caller in enumerate(_set_results(batch, results), 1):
-            caller.wake()
-            if count % _WAKE_BATCH_SIZE == 0:
-                await asyncio.sleep(0)  # let other tasks run
-
-    def _requeue_unfinished(
-        self, batch: list[_QueuedItem], items: list[Item], results: Sequence[Result | KvcoreError]
-    ) -> tuple[list[_QueuedItem], Sequence[Result | KvcoreError]]:
-        """Return the items that have a result, and their results. Put the others back at the front of the list."""
-        if self._coalesce:
-            # `items` is what was sent. It has each item once, whereas `batch` has it once for each time it was added.
-            by_item = dict(zip(items, results, strict=False))
-            remaining = [queued for queued in batch if queued.item not in by_item]
-            batch = [queued for queued in batch if queued.item in by_item]
-            results = [by_item[queued.item] for queued in batch]
         else:
-            remaining = batch[len(results) :]
-            batch = batch[: len(results)]
+            if len(replies) < len(batch):
+                batch, replies = self._match_replies(batch, arguments, replies)
 
-        self._waiting[:0] = remaining
-        self._waiting_bytes += sum(queued.size_bytes for queued in remaining)
-        return batch, results
+            for count, caller in enumerate(_set_replies(batch, replies), 1):
+                caller.wake()
+                if count % _WAKE_BATCH_SIZE == 0:
+                    await asyncio.sleep(0)  # let other tasks run
+        finally:
+            self._running_calls -= 1
+            self._start_call()
+
+    def _match_replies(
+        self, batch: list[_Ticket], arguments: list[Any], replies: Sequence[Reply | KvcoreError]
+    ) -> tuple[list[_Ticket], Sequence[Reply | KvcoreError]]:
+        """Return the tickets that have a reply, and their replies. Put the others back at the front of the list."""
+        if self._coalesce:
+            by_argument = dict(zip(arguments, replies, strict=False))
+            unanswered = [ticket for ticket in batch if ticket.argument not in by_argument]
+            batch = [ticket for ticket in batch if ticket.argument in by_argument]
+            replies = [by_argument[ticket.argument] for ticket in batch]
+        else:
+            unanswered = batch[len(replies) :]
+            batch = batch[: len(replies)]
+
+        self._waiting[:0] = unanswered
+        self._waiting_bytes += sum(ticket.size_bytes for ticket in unanswered)
+        return batch, replies
 
 
-def _set_results(batch: list[_QueuedItem], results: Sequence[Any]) -> list[_Caller]:
-    """Give each result to its caller. Return the callers."""
+def _set_replies(batch: list[_Ticket], replies: Sequence[Any]) -> Iterable[_Caller]:
+    """Give each ticket its reply. Return the callers that have got replies."""
     callers: dict[_Caller, None] = {}
-    for queued, result in zip(batch, results, strict=True):
-        caller = queued.caller
+    for ticket, reply in zip(batch, replies):  # noqa: B905 - the lengths were checked, and a keyword is slow
+        caller = ticket.caller
         if caller.is_waiting:
-            caller.results[queued.position] = result
+            ticket.reply = reply
             caller.pending_count -= 1
             callers[caller] = None
-    return list(callers)
+    return callers
 
 
-def _fail(batch: list[_QueuedItem], error: BaseException) -> None:
-    """Make a `KvcoreError` the result of each item. Raise any other exception in the callers."""
-    for caller in _set_results(batch, [_copy_error(error) for _ in batch]):
+def _fail(batch: list[_Ticket], error: BaseException) -> None:
+    """Make a `KvcoreError` the reply to each ticket. Raise any other exception in the callers."""
+    for caller in _set_replies(batch, [_copy_error(error) for _ in batch]):
         if not isinstance(error, KvcoreError):
-            caller.error = _copy_error(error)
+            caller.crash = _copy_error(error)
         caller.wake()
 
 

@@ -16,12 +16,11 @@ import asyncio
 import copy
 import logging
 import math
-import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextvars import Context
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, cast
+from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
@@ -39,7 +38,9 @@ from kvcore.errors import (
     UnavailableError,
 )
 from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.bisection import BulkCall
 from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
+from kvcore.node.tiers.deadlines import Deadlines, Timeout
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from kvcore.wire.health import ComponentHealth
 
@@ -55,15 +56,14 @@ The tier may then have replied in time, so such a timeout does not count as an o
 
 B = TypeVar("B")
 P = ParamSpec("P")
-Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
 CallOutcome = Literal["ok", "overloaded", "unavailable", "timeout", "fault", "cancelled"]
 """How a call to a backend ended. "fault": the backend raised an exception that its contract does not allow."""
 
-CallObserver = Callable[[CallOutcome, float], None]
-"""Called with the outcome of a call and its duration in seconds."""
+CallObserver = Callable[[str, CallOutcome], Callable[[float], None]]
+"""Takes an operation and an outcome, and returns the function that counts the duration of such a call in seconds."""
 
 
 class Tier(Generic[B]):
@@ -75,7 +75,7 @@ class Tier(Generic[B]):
         settings: The name of the backend, and the deadline of its calls.
         tuning: The limits of the circuit breaker and of bulk calls.
         clock: Returns seconds, for the circuit breaker.
-        call_observer: Takes the name of an operation, and returns the function that counts the calls of that operation.
+        call_observer: Counts the calls.
         on_state_change: Called with each new state of the circuit breaker.
         on_refused: Called for each call that the circuit breaker refused.
         tracer: Makes a span for each call.
@@ -89,7 +89,7 @@ class Tier(Generic[B]):
         *,
         tuning: Tuning = TUNING,
         clock: Callable[[], float] = time.monotonic,
-        call_observer: Callable[[str], CallObserver] = lambda operation: lambda outcome, seconds: None,
+        call_observer: CallObserver = lambda operation, outcome: lambda seconds: None,
         on_state_change: Callable[[BreakerState], None] = lambda state: None,
         on_refused: Callable[[], None] = lambda: None,
         tracer: Tracer | None = None,
@@ -110,9 +110,10 @@ class Tier(Generic[B]):
         )
         self.breaker = create_breaker(self.name)
         self.write_breaker = create_breaker(f"writing to {self.name}")
+        self.breaker_for_calls: CircuitBreaker | None = self.breaker
 
         self.tracer = tracer
-        self._call_observer = call_observer
+        self.call_observer = call_observer
 
     def guarded(
         self,
@@ -125,7 +126,7 @@ class Tier(Generic[B]):
     ) -> Callable[P, Awaitable[Result]]:
         """Return `call`, an operation of the backend, behind the circuit breaker and with a deadline.
 
-        The returned function only raises `UnavailableError` and `refusals`.
+        The returned function is `_Operation.call`. It only raises `UnavailableError` and `refusals`.
 
         Args:
             operation: The name for metrics and traces.
@@ -137,60 +138,8 @@ class Tier(Generic[B]):
             refusals: The errors by which the contract lets the backend refuse this operation.
         """
         timeout_s = max(deadline_s, self.settings.deadline_s)
-        timed_call = call if timeout_s == math.inf else _Timeouts(timeout_s).limit(call)
-        on_call_end = self._call_observer(operation)
-        # These errors are replies of a server that works, so they do not count against the circuit breaker.
-        responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, DamagedStoreError, *refusals)
-
-        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
-            self.breaker.acquire()
-            outcome: CallOutcome = "cancelled"
-            started_at = time.perf_counter()
-
-            try:
-                result: Any = await timed_call(*args, **kwargs)
-                # The first argument of a bulk call has its items.
-                if results_for is not None and len(result) != len(args[0]):  # type: ignore[arg-type]
-                    _check_partial_result(len(result), len(args[0]), results_for)  # type: ignore[arg-type]
-            except TimeoutError as error:
-                outcome = "timeout"
-                reason = (
-                    _get_retried_error(error)
-                    or f"{self.name} did not respond within {self.describe_deadline(timeout_s)}"
-                )
-                self._record_timeout(reason, time.perf_counter() - started_at - timeout_s)
-                raise UnavailableError(reason) from None
-            except responses as error:
-                outcome = _classify_response(error)
-                self.breaker.record_success()  # a full, read-only or damaged tier can still serve reads
-                raise
-            except UnavailableError as error:
-                outcome = "unavailable"
-                self.breaker.record_failure(str(error))
-                raise
-            except (KeyboardInterrupt, GeneratorExit):
-                raise
-            # A bug in a backend must not stop the node. Catch more than `Exception`, because SystemExit, a panic of a
-            # Rust extension and a stray CancelledError do not inherit from it.
-            except BaseException as error:
-                # Pass on a cancellation only if this task was really cancelled.
-                task = asyncio.current_task()
-                if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
-                    self.breaker.record_cancellation()
-                    raise
-
-                outcome = "fault"
-                self.breaker.record_cancellation()  # the server may be fine, and other calls may work
-                logger.exception("%s raised an unexpected error", self.name)
-                raise BackendError(f"{self.name} failed: {type(error).__name__}") from error
-            else:
-                outcome = "ok"
-                self.breaker.record_success()
-                return result  # type: ignore[no-any-return]  # a cast would cost a call
-            finally:
-                on_call_end(outcome, time.perf_counter() - started_at)
-
-        return wrapper if self.tracer is None else self._with_span(self.tracer, operation, wrapper)
+        guarded = _Operation(self, operation, call, self.breaker_for_calls, timeout_s, results_for, refusals)
+        return guarded.call if self.tracer is None else partial(guarded.call_in_span, self.tracer)
 
     def describe_deadline(self, timeout_s: float) -> str:
         """Return a timeout as text for an error. If it is the tier's deadline, name the setting that raises it."""
@@ -205,114 +154,121 @@ class Tier(Generic[B]):
     def for_writes(self) -> Tier[B]:
         """Return a copy of the tier whose calls use the circuit breaker for writes."""
         tier = copy.copy(self)
-        tier.breaker = self.write_breaker
+        tier.breaker_for_calls = self.write_breaker
         return tier
 
     def without_breaker(self) -> Tier[B]:
         """Return a copy of the tier whose calls neither obey nor affect a circuit breaker."""
         tier = copy.copy(self)
-        tier.breaker = tier.write_breaker = CircuitBreaker(self.name, failures=sys.maxsize, recovery_s=0)
+        tier.breaker_for_calls = None
         return tier
 
-    def _record_timeout(self, reason: str, late_s: float) -> None:
-        if late_s < _MAX_LATE_S:
-            self.breaker.record_failure(reason)
-        else:
-            self.breaker.record_late_timeout(reason)
-
-    def _with_span(
-        self, tracer: Tracer, operation: str, call: Callable[P, Awaitable[Result]]
-    ) -> Callable[P, Awaitable[Result]]:
-        """Return `call`, which now runs in a span of its own whenever the current request is sampled."""
-        name = f"{self.kind}.{operation}"
-        attributes: dict[str, str | int] = {"kvcore.tier": self.kind, "kvcore.backend": self.settings.backend}
-
-        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
-            context = REQUEST_CONTEXT.get()
-            if not is_sampled(context.traceparent):  # background work has no trace at all
-                return await call(*args, **kwargs)
-            with start_span(tracer, name, "client", context, attributes):
-                return await call(*args, **kwargs)
-
-        return wrapper
-
     def batcher(
-        self,
-        call: Callable[[Sequence[Item]], Awaitable[Sequence[Result | KvcoreError]]],
-        *,
-        item_size: Callable[[Item], int],
-        coalesce: bool = False,
-        observe: Callable[[int], None] | None = None,
-        in_flight: int | None = None,
-    ) -> Batcher[Item, Result]:
-        """Return a batcher over `call`, with this tier's limits. `in_flight` overrides how many calls run at once."""
+        self, call: BulkCall[Any, Result | KvcoreError], *, in_flight: int | None = None, **options: Any
+    ) -> Batcher[Any, Result]:
+        """Return a `Batcher` with this tier's limits. `in_flight` overrides how many calls run at once."""
         if in_flight is None:
             in_flight = self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight
 
         limits = replace(self.tuning, in_flight=in_flight)
-        traced = self.tracer is not None
-        return Batcher(call, self.name, limits, item_size=item_size, coalesce=coalesce, observe=observe, traced=traced)
+        return Batcher(call, self.name, limits, traced=self.tracer is not None, **options)
 
 
-class _Timeouts:
-    """Cancels calls that take longer than `timeout_s`, as `asyncio.timeout` does.
+@dataclass
+class _Operation:
+    """A method of a backend, and how to call it. `Tier.guarded` explains the fields."""
 
-    Setting and cancelling a timer for each call would cost more than a fast call itself. So all calls share one timer,
-    which is set for the earliest deadline and is never cancelled. Each task has one deadline, so a call must not
-    contain another call with the same `_Timeouts`.
-    """
+    tier: Tier[Any]
+    name: str
+    method: Callable[..., Awaitable[Any]]
+    breaker: CircuitBreaker | None
+    timeout_s: float
+    results_for: Literal["all", "first"] | None
+    refusals: tuple[type[RequestError], ...]
 
-    def __init__(self, timeout_s: float) -> None:
-        self._timeout_s = timeout_s
-        self._deadlines: dict[asyncio.Task[Any], float] = {}  # in the order of their times
-        self._has_timer = False
+    def __post_init__(self) -> None:
+        self._deadlines = Deadlines()
+        self._count_success = self.tier.call_observer(self.name, "ok")
 
-    def limit(self, call: Callable[P, Awaitable[Result]]) -> Callable[P, Awaitable[Result]]:
-        """Return `call`, which now raises `TimeoutError` if it takes too long."""
-        deadlines = self._deadlines
+    async def call(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the backend. Every call to a tier passes this function."""
+        if self.breaker is not None:
+            self.breaker.acquire()
+        started_at = time.perf_counter()
 
-        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
-            loop = asyncio.get_running_loop()
-            task = cast("asyncio.Task[Any]", asyncio.current_task(loop))
-            deadlines[task] = loop.time() + self._timeout_s
-            cancellations = task.cancelling()
-            if not self._has_timer:
-                self._set_timer(deadlines[task])
+        try:
+            if self.timeout_s == math.inf:
+                result = await self.method(*args, **kwargs)
+            else:
+                with Timeout(self._deadlines, self.timeout_s):
+                    result = await self.method(*args, **kwargs)
 
-            try:
-                return await call(*args, **kwargs)
-            except asyncio.CancelledError as error:
-                # `_cancel_late` removes the deadline and cancels once. Any other cancellation is not a timeout.
-                has_timed_out = task not in deadlines
-                has_other_cancellation = task.cancelling() > cancellations + 1
-                if has_other_cancellation or not has_timed_out:
-                    raise
-                raise TimeoutError from error
-            finally:
-                # After a timeout, take back its cancellation, so that the task does not count as cancelled.
-                has_timed_out = deadlines.pop(task, None) is None
-                if has_timed_out:
-                    task.uncancel()
+            if self.results_for is not None and len(result) != len(args[0]):
+                _check_partial_result(len(result), len(args[0]), self.results_for)
+        # A bug in a backend must not stop the node. Catch more than `Exception`, because SystemExit, a panic of a Rust
+        # extension and a stray CancelledError do not inherit from it.
+        except BaseException as error:
+            outcome = self._classify(error)
+            duration_s = time.perf_counter() - started_at
+            self._tell_breaker(outcome, error, duration_s)
+            self.tier.call_observer(self.name, outcome)(duration_s)
 
-        return wrapper
+            if outcome == "timeout":
+                raise UnavailableError(self._describe_timeout(error)) from None
+            if outcome == "fault":
+                logger.exception("%s raised an unexpected error", self.tier.name)
+                raise BackendError(f"{self.tier.name} failed: {type(error).__name__}") from error
+            raise
 
-    def _set_timer(self, due_at: float) -> None:
-        self._has_timer = True
-        # Use an empty context, because the timer would otherwise keep the current request in memory.
-        asyncio.get_running_loop().call_at(due_at, self._cancel_late, due_at, context=Context())
+        if self.breaker is not None:
+            self.breaker.record_success()
+        self._count_success(time.perf_counter() - started_at)
+        return result
 
-    def _cancel_late(self, due_at: float) -> None:
-        self._has_timer = False
-        now_s = max(due_at, asyncio.get_running_loop().time())  # a timer can fire a little early
-        for task, deadline_at in list(self._deadlines.items()):
-            if deadline_at > now_s:
-                self._set_timer(deadline_at)
-                return
-            del self._deadlines[task]
-            task.cancel()
+    async def call_in_span(self, tracer: Tracer, *args: Any, **kwargs: Any) -> Any:
+        """Like `call`, but in a span of its own if the current request is sampled."""
+        context = REQUEST_CONTEXT.get()
+        if not is_sampled(context.traceparent):  # background work has no trace at all
+            return await self.call(*args, **kwargs)
+
+        tier = self.tier
+        attributes: dict[str, str | int] = {"kvcore.tier": tier.kind, "kvcore.backend": tier.settings.backend}
+        with start_span(tracer, f"{tier.kind}.{self.name}", "client", context, attributes):
+            return await self.call(*args, **kwargs)
+
+    def _classify(self, error: BaseException) -> CallOutcome:
+        if isinstance(error, TimeoutError):
+            return "timeout"
+        if isinstance(error, self.refusals):
+            return "ok"
+        if isinstance(error, UnavailableError):
+            return "overloaded" if isinstance(error, OverloadedError) else "unavailable"
+        if isinstance(error, asyncio.CancelledError):
+            task = asyncio.current_task()
+            return "cancelled" if task is None or task.cancelling() else "fault"
+        return "cancelled" if isinstance(error, (KeyboardInterrupt, GeneratorExit)) else "fault"
+
+    def _tell_breaker(self, outcome: CallOutcome, error: BaseException, duration_s: float) -> None:
+        if self.breaker is None:
+            return
+
+        if outcome in ("fault", "cancelled"):
+            self.breaker.record_cancellation()  # the server may be fine, and other calls may work
+        elif outcome in ("ok", "overloaded") or isinstance(error, (ReadOnlyError, DamagedStoreError)):
+            self.breaker.record_success()  # a full, read-only or damaged tier can still serve reads
+        elif outcome == "unavailable":
+            self.breaker.record_failure(str(error))
+        elif duration_s - self.timeout_s < _MAX_LATE_S:
+            self.breaker.record_failure(self._describe_timeout(error))
+        else:
+            self.breaker.record_late_timeout(self._describe_timeout(error))
+
+    def _describe_timeout(self, error: BaseException) -> str:
+        deadline = self.tier.describe_deadline(self.timeout_s)
+        return _get_retried_error(error) or f"{self.tier.name} did not respond within {deadline}"
 
 
-def _get_retried_error(timeout: TimeoutError) -> str:
+def _get_retried_error(timeout: BaseException) -> str:
     """Return the error because of which a backend was retrying a call when the deadline passed, or an empty string.
 
     A server that refuses each attempt would otherwise look like a server that is silent. The deadline cancels the call,
@@ -325,12 +281,6 @@ def _get_retried_error(timeout: TimeoutError) -> str:
 def _check_partial_result(count: int, item_count: int, results_for: Literal["all", "first"]) -> None:
     if results_for == "all" or not 0 < count < item_count:
         raise RuntimeError(f"{count} results for {item_count} items")
-
-
-def _classify_response(error: KvcoreError) -> CallOutcome:
-    if isinstance(error, RequestError):
-        return "ok"
-    return "overloaded" if isinstance(error, OverloadedError) else "unavailable"
 
 
 async def ping(tier: Tier[Any]) -> ComponentHealth:

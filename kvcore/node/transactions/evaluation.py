@@ -6,12 +6,15 @@ no I/O and changes nothing that the node shares, except that it notes which clie
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import asyncio
+from collections.abc import Container, Mapping, Sequence
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 from msgspec import UNSET
 
+from kvcore.backends import Transaction
 from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.backends.operations import Check, Get, Patch, Write
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
@@ -25,12 +28,19 @@ from kvcore.errors import (
     UnreadableValueError,
     WrongTypeError,
 )
-from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
+from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Limits, Mutation, Version, successor
 from kvcore.node.commits.history_rows import CommitBuilder, list_name
+from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
-from kvcore.node.transactions.operations import Operation, TransactionRequest, TransactionResult, conditions_error
+from kvcore.node.transactions.operations import (
+    Operation,
+    RefusedWrite,
+    TransactionRequest,
+    TransactionResult,
+    conditions_error,
+)
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.validation.entries import EntryValidator
@@ -40,15 +50,18 @@ __all__ = (
     "Evaluation",
     "PendingTransaction",
     "ResponseBudget",
+    "TransactedItem",
     "operation_error",
     "response_too_large_error",
 )
 
-_UNLIMITED_BYTES: Final = 1 << 62
 _UNCOUNTED_BYTES: Final = 1024
 """Values of up to this size in a result are not counted, because the memory counted for each request covers them."""
 
 _NEVER_WRITTEN: Final = Entry(ZERO)
+_get_requester: Final = attrgetter("requester")
+
+TransactedItem = WriteItem | PatchItem | TransactionItem
 
 
 class Deferral(msgspec.Struct, frozen=True):
@@ -69,16 +82,15 @@ class Deferral(msgspec.Struct, frozen=True):
         return any(version > self.cached.get(key, ZERO) for key, version in self.expected.items())
 
 
-class ResponseBudget:
+class ResponseBudget(msgspec.Struct):
     """How many bytes of values the requests that share one response may still return.
 
     Attributes:
         claim: Where the values count in the memory of the node.
     """
 
-    def __init__(self, max_bytes: int | None, claim: MemoryClaim | None) -> None:
-        self.claim = claim
-        self.remaining_bytes = _UNLIMITED_BYTES if max_bytes is None else max_bytes
+    remaining_bytes: float
+    claim: MemoryClaim | None
 
     def charge(self, result: TransactionResult | Deferral) -> None:
         """Subtract the values of a result."""
@@ -95,10 +107,12 @@ class PendingTransaction:
     """A valid request that waits for its group.
 
     Attributes:
+        item: Gets the result.
         digest: Identifies the saved result of the request. It is empty if the request has no idempotency key.
         fingerprint: Tells a retry from another request with the same idempotency key.
         deadline_at: The time of the event loop after which the request must not start.
         is_batch: The client has sent a list of operations, so error messages name the index of the operation.
+        deferral: What the store must catch up with before the request runs again, if anything.
         may_defer: The request has not been deferred yet. One deferral is enough, because the store then has the
             accepted writes that the cache had when the request began.
         is_long_running: The request has so much data or history that it is committed apart from other requests.
@@ -115,6 +129,7 @@ class PendingTransaction:
 
     def __init__(
         self,
+        item: TransactedItem,
         request: TransactionRequest,
         deadline_at: float,
         traceparent: str,
@@ -122,6 +137,7 @@ class PendingTransaction:
         *,
         is_batch: bool,
     ) -> None:
+        self.item = item
         self.request = request
         self.operations = request.operations
         self.digest = key_digest(request)
@@ -131,8 +147,9 @@ class PendingTransaction:
         self.deadline_at = deadline_at
         self.traceparent = traceparent
         self.is_batch = is_batch
-        self.refusal = request.refusal
 
+        self.refusal: RequestError | None = None
+        self.deferral: Deferral | None = None
         self.may_defer = True
         self.reads_replaced = True
         self.in_doubt = False
@@ -149,6 +166,8 @@ class PendingTransaction:
                 content = operation.value
                 self.traceparent = operation.traceparent or traceparent
                 self.write_keys.add(key)
+                if type(operation) is RefusedWrite:
+                    self.refusal = operation.error
             elif isinstance(operation, Patch):
                 content = operation.merge
                 self.write_keys.add(key)
@@ -208,71 +227,78 @@ def response_too_large_error(max_bytes: int) -> ResponseTooLargeError:
 
 
 class Evaluation:
-    """Runs a group of transactions on the snapshot of `builder`, and puts what they commit into the builder.
+    """Decides what a group of transactions commits.
 
     Args:
-        builder: Gets the last write of each key, the versions for the history, and the results to save.
+        group: The requests.
+        transaction: What the store reads for them. Its `max_bytes` also limits the values that one request reads and
+            updates, and the group ends when its requests have reached that size together.
         cached: The versions that the cache had before the store read the snapshot.
+        leased_keys: The keys whose leases the group may have.
         now_ms: The time before the store was called. Expiry is compared with this time, so that a key does not expire
             merely because the store was slow.
         may_have_backlog: Some node may queue writes, so a version that the store lacks may belong to a queued write.
-        max_bytes: The maximum size of the values that one request reads and updates. A group ends when its requests
-            have reached this size together.
     """
 
     _json: JsonWork  # set for each request that needs values
 
     def __init__(
         self,
-        builder: CommitBuilder,
+        group: Sequence[PendingTransaction],
+        transaction: Transaction,
         cached: Mapping[str, Version],
+        leased_keys: Container[str],
         *,
         now_ms: int,
         may_have_backlog: bool,
-        validator: EntryValidator,
+        limits: Limits,
         checks: WriteChecks | None,
-        max_bytes: int,
     ) -> None:
+        self._group = group
+        self._keys = transaction.keys
+        self._max_bytes = transaction.max_bytes
+        self._cached = cached
+        self._leased_keys = leased_keys
+        self._now_ms = now_ms
+        self._may_have_backlog = may_have_backlog
+        self._validator = EntryValidator(limits)  # the node's validator is not safe to use from another thread
+        self._max_parsed_bytes = max_parsed_bytes(limits.max_value_bytes)
+        self._checks = checks
+        self._loop = asyncio.get_running_loop()
+
+    def _begin(self, builder: CommitBuilder) -> None:
+        """Start from the snapshot of a builder, and forget any earlier run."""
         self._builder = builder
+        self._clock = builder.clock
         self._snapshot = snapshot = builder.snapshot
-        self._writes: dict[str, Mutation] = {}
-        self._entries = dict(snapshot.entries)
+        self._current = dict(snapshot.entries)
+        self._last_writes: dict[str, Mutation] = {}
+        self._returned_bytes: dict[MemoryClaim, int] = {}
+        self._all_returned_bytes = 0
 
         # Suppose that a renewal begins at second 9, its key expires at 10, and a deletion by prefix runs at 11. The
         # deletion does not list the expired key, so it writes no tombstone. If the renewal reaches the store at 12, it
         # still sees a live key, because `now_ms` is 9. So an expired key below a prefix fence counts as deleted.
         # The test uses `builder.now_ms`, the time when the store has locked the keys: 12 in this example.
         for key, fence in snapshot.prefix_fences.items():
-            entry = self._entries.get(key)
+            entry = self._current.get(key)
             if entry and entry.version < fence and not entry.is_live(builder.now_ms):
-                self._entries[key] = Entry(entry.version)  # a tombstone
+                self._current[key] = Entry(entry.version)  # a tombstone
 
-        self._cached = cached
-        self._clock = builder.clock
-        self._now_ms = now_ms
-        self._may_have_backlog = may_have_backlog
-        self._validator = validator
-        self._checks = checks
-        self._max_bytes = max_bytes
-
-        self._request_bytes = 0  # of the values that the running request has read and updated
-        self._max_parsed_bytes = max_parsed_bytes(validator.limits.max_value_bytes)
-        self._returned_bytes: dict[MemoryClaim, int] = {}
-        self._all_returned_bytes = 0
-
-    def run(self, group: Sequence[PendingTransaction], loop_time: float) -> list[TransactionResult | Deferral]:
-        """Run requests in order, and return their results.
+    def run(self, builder: CommitBuilder) -> list[TransactionResult | Deferral]:
+        """Run the requests in order on the snapshot of `builder`, fill the builder, and return the results.
 
         The group ends when it reaches its limit of values or of parsed JSON. The remaining requests get no result.
         """
+        self._begin(builder)
+        loop_time = self._loop.time()
         results: list[TransactionResult | Deferral] = []
         group_bytes = parsed_bytes = 0
 
         # Versions get `builder.now_ms`, which is from before this check: see `kvcore.node.requester`.
-        poll_requesters([pending.requester for pending in group])
-        for pending in group:
-            # Running the request adds the sizes of the values that it reads and updates.
-            self._request_bytes = 0
+        poll_requesters(set(map(_get_requester, self._group)))
+        for pending in self._group:
+            self._request_bytes = 0  # of the values that the request has read and updated
             if loop_time >= pending.deadline_at:
                 results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
             elif pending.requester.is_gone and pending.write_keys:
@@ -289,12 +315,24 @@ class Evaluation:
             if group_bytes >= self._max_bytes or parsed_bytes >= self._max_parsed_bytes:
                 break
 
-        self._builder.writes += self._writes.values()
+        builder.writes += self._last_writes.values()
+        if len(self._last_writes) < len(self._keys):
+            builder.outdated = self._find_outdated()
         return results
 
-    def unwritten_versions(self, keys: Sequence[str]) -> dict[str, Version]:
-        """Return the stored versions of those keys that no request has written."""
-        return {key: self._entries.get(key, _NEVER_WRITTEN).version for key in keys if key not in self._writes}
+    def _find_outdated(self) -> dict[str, Version]:
+        """Return the stored versions of the keys that no request has written, but whose slots need a refresh.
+
+        Either the group has the lease on such a slot, or its entry is stale, as after a commit whose reply was lost.
+        """
+        unwritten = [key for key in self._keys if key not in self._last_writes]
+        stored = {key: self._current.get(key, _NEVER_WRITTEN).version for key in unwritten}
+        self._clock.observe_all(stored.values())
+        return {
+            key: version
+            for key, version in stored.items()
+            if (key in self._cached or key in self._leased_keys) and self._cached.get(key, ZERO) < version
+        }
 
     def _saved_result(self, digest: bytes) -> bytes | None:
         saved = self._builder.results.get(digest)
@@ -302,7 +340,7 @@ class Evaluation:
 
     def _read_for_retry(self, key: str) -> Entry:
         """Return the entry of a key for a retry. Its size counts for the group, but never fails the retry."""
-        entry = self._entries.get(key, _NEVER_WRITTEN)
+        entry = self._current.get(key, _NEVER_WRITTEN)
         self._request_bytes += _size_bytes(entry)
         return entry
 
@@ -380,29 +418,28 @@ class Evaluation:
 
     def _is_unstored(self, key: str, version: Version) -> bool:
         """Return True if a version is newer than the stored version, or than the purge horizon if the key has none."""
-        entry = self._entries.get(key)
+        entry = self._current.get(key)
         return version > (self._snapshot.purge_horizon if entry is None else entry.version)
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all operations succeed."""
         for key in pending.history_keys:  # an unreadable list of versions must fail this request, not the group
-            version_list = self._entries.get(list_name(key), _NEVER_WRITTEN)
+            version_list = self._current.get(list_name(key), _NEVER_WRITTEN)
             if not is_damaged(version_list):
                 _readable(key, version_list)
 
-        # `written` has this request's writes, which its later operations see. `entries` has each operation's result.
-        written: dict[str, Entry] = {}
-        entries: list[Entry | None] = []
+        own_writes: dict[str, Entry] = {}
+        results: list[Entry | None] = []
         failures: list[FailedCondition] = []
         for index, operation in enumerate(pending.operations):
             key = operation.key
-            current = self._live_or_none(written.get(key) or self._entries.get(key))
+            current = self._live_or_none(own_writes.get(key) or self._current.get(key))
             try:
                 if self._condition_holds(operation, current):
-                    entries.append(self._run_operation(pending, operation, current, written))
+                    results.append(self._run_operation(pending, operation, current, own_writes))
                 else:
                     # Report the version from before this request, because the request's own writes will be discarded.
-                    stored = self._live_or_none(self._entries.get(key))
+                    stored = self._live_or_none(self._current.get(key))
                     failures.append(FailedCondition(index, key, None if stored is None else stored.version))
             except RequestError as error:
                 if not failures:  # report a failed condition instead, because it may exist to prevent this error
@@ -411,26 +448,26 @@ class Evaluation:
         if failures:
             return conditions_error(failures, is_batch=pending.is_batch)
 
-        refusal = None if self._checks is None else self._check(self._checks, pending, written)
+        refusal = None if self._checks is None else self._check(self._checks, pending, own_writes)
         if refusal:
             return refusal
 
-        overload = self._count_response(pending, entries) if pending.value_keys else None
+        overload = self._count_response(pending, results) if pending.value_keys else None
         if overload:
             return overload
 
-        self._keep_writes(pending, written)
-        return entries
+        self._keep_writes(pending, own_writes)
+        return results
 
     def _check(
-        self, checks: WriteChecks, pending: PendingTransaction, written: Mapping[str, Entry]
+        self, checks: WriteChecks, pending: PendingTransaction, own_writes: Mapping[str, Entry]
     ) -> RequestError | None:
         """Return the error of a request if a plugin refuses the last entry that it gives a key.
 
         Puts and deletes could be checked before the store takes locks. They are checked here because a retry must get
         its saved result, even if a plugin would refuse the request now.
         """
-        for key, entry in written.items():
+        for key, entry in own_writes.items():
             proposed = ProposedWrite.from_entry(key, entry, pending.request.caller, self._now_ms)
             refusal = checks.find_refusal(proposed)
             if refusal:
@@ -442,13 +479,13 @@ class Evaluation:
                 return operation_error(refusal, last_write_index, is_batch=pending.is_batch)
         return None
 
-    def _keep_writes(self, pending: PendingTransaction, written: Mapping[str, Entry]) -> None:
-        for key, entry in written.items():
-            self._entries[key] = entry
-            self._writes[key] = Mutation(key, entry, traceparent=pending.traceparent)
+    def _keep_writes(self, pending: PendingTransaction, own_writes: Mapping[str, Entry]) -> None:
+        for key, entry in own_writes.items():
+            self._current[key] = entry
+            self._last_writes[key] = Mutation(key, entry, traceparent=pending.traceparent)
 
         for key in pending.history_keys:
-            self._builder.versions.append((self._writes[key], pending.request.caller))
+            self._builder.versions.append((self._last_writes[key], pending.request.caller))
 
     def _live_or_none(self, entry: Entry | None) -> Entry | None:
         return entry if entry is not None and entry.is_live(self._now_ms) else None
@@ -467,9 +504,9 @@ class Evaluation:
         return entry.media_type == JSON and self._json.is_same(entry.value or b"", value)
 
     def _run_operation(
-        self, pending: PendingTransaction, operation: Operation, current: Entry | None, written: dict[str, Entry]
+        self, pending: PendingTransaction, operation: Operation, current: Entry | None, own_writes: dict[str, Entry]
     ) -> Entry | None:
-        """Return the result of an operation whose condition holds. Add its write to `written`."""
+        """Return the result of an operation whose condition holds. Add its write to `own_writes`."""
         if isinstance(operation, Get):
             self._count_bytes(_size_bytes(current))
             return None if current is None else _readable(operation.key, current)
@@ -478,9 +515,11 @@ class Evaluation:
 
         key = operation.key
         # All writes of a key within one request share one version.
-        version = written[key].version if key in written else self._new_version(key, was_read=key in pending.read_keys)
+        version = (
+            own_writes[key].version if key in own_writes else self._new_version(key, was_read=key in pending.read_keys)
+        )
         if isinstance(operation, Write):
-            written[key] = operation.build_entry(version, self._now_ms)
+            own_writes[key] = operation.build_entry(version, self._now_ms)
             return Entry(version)
 
         # The operation is a patch. The larger of its old and its new value counts towards the limit of the request.
@@ -492,7 +531,7 @@ class Evaluation:
             self._validator.check_value(entry.value or b"")
             self._count_bytes(added_bytes)
 
-        written[key] = entry
+        own_writes[key] = entry
         return entry
 
     def _new_version(self, key: str, *, was_read: bool) -> Version:
@@ -505,7 +544,7 @@ class Evaluation:
         If the key does not exist, the new version must also be above the prefix fence and the purge horizon, because no
         write below them may create a key.
         """
-        entry = self._entries.get(key, _NEVER_WRITTEN)
+        entry = self._current.get(key, _NEVER_WRITTEN)
         is_live = entry.is_live(self._now_ms)
         prefix_fence = self._snapshot.prefix_fences.get(key, ZERO)
         lower_bound = max(prefix_fence, ZERO if is_live else self._snapshot.purge_horizon)

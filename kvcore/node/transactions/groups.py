@@ -7,15 +7,16 @@ store. The docstring of the package follows one conditional write through all th
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import takewhile
-from typing import Final
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import starmap, takewhile
+from typing import Any, Final
 
 from msgspec import UNSET
 
 from kvcore.backends import Store, Transaction
-from kvcore.backends.operations import Check, Patch, Write
+from kvcore.backends.operations import Check, Patch, Write, WriteResult
 from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -28,22 +29,22 @@ from kvcore.errors import (
     UnavailableError,
     copy_error,
 )
-from kvcore.model import ZERO, Version
+from kvcore.model import Version
 from kvcore.node.cache.coordinator import CacheCoordinator
-from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.commits.committer import Committer
-from kvcore.node.commits.history_rows import CommitBuilder
+from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.poison import bisect, split_on_damage
+from kvcore.node.tiers.bisection import Failure, Retry, split_on_damage
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.evaluation import (
     Deferral,
     Evaluation,
     PendingTransaction,
     ResponseBudget,
+    TransactedItem,
     operation_error,
     response_too_large_error,
 )
@@ -55,42 +56,13 @@ from kvcore.node.writes.requests import check_ttl, check_write
 from kvcore.wire.validation.entries import EntryValidator
 from kvcore.wire.validation.strict_json import check_json
 
-__all__ = ("ResultCallback", "TransactionPath")
-
-ResultCallback = Callable[[int, TransactionResult], None]
-"""Gets the position and result of a finished request, while other requests of the same call must run again."""
+__all__ = ("TransactionPath",)
 
 _Group = Sequence[PendingTransaction]
 _GroupResults = Sequence[TransactionResult | Deferral]
 _GroupBatcher = Batcher[PendingTransaction, TransactionResult | Deferral]
 
 _BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
-
-
-class _Call:
-    """The results of one call of `TransactionPath.run`, by position. `deadline_at` is a time of the event loop."""
-
-    def __init__(self, deadline_at: float, on_early_result: ResultCallback | None) -> None:
-        self.deadline_at = deadline_at
-        self.results: dict[int, TransactionResult] = {}
-        self._on_early_result = on_early_result
-        self._deliver: ResultCallback | None = None
-
-    def finish(self, position: int, pending: PendingTransaction, result: TransactionResult) -> None:
-        """Set the result of a request."""
-        if isinstance(result, UnavailableError):
-            result = _with_advice(pending, result.after(may_have_applied=pending.in_doubt))
-
-        self.results[position] = result
-        if self._deliver is not None:
-            self._deliver(position, result)
-
-    def deliver_early(self) -> None:
-        """From now on, pass on each result at once, so that it does not wait for the requests that must run again."""
-        if self._deliver is None and self._on_early_result is not None:
-            self._deliver = self._on_early_result
-            for position, result in self.results.items():
-                self._deliver(position, result)
 
 
 class TransactionPath:
@@ -125,7 +97,7 @@ class TransactionPath:
         # that the limit on the bytes of a group also limits its operations.
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
 
-        def item_size(pending: PendingTransaction) -> int:
+        def size_of(pending: PendingTransaction) -> int:
             count = len(pending.operations)
             if pending.history_keys:  # each counts as several operations, because it writes more rows
                 count += len(pending.history_keys) * store.tuning.batch // committer.max_history_keys
@@ -134,8 +106,9 @@ class TransactionPath:
 
         def build_batcher(in_flight: int | None = None) -> _GroupBatcher:
             return store.batcher(
-                self._run_group,
-                item_size=item_size,
+                self._commit_group,
+                recover=self._recover,
+                size_of=size_of,
                 observe=metrics.tiers.batch_observer("store", "transact"),
                 in_flight=in_flight,
             )
@@ -153,92 +126,109 @@ class TransactionPath:
         await self._long_running_writers.aclose()
 
     async def run(
-        self,
-        requests: Sequence[TransactionRequest],
-        *,
-        is_batch: bool,
-        max_bytes: int | None = None,
-        on_early_result: ResultCallback | None = None,
-    ) -> list[TransactionResult]:
-        """Return the result or the error of each request, in order. See `KeyValueService.transact`.
+        self, items: Iterable[TransactedItem], caller: str = "", *, is_batch: bool = False, max_bytes: float = math.inf
+    ) -> None:
+        """Finish items. Each succeeds or fails by itself. See `KeyValueService.transact`.
 
         Args:
-            requests: The requests. Each succeeds or fails by itself.
-            is_batch: The requests are transactions of clients. If False, each is a single patch or conditional write.
-            max_bytes: Once the results have more bytes of values than this, the remaining requests get
-                `OverloadedError`. None: there is no such limit.
-            on_early_result: If some requests must run again, this gets each result as soon as it is known.
+            items: A write or a patch becomes a transaction of one operation.
+            caller: The author of those writes and patches.
+            is_batch: Clients have sent the transactions as lists of operations.
+            max_bytes: Once the results have more bytes of values than this, the remaining items get `OverloadedError`.
         """
         budget = ResponseBudget(max_bytes, CURRENT_CLAIM.get())
         deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
         traceparent = REQUEST_CONTEXT.get().traceparent
-        call = _Call(deadline_at, on_early_result)
 
-        waiting: dict[int, PendingTransaction] = {}
-        for position, request in enumerate(requests):
+        by_batcher: dict[_GroupBatcher, list[PendingTransaction]] = defaultdict(list)
+        for item in items:
+            request = _to_request(item, caller)
             try:
                 self._check_request(request, is_batch=is_batch)
             except RequestError as error:
-                call.results[position] = error
+                self._finish(item, error)
                 continue
 
-            if request.operations:
-                pending = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
-                waiting[position] = pending
-                if self._has_history:
-                    pending.history_keys = self._committer.filter_history_keys(sorted(pending.write_keys))
-                    pending.is_long_running |= len(pending.history_keys) > self._committer.max_history_keys
-            else:
-                call.results[position] = []
+            if not request.operations:
+                self._finish(item, [])
+                continue
 
-        await self._submit(call, waiting)
-        results = [call.results[position] for position in range(len(requests))]
-        self._metrics.count_transactions(results)
-        return results
+            pending = PendingTransaction(item, request, deadline_at, traceparent, budget, is_batch=is_batch)
+            if self._has_history:
+                pending.history_keys = self._committer.filter_history_keys(sorted(pending.write_keys))
+                pending.is_long_running |= len(pending.history_keys) > self._committer.max_history_keys
 
-    async def _submit(self, call: _Call, waiting: Mapping[int, PendingTransaction]) -> None:
-        """Run requests until each has a result in `call`. `waiting` has the requests by their position in the call."""
-        parts: dict[_GroupBatcher, dict[int, PendingTransaction]] = defaultdict(dict)
-        for position, pending in waiting.items():
             if pending.is_read_only:
-                parts[self._readers][position] = pending
-            elif pending.is_long_running:
-                parts[self._long_running_writers][position] = pending
+                by_batcher[self._readers].append(pending)
             else:
-                parts[self._writers][position] = pending
+                by_batcher[self._long_running_writers if pending.is_long_running else self._writers].append(pending)
 
-        if len(parts) != 1:  # submit the requests of each batcher separately
-            await asyncio.gather(*(self._submit(call, part) for part in parts.values()))
+        runs = list(starmap(self._run_in, by_batcher.items()))
+        await (runs[0] if len(runs) == 1 else asyncio.gather(*runs))  # `gather` would start a task
+
+    async def _run_in(self, batcher: _GroupBatcher, requests: _Group) -> None:
+        """Add requests to the next call of `_commit_group`, and finish them."""
+        replies = await batcher.send(requests, requests[0].deadline_at)
+        unfinished = self._take_replies(replies)
+        if not unfinished:
             return
 
-        (batcher,) = parts
-        outcomes = await batcher.many(list(waiting.values()), call.deadline_at)
+        # The node can store a cached write at once, but must wait for a worker if the cache has lost the write, and
+        # waits in vain if a client has named a version that never existed. No kind of request must wait for another.
+        repeated = [pending for pending in unfinished if not pending.deferral]
+        quick = [pending for pending in unfinished if pending.deferral and not pending.deferral.needs_workers]
+        slow = [pending for pending in unfinished if pending.deferral and pending.deferral.needs_workers]
+        await asyncio.gather(*(self._run_again(batcher, kind) for kind in (repeated, quick, slow) if kind))
 
-        # Two kinds of requests run again. A deferred request needs accepted writes that the store lacks. A repeated
-        # request has lost the reply to its commit.
-        deferred: dict[int, tuple[PendingTransaction, Deferral]] = {}
-        repeated: dict[int, PendingTransaction] = {}
-        for (position, pending), outcome in zip(waiting.items(), outcomes, strict=True):
-            if isinstance(outcome, Deferral):
-                deferred[position] = pending, outcome
-            elif isinstance(outcome, UnavailableError) and self._should_repeat(pending, outcome):
+    async def _run_again(self, batcher: _GroupBatcher, requests: _Group) -> None:
+        """Finish requests that were deferred or must be repeated. Each of the two happens to a request at most once."""
+        deadline_at = requests[0].deadline_at
+        while requests:
+            deferrals = [pending.deferral for pending in requests if pending.deferral]
+            try:
+                cached = _newest(deferral.cached for deferral in deferrals)
+                expected = _newest(deferral.expected for deferral in deferrals)
+                await self._backlog.catch_up(cached, expected, deadline_at)
+            except UnavailableError as error:
+                for pending in requests:
+                    self._finish(pending.item, _with_advice(pending, copy_error(error)))
+                return
+
+            for pending in requests:
+                pending.deferral = None
+            requests = self._take_replies(await batcher.send(requests, deadline_at))
+
+    def _take_replies(self, replies: Iterable[tuple[PendingTransaction, TransactionResult | Deferral]]) -> _Group:
+        """Finish the requests whose replies are final, and return the requests that must run again."""
+        unfinished = []
+        for pending, reply in replies:
+            if isinstance(reply, Deferral):
+                pending.deferral = reply
+                pending.may_defer = False  # or a key that keeps getting accepted writes could hold it up forever
+                unfinished.append(pending)
+            elif not isinstance(reply, UnavailableError):
+                self._finish(pending.item, reply)
+            elif self._should_repeat(pending, reply):
                 pending.in_doubt = True
-                repeated[position] = pending
+                unfinished.append(pending)
             else:
-                call.finish(position, pending, outcome)
+                self._finish(pending.item, _with_advice(pending, reply))
+        return unfinished
 
-        if deferred or repeated:
-            call.deliver_early()
+    def _finish(self, item: TransactedItem, result: list[Any] | KvcoreError) -> None:
+        """Count the result of a transaction, and give it to the item in the form that the item expects."""
+        if not isinstance(result, list):
+            self._metrics.count_failed_transaction(result)
+            item.finish(result.with_traceback(None))  # the frames refer to the item, which would form a cycle
+            return
 
-            # The node can store a cached write at once, but must wait for a worker if the cache has lost the write, and
-            # waits in vain if a client has named a version that never existed. So resume the two kinds separately.
-            slow = {
-                position: deferred[position] for position, (_, deferral) in deferred.items() if deferral.needs_workers
-            }
-            fast = {position: pair for position, pair in deferred.items() if position not in slow}
-            await asyncio.gather(
-                self._submit(call, repeated), *(self._resume(call, part) for part in (fast, slow) if part)
-            )
+        self._metrics.committed_transactions.value += 1
+        if isinstance(item, WriteItem):
+            item.finish(WriteResult(result[0].version, stored=True))
+        elif isinstance(item, PatchItem):
+            item.finish(result[0])
+        else:
+            item.finish(result)
 
     def _should_repeat(self, pending: PendingTransaction, error: UnavailableError) -> bool:
         """Return True if a request should run a second time, because the connection broke during its commit.
@@ -246,31 +236,12 @@ class TransactionPath:
         That is safe only with an idempotency key: if the commit has succeeded, the second run finds the saved result.
         A request that failed late has probably timed out, and repeating it would only add load to a slow store.
         """
-        # `digest` is empty without an idempotency key, and `in_doubt` means that the request was repeated already.
-        if error.outcome == "not-applied" or not pending.digest or pending.in_doubt:
+        if error.outcome == "not-applied" or not pending.request.idempotency_key or pending.in_doubt:
             return False
 
         started_at = pending.deadline_at - self._limits.write_deadline_s
         age_s = asyncio.get_running_loop().time() - started_at
         return age_s < self._settings.store.deadline_s / 2
-
-    async def _resume(self, call: _Call, deferred: Mapping[int, tuple[PendingTransaction, Deferral]]) -> None:
-        """Bring the store up to date, and run deferred requests again. No lock of the store is held meanwhile."""
-        waiting = {position: pending for position, (pending, _) in deferred.items()}
-        cached = _newest(deferral.cached for _, deferral in deferred.values())
-        expected = _newest(deferral.expected for _, deferral in deferred.values())
-
-        try:
-            await self._backlog.catch_up(cached, expected, call.deadline_at)
-        except UnavailableError as error:
-            for position, pending in waiting.items():
-                call.finish(position, pending, copy_error(error))
-            return
-
-        # Defer only once. Otherwise a key that keeps getting accepted writes could hold up a request again and again.
-        for pending in waiting.values():
-            pending.may_defer = False
-        await self._submit(call, waiting)
 
     def _check_request(self, request: TransactionRequest, *, is_batch: bool) -> None:
         if len(request.operations) > self._limits.batch_operations:
@@ -316,27 +287,101 @@ class TransactionPath:
         elif patch.increment is not None and patch.increment not in COUNTER_RANGE:
             raise RequestError("increment must be a signed 64-bit integer")
 
-    async def _run_group(self, group: _Group) -> _GroupResults:
-        """Return the results of a group. If the group ends early, the batcher puts the other requests into the next."""
-        return await bisect(self._reserve_and_commit, group, self._recover)
+    # --- in the task of a batcher -------------------------------------------------------------------------------------
 
-    async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
-        """Return the results of a group whose commit has failed, or None to make `bisect` try each half of it."""
+    async def _commit_group(self, group: _Group) -> _GroupResults:
+        """Run a group on a snapshot of the store, and commit its writes.
+
+        If the group ends early, this returns only the first results, and the other requests join the next group.
+        """
+        # The patches of one batch share a budget for the size of their response. A `RequestError` would say that a
+        # patch has failed for good. But it may be a retry of a patch that was applied, so the client must ask again.
+        within_budget = list(takewhile(_has_budget, group))
+        if not within_budget:
+            return [OverloadedError(_BUDGET_MESSAGE) for _ in takewhile(lambda p: not _has_budget(p), group)]
+
+        group = within_budget
+        transaction, write_keys, history_keys = self._plan(group)
+        leases = await self._cache.writer.reserve(sorted(write_keys))
+        try:
+            cached = leases.versions
+            if self._backlog.may_be_cached:
+                # Do not reserve keys that are only read: that would take the lease of a reader that fills the cache.
+                cached |= await self._backlog.peek([key for key in transaction.keys if key not in write_keys])
+
+            evaluation = Evaluation(
+                group,
+                transaction,
+                cached,
+                leases.open,
+                now_ms=self._clock.now_ms(),
+                may_have_backlog=self._backlog.may_exist,
+                limits=self._validator.limits,
+                checks=self._checks,
+            )
+            results = await self._committer.commit(
+                transaction,
+                evaluation.run,
+                history_keys=history_keys,
+                leases=leases,
+                is_long_running=group[0].is_long_running,
+            )
+        finally:
+            leases.release()
+
+        for pending, result in zip(group, results, strict=False):
+            if pending.value_keys:
+                pending.budget.charge(result)
+        return results
+
+    def _plan(self, group: _Group) -> tuple[Transaction, set[str], set[str]]:
+        """Return what the store must read for a group, and all its `write_keys` and `history_keys`."""
+        read_keys: set[str] = set()
+        write_keys: set[str] = set()
+        value_keys: set[str] = set()
+        history_keys: set[str] = set()
+        digests: set[bytes] = set()
+
+        for pending in group:
+            read_keys |= pending.read_keys
+            write_keys |= pending.write_keys
+            if pending.refusal is None:
+                value_keys |= pending.value_keys
+            if pending.history_keys:
+                history_keys.update(pending.history_keys)
+                value_keys.update(pending.history_keys if pending.reads_replaced else ())
+            if pending.digest:
+                digests.add(pending.digest)
+
+        transaction = Transaction(
+            keys=sorted(read_keys | write_keys),
+            value_keys=frozenset(value_keys),
+            max_bytes=self._max_bytes,
+            digests=sorted(digests),
+            read_only=group[0].is_read_only,
+            deadline_s=self._settings.store.deadline_s,
+        )
+        return transaction, write_keys, history_keys
+
+    async def _recover(self, failure: Failure[PendingTransaction]) -> _GroupResults | Retry:
+        """Handle an error of `_commit_group`."""
+        group, error, _ = failure
+
         # After a refusal, the store has changed nothing, and may accept a part of the group.
         is_refused_for_space = isinstance(error, DiskFullError) and error.outcome == "not-applied"
         if isinstance(error, RequestError) or is_refused_for_space:
             is_reduced = _reduce_history(group, error)
             if is_reduced:
-                return await self._run_group(group)
+                return Retry.WHOLE
             if len(group) > 1:
-                return None
+                return Retry.IN_HALVES
 
         # With this error, the group has only one request here, because larger groups were split above.
         if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
             # The values are too large now, but this may be a retry of a request that succeeded when they were smaller.
             # So run the request without reading values: it gets its saved result if there is one, or else this error.
             group[0].refusal = response_too_large_error(self._max_bytes)
-            return await self._run_group(group)
+            return Retry.WHOLE
 
         # `BackendError` can mean that one value triggers a bug in the store, so the halves should run separately. But
         # the commit may have succeeded, so that is safe only if every request has an idempotency key.
@@ -344,87 +389,21 @@ class TransactionPath:
         if may_be_one_value and all(pending.digest for pending in group):
             for pending in group:
                 pending.in_doubt = True
-            return None
+            return Retry.IN_HALVES
 
-        return await split_on_damage(group, error)
+        return await split_on_damage(failure)
 
-    async def _reserve_and_commit(self, group: _Group) -> _GroupResults:
-        """Find the cached versions of a group's keys, and run the group. This may return only the first results."""
-        # The patches of one batch share a budget for the size of their response. Refuse the leading requests whose
-        # budget is used up. The batcher puts the other requests into the next group.
-        over_budget = list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group))
-        if over_budget:
-            # A `RequestError` would say that the request has failed for good. But this may be a retry of a request that
-            # was applied, so the client must send it again to learn its result.
-            return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
 
-        # End the group before the first request that has used up its budget.
-        end = next((index for index, pending in enumerate(group) if pending.budget.remaining_bytes < 0), None)
-        group = group[:end]
-        keys = sorted({operation.key for pending in group for operation in pending.operations})
-        write_keys = {key for pending in group for key in pending.write_keys}
+def _to_request(item: TransactedItem, caller: str) -> TransactionRequest:
+    if isinstance(item, TransactionItem):
+        return item.transaction
 
-        with await self._cache.writer.reserve(sorted(write_keys)) as leases:
-            # Do not reserve keys that are only read: that would take the lease of a reader that is filling the cache.
-            cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
-            results = await self._commit(group, keys, cached, leases)
+    operation = item.write if isinstance(item, WriteItem) else item.patch
+    return TransactionRequest((operation,), operation.idempotency_key, caller, operation.requester)
 
-        for pending, result in zip(group, results, strict=False):
-            if pending.value_keys:
-                pending.budget.charge(result)
-        return results
 
-    async def _commit(
-        self, group: _Group, keys: Sequence[str], cached: Mapping[str, Version], leases: Leases
-    ) -> _GroupResults:
-        """Run a group on a snapshot of the store, and commit its writes. `cached` has the versions in the cache."""
-        # Read the values that the requests need, and the replaced values that the history may have to keep.
-        value_keys = [key for pending in group if pending.refusal is None for key in pending.value_keys]
-        history_keys: Collection[str] = ()
-        if self._has_history:
-            history_keys = {key for pending in group for key in pending.history_keys}
-            value_keys += [key for pending in group if pending.reads_replaced for key in pending.history_keys]
-
-        transaction = Transaction(
-            keys=keys,
-            value_keys=frozenset(value_keys),
-            max_bytes=self._max_bytes,
-            digests=sorted({pending.digest for pending in group if pending.digest}),
-            read_only=group[0].is_read_only,
-            deadline_s=self._settings.store.deadline_s,
-        )
-        loop_time = asyncio.get_running_loop().time
-        now_ms = self._clock.now_ms()
-        # `decide` may run in another thread, so give it a validator of its own, with the limits as they are now.
-        validator = EntryValidator(self._validator.limits)
-
-        def decide(builder: CommitBuilder) -> _GroupResults:
-            evaluation = Evaluation(
-                builder,
-                cached,
-                now_ms=now_ms,
-                may_have_backlog=self._backlog.may_exist,
-                validator=validator,
-                checks=self._checks,
-                max_bytes=self._max_bytes,
-            )
-            results = evaluation.run(group, loop_time())
-
-            # A key that is not written needs a refresh too in two cases: the group has its lease, or its cached entry
-            # is stale, as after a commit whose reply was lost.
-            unwritten = evaluation.unwritten_versions(keys)
-            builder.clock.observe_all(unwritten.values())
-            builder.outdated = {
-                key: version
-                for key, version in unwritten.items()
-                # An uncached key counts as `ZERO` if the group has its lease, and otherwise as up to date.
-                if cached.get(key, ZERO if key in leases.open else version) < version
-            }
-            return results
-
-        return await self._committer.commit(
-            transaction, decide, history_keys=history_keys, leases=leases, is_long_running=group[0].is_long_running
-        )
+def _has_budget(pending: PendingTransaction) -> bool:
+    return pending.budget.remaining_bytes >= 0
 
 
 def _reduce_history(group: _Group, error: KvcoreError) -> bool:
@@ -457,6 +436,7 @@ def _newest(mappings: Iterable[Mapping[str, Version]]) -> dict[str, Version]:
 
 def _with_advice(pending: PendingTransaction, error: UnavailableError) -> UnavailableError:
     """Return the error of a request. If the request may have been committed, say whether a retry is safe."""
+    error = error.after(may_have_applied=pending.in_doubt)
     if not pending.write_keys or error.outcome == "not-applied":
         return error.with_outcome("not-applied")
 

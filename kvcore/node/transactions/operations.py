@@ -10,10 +10,19 @@ from kvcore.backends.operations import Check, Get, Patch, Requester, Write
 from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError, RequestError
 from kvcore.model import Entry
 
-__all__ = ("Operation", "TransactionRequest", "TransactionResult", "conditions_error")
+__all__ = ("Operation", "RefusedWrite", "TransactionRequest", "TransactionResult", "conditions_error")
 
 
 Operation = Get | Check | Write | Patch
+
+
+class RefusedWrite(Write, frozen=True, kw_only=True):
+    """A write that cannot run anymore, although an earlier attempt of its request may have succeeded.
+
+    The request gets its saved result if there is one, and otherwise `error`.
+    """
+
+    error: RequestError
 
 
 class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
@@ -27,8 +36,6 @@ class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
         requester: As in `Write`.
         description: Identifies the request in place of its operations. A revert needs this: it builds its write from a
             version that it reads first, and that version may be gone when the client retries.
-        refusal: The error of such an earlier read. If the request has a saved result, that result is returned.
-            Otherwise this error becomes the result, and no operation runs.
     """
 
     operations: Sequence[Operation]
@@ -36,7 +43,6 @@ class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
     caller: str = ""
     requester: Requester | None = None
     description: tuple[object, ...] = ()
-    refusal: RequestError | None = None
 
 
 TransactionResult = list[Entry | None] | KvcoreError

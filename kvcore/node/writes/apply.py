@@ -1,30 +1,112 @@
-"""Applying mutations to the store, and counting and logging the results. Nodes and workers share this.
-
-The call of `Store.apply` itself is in `kvcore.node.tiers.poison.isolated_apply`.
-"""
+"""Applying mutations to the store, and counting and logging the results. Nodes and workers share this."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
-from kvcore.errors import UnavailableError
+from kvcore.backends import Store
+from kvcore.errors import BackendError, KvcoreError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.logs import log_fields
 from kvcore.node.metrics.families import WriteMetrics
-from kvcore.node.tiers.poison import BulkCall
+from kvcore.node.tiers.bisection import PROBE, BulkCall, Failure, Retry, bisect, probe
+from kvcore.node.tiers.tier import Tier
 
-__all__ = ("WriteObserver", "apply_all", "mutation_log_fields")
+__all__ = (
+    "KEY_UNAVAILABLE",
+    "StoreApplier",
+    "WriteObserver",
+    "apply_in_rounds",
+    "mutation_log_fields",
+    "result_of_repeat",
+)
 
 logger = logging.getLogger(__name__)
 
+KEY_UNAVAILABLE: Final = ApplyResult(ApplyStatus.UNKNOWN, ZERO)
+"""The result of a mutation that got no reply although the store works for other keys. It must be sent again."""
+_get_key: Final = attrgetter("key")
 
-async def apply_all(apply: BulkCall[Mutation, ApplyResult], mutations: Sequence[Mutation]) -> list[ApplyResult]:
+
+class StoreApplier:
+    """Calls `Store.apply`. A mutation that the store refuses, or that triggers a bug, gets the status REJECTED.
+
+    A store may be unavailable for a single key, as CockroachDB is if a range has lost its majority. With
+    `skip_unavailable_keys`, the other mutations are applied, and the result of such a mutation is `KEY_UNAVAILABLE`.
+    """
+
+    def __init__(self, store: Tier[Store], *, deadline_s: float = 0, skip_unavailable_keys: bool = False) -> None:
+        self._skip_unavailable_keys = skip_unavailable_keys
+        self._store_apply = store.guarded(
+            "apply", store.backend.apply, results_for="all", deadline_s=deadline_s, refusals=(RejectedByStoreError,)
+        )
+
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        """Return the result of each mutation.
+
+        Raises:
+            UnavailableError: with the outcome "unknown" if any mutation may have been applied.
+        """
+        has_repeated_key = len(set(map(_get_key, mutations))) < len(mutations)
+        if has_repeated_key or not mutations:
+            return await apply_in_rounds(self.apply, mutations)
+
+        try:
+            return await self._store_apply(mutations)
+        except KvcoreError as error:
+            if not (_may_blame_a_mutation(error) or self._skip_unavailable_keys):
+                raise
+            return await self._apply_in_parts(Failure(mutations, error))
+
+    async def _apply_in_parts(self, failure: Failure[Mutation]) -> list[ApplyResult]:
+        """Apply the mutations of a failed call, which may have stored some of them."""
+        try:
+            results = await bisect(self._store_apply, failure, self._recover)
+        except UnavailableError as error:
+            raise error.after(may_have_applied=True) from error.__cause__
+        return list(map(result_of_repeat, results))
+
+    async def _recover(self, failure: Failure[Mutation]) -> Sequence[ApplyResult] | Retry:
+        if not _may_blame_a_mutation(failure.error):
+            await self._raise_unless_other_keys_work(failure.error)
+        if len(failure.items) > 1:
+            return Retry.IN_HALVES
+
+        # Blame the mutation only if it fails right after the store has worked.
+        await probe(self._store_apply, PROBE)
+        try:
+            return await self._store_apply(failure.items)
+        except KvcoreError as error:
+            if _may_blame_a_mutation(error):
+                return [ApplyResult(ApplyStatus.REJECTED, reason=str(error))]
+            await self._raise_unless_other_keys_work(error)
+            return [KEY_UNAVAILABLE]
+
+    async def _raise_unless_other_keys_work(self, error: KvcoreError) -> None:
+        if not self._skip_unavailable_keys:
+            raise error
+        await probe(self._store_apply, PROBE)
+
+
+def _may_blame_a_mutation(error: KvcoreError) -> bool:
+    return isinstance(error, (BackendError, RejectedByStoreError))
+
+
+def result_of_repeat(result: ApplyResult) -> ApplyResult:
+    """Return the result of a mutation that was sent before. It may have been applied then, and overwritten since.
+
+    So it must not count as superseded: its writer would send it a third time, with a higher version.
+    """
+    return replace(result, status=ApplyStatus.UNKNOWN) if result.status is ApplyStatus.SUPERSEDED else result
+
+
+async def apply_in_rounds(apply: BulkCall[Mutation, ApplyResult], mutations: Sequence[Mutation]) -> list[ApplyResult]:
     """Apply mutations that may share keys, and return one result for each. A store takes each key once in a call.
 
     If a key has several mutations in a row, only the newest is sent, because it would overwrite the others at once.
@@ -34,9 +116,6 @@ async def apply_all(apply: BulkCall[Mutation, ApplyResult], mutations: Sequence[
     Raises:
         UnavailableError: with the outcome "unknown" if any mutation may have been applied.
     """
-    if mutations and len({mutation.key for mutation in mutations}) == len(mutations):  # no key appears twice
-        return list(await apply(mutations))
-
     # The key is part of the index, because restored entries of different keys can have the same version.
     results_by_version: dict[tuple[str, Version], ApplyResult] = {}
     remaining: Sequence[Mutation] = mutations

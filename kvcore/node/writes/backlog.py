@@ -29,6 +29,7 @@ class Backlog:
 
     Attributes:
         may_exist: This node or another one may have queued writes.
+        may_be_cached: The cache can have such writes. Otherwise `peek` finds nothing.
     """
 
     def __init__(
@@ -43,7 +44,7 @@ class Backlog:
     ) -> None:
         # Other nodes on a shared store may have a queue. No node can have one if the store has no fences.
         self.may_exist = has_queue or {Capability.SHARED, Capability.FENCES} <= store.capabilities
-        self._may_be_cached = self.may_exist and cache.shows_accepted_writes
+        self.may_be_cached = self.may_exist and cache.shows_accepted_writes
 
         self._deadline_s = settings.limits.write_deadline_s
         self._cache_reader = cache.reader
@@ -52,7 +53,7 @@ class Backlog:
 
     async def peek(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the cached versions of keys, if they can be newer than the stored ones."""
-        return await self._cache_reader.peek_versions(keys) if keys and self._may_be_cached else {}
+        return await self._cache_reader.peek_versions(keys) if keys and self.may_be_cached else {}
 
     async def store_keys(self, keys: Sequence[str]) -> None:
         """Store the accepted writes that the cache has for these keys. Raises the same errors as `store`."""
@@ -83,7 +84,7 @@ class Backlog:
 
                 # Compare again, because the cache may have changed since `cached` was read.
                 writes = [Mutation(key, entry) for key, entry in entries if entry.version > stored[key]]
-                results = await self._direct_writer.store(writes, deadline_at)
+                results = await self._direct_writer.store_mutations(writes, deadline_at)
                 for write, result in zip(writes, results, strict=True):
                     stored[write.key] = unwrap(result).version
 

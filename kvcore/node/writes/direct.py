@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from functools import partial
 from operator import attrgetter
+from typing import Any, NamedTuple, TypeVar
 
 from kvcore.backends import Store
 from kvcore.backends.operations import Requester
@@ -12,17 +12,31 @@ from kvcore.config.settings import LimitSettings
 from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, copy_error
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.items import WriteItem
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.requester import NOBODY
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.poison import BulkCall, bisect, isolated_apply, split_on_damage
+from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.writes.apply import WriteObserver, apply_all
+from kvcore.node.writes.apply import StoreApplier, WriteObserver
 
-__all__ = ("DirectWriter",)
+__all__ = ("DirectWriter", "StoreReply")
+
+StoreReply = ApplyResult | KvcoreError
+
+
+class _StampedWrite(NamedTuple):
+    """A write that has its final version already, such as an imported entry."""
+
+    mutation: Mutation
+    requester: Requester
+
+
+Item = TypeVar("Item", WriteItem, _StampedWrite)
 
 
 class DirectWriter:
-    """Applies mutations to the store. `observer` gets their results."""
+    """Applies mutations to the store. `observer` gets their results. Deadlines are times of the event loop."""
 
     def __init__(
         self,
@@ -33,21 +47,24 @@ class DirectWriter:
         metrics: Metrics,
         observer: WriteObserver,
     ) -> None:
-        self._cache_refresher = cache.refresher
-        self._written = metrics.writes.by_destination["store"]
-        self._observer = observer
+        def build_batcher(applier: StoreApplier, **options: Any) -> Batcher[Any, ApplyResult]:
+            writer = _BatchWriter(applier, cache, metrics, observer)
+            return store.batcher(
+                writer.write_batch,
+                recover=writer.recover,
+                argument_of=attrgetter("mutation"),
+                drops_abandoned=True,
+                observe=metrics.tiers.batch_observer("store", "apply"),
+                **options,
+            )
 
-        observe = metrics.tiers.batch_observer("store", "apply")
-        self._batcher: Batcher[Mutation, ApplyResult] = store.batcher(
-            partial(self._apply_batch, isolated_apply(store)), item_size=attrgetter("size_bytes"), observe=observe
-        )
+        self._batcher = build_batcher(StoreApplier(store.for_writes()), size_of=attrgetter("size_bytes"))
 
         # A large value can take seconds. So large values have their own batcher, which sends them one by one, and other
         # writes do not wait behind them. Each counts as one full batch, or two of them would exceed the waiting limit.
-        self._large_value_batcher: Batcher[Mutation, ApplyResult] = store.batcher(
-            partial(self._apply_batch, isolated_apply(store.without_breaker(), deadline_s=limits.write_deadline_s)),
-            item_size=lambda write: min(write.size_bytes, store.tuning.batch_bytes),
-            observe=observe,
+        self._large_value_batcher = build_batcher(
+            StoreApplier(store.without_breaker(), deadline_s=limits.write_deadline_s),
+            size_of=lambda mutation: min(mutation.size_bytes, store.tuning.batch_bytes),
             in_flight=1,
         )
 
@@ -56,41 +73,55 @@ class DirectWriter:
         await self._batcher.aclose()
         await self._large_value_batcher.aclose()
 
-    def store(
-        self, writes: Sequence[Mutation], deadline_at: float, requesters: Sequence[Requester] = ()
-    ) -> Awaitable[list[ApplyResult | KvcoreError]]:
-        """Return a result or an error for each mutation. See `Batcher.many` for the other arguments."""
-        batcher = self._batcher
-        for write in writes:
-            if len(write.entry.value or b"") > LARGE_VALUE_BYTES:
-                batcher = self._large_value_batcher
-        return batcher.many(writes, deadline_at, requesters)
+    def store(self, items: Sequence[Item], deadline_at: float) -> Awaitable[list[tuple[Item, StoreReply]]]:
+        """Add writes to the next call of `_BatchWriter.write_batch`, and return each with the store's reply."""
+        for item in items:
+            if len(item.mutation.entry.value or b"") > LARGE_VALUE_BYTES:
+                return self._large_value_batcher.send(items, deadline_at)
+        return self._batcher.send(items, deadline_at)
 
-    def _apply_batch(
-        self, apply: BulkCall[Mutation, ApplyResult], writes: Sequence[Mutation]
-    ) -> Awaitable[Sequence[ApplyResult | KvcoreError]]:
-        return bisect(partial(self._commit, apply), writes, split_on_damage)
+    async def store_mutations(
+        self, mutations: Sequence[Mutation], deadline_at: float, requester: Requester = NOBODY
+    ) -> list[StoreReply]:
+        """Like `store`, for mutations that belong to no `WriteItem`, or must be stored even if their client leaves."""
+        writes = [_StampedWrite(mutation, requester) for mutation in mutations]
+        return [reply for _, reply in await self.store(writes, deadline_at)]
 
-    async def _commit(
-        self, apply: BulkCall[Mutation, ApplyResult], writes: Sequence[Mutation]
-    ) -> Sequence[ApplyResult | KvcoreError]:
-        """Apply writes, and refresh the cache. If the disk is full, apply the deletes alone: they free space."""
-        try:
-            results = await apply_all(apply, writes)
-        except UnavailableError as error:
+
+class _BatchWriter:
+    """What a batcher does with the mutations that it has collected."""
+
+    def __init__(
+        self, applier: StoreApplier, cache: CacheCoordinator, metrics: Metrics, observer: WriteObserver
+    ) -> None:
+        self._applier = applier
+        self._cache_refresher = cache.refresher
+        self._written = metrics.writes.by_destination["store"]
+        self._observer = observer
+
+    async def write_batch(self, mutations: Sequence[Mutation]) -> Sequence[StoreReply]:
+        """Apply mutations, and refresh the cache."""
+        results = await self._applier.apply(mutations)
+        await self._cache_refresher.refresh(mutations, results)
+
+        self._written.value += len(mutations)
+        self._observer.add(mutations, results)
+        return results
+
+    async def recover(self, failure: Failure[Mutation]) -> Sequence[StoreReply] | Retry:
+        """Handle an error of `write_batch`. If the disk is full, apply the deletes alone, because they free space."""
+        mutations, error, _ = failure
+        if isinstance(error, UnavailableError):
             self._cache_refresher.record_failed_write(error)
 
-            deletes = [write for write in writes if write.entry.value is None]
-            is_refused_for_space = isinstance(error, DiskFullError) and error.outcome != "unknown"
-            has_puts_and_deletes = 0 < len(deletes) < len(writes)
-            if not (is_refused_for_space and has_puts_and_deletes):
-                raise
+        deletes = [mutation for mutation in mutations if mutation.entry.value is None]
+        is_refused_for_space = isinstance(error, DiskFullError) and error.outcome != "unknown"
+        has_puts_and_deletes = 0 < len(deletes) < len(mutations)
+        if not (is_refused_for_space and has_puts_and_deletes):
+            return await split_on_damage(failure)
 
-            # Keep the order of `writes`: each delete gets its own result, and each put gets the error.
-            deleted = iter(await self._apply_batch(apply, deletes))
-            return [next(deleted) if write.entry.value is None else copy_error(error) for write in writes]
-
-        await self._cache_refresher.refresh(writes, results)
-        self._written.inc(len(writes))
-        self._observer.add(writes, results)
-        return results
+        try:
+            deleted = iter(await self.write_batch(deletes))
+        except KvcoreError as second_error:
+            deleted = iter(await bisect(self.write_batch, Failure(deletes, second_error), self.recover))
+        return [next(deleted) if mutation.entry.value is None else copy_error(error) for mutation in mutations]

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final, Literal
 
 import msgspec
 
-from kvcore.backends.operations import Write, WriteResult
-from kvcore.errors import KvcoreError, RequestError
+from kvcore.backends.operations import Write
+from kvcore.errors import RequestError
 from kvcore.model import MAX_TTL_S, Version
 from kvcore.node.clock import HybridClock
 from kvcore.wire.validation.entries import EntryValidator, check_expiry
 
-__all__ = ("EarlyResultCallback", "RestoreStatus", "check_ttl", "check_write")
+__all__ = ("RestoreStatus", "check_ttl", "check_write")
 
 _YEAR_2000_MS: Final = 946_684_800_000
 """An earlier expiry is a mistake that would delete the key, such as the zero time of Go, or `new Date(seconds)`."""
@@ -24,10 +23,6 @@ class RestoreStatus(msgspec.Struct, frozen=True, gc=False):
 
     version: Version
     status: Literal["restored", "newer", "expired"]
-
-
-EarlyResultCallback = Callable[[int, WriteResult | KvcoreError], None]
-"""Called with the position and the result of a finished write, while other writes of the same call need more time."""
 
 
 def check_write(write: Write, validator: EntryValidator, clock: HybridClock) -> None:

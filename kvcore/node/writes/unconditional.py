@@ -13,14 +13,12 @@ that of an earlier writer. `kvcore.backends.slots` explains why the reservation 
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Final
 
-import msgspec
-
 from kvcore.backends.hook_arguments import ProposedWrite
-from kvcore.backends.operations import Requester, Write, WriteResult
+from kvcore.backends.operations import WriteResult
 from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -32,17 +30,17 @@ from kvcore.errors import (
     UnavailableError,
     copy_error,
 )
-from kvcore.model import LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
+from kvcore.model import LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
+from kvcore.node.items import WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.queued import QueuedWriter, SendResult
-from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, check_write
-from kvcore.system.backoff import exponential_delays
+from kvcore.node.writes.requests import RestoreStatus, check_write
 from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("WritePath",)
@@ -51,26 +49,9 @@ _APPLIED: Final = ApplyStatus.APPLIED  # in Python 3.11, looking up a member of 
 _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
 
-_Send = Callable[[Sequence[Mutation], float, Sequence[Requester]], Awaitable[Sequence[SendResult]]]
 _Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult | KvcoreError]]]
-
-
-class _PendingWrite(msgspec.Struct, gc=False):
-    """A write that is in progress.
-
-    Attributes:
-        write: What the client has asked for.
-        position: The index of the write in its call.
-        result: The final result. As long as there is none, the write needs another attempt.
-        superseded_by: The version that has stopped the previous attempt, or `ZERO` before the first reply.
-        may_be_queued: A previous attempt was given to the queue, so no failure can promise that nothing was changed.
-    """
-
-    write: Write
-    position: int
-    result: WriteResult | KvcoreError | None = None
-    superseded_by: Version = ZERO
-    may_be_queued: bool = False
+_get_key: Final = attrgetter("write.key")
+_get_requester: Final = attrgetter("requester")
 
 
 class WritePath:
@@ -103,49 +84,155 @@ class WritePath:
             await self._queued_writer.aclose()
         await self._direct_writer.aclose()
 
-    async def write(
-        self, writes: Iterable[Write], *, ack: Ack, caller: str, on_early_result: EarlyResultCallback | None = None
-    ) -> list[WriteResult | KvcoreError]:
-        """Return a result or an error for each write, none of which has a condition. See `KeyValueService.write`."""
-        pending_writes = list(map(_PendingWrite, writes, itertools.count()))
+    async def write(self, items: Iterable[WriteItem], ack: Ack, caller: str) -> None:
+        """Finish writes, none of which has a condition. See `KeyValueService.write`."""
+        loop = asyncio.get_running_loop()
         started_ms = self._clock.now_ms()
+        allowed = self._check(items, caller, started_ms)
+        if not allowed:
+            return
 
-        # An invalid or refused write gets its error as its result now, and so is never sent.
-        for pending in pending_writes:
-            write = pending.write
+        deadline_at = loop.time() + self._deadline_s
+        superseded = await self._attempt(allowed, ack, started_ms, deadline_at)
+
+        delay_s = _MIN_RETRY_DELAY_S
+        while superseded:
+            self._metrics.retries.inc(len(superseded))
+            await asyncio.sleep(delay_s)  # the writer with the higher version may still be busy
+            delay_s = min(2 * delay_s, _MAX_RETRY_DELAY_S)
+
+            if loop.time() >= deadline_at:
+                break
+            superseded = await self._attempt(superseded, ack, started_ms, deadline_at)
+
+        for item in superseded:
+            _fail(item, UnavailableError("the write did not succeed in time: try again", outcome="not-applied"))
+
+    def _check(self, items: Iterable[WriteItem], caller: str, now_ms: int) -> list[WriteItem]:
+        """Fail the writes that are invalid or that a plugin refuses, and return the others."""
+        allowed = []
+        for item in items:
+            write = item.write
             try:
                 check_write(write, self._validator, self._clock)
                 if self._checks is not None:
-                    # The write has no version yet, and plugins do not see one, so `ZERO` stands in.
-                    entry = write.build_entry(ZERO, started_ms)
-                    proposed = ProposedWrite.from_entry(write.key, entry, caller, started_ms)
-                    pending.result = self._checks.find_refusal(proposed)
+                    unstamped = write.build_entry(ZERO, now_ms)
+                    self._checks.check_all([ProposedWrite.from_entry(write.key, unstamped, caller, now_ms)])
             except RequestError as error:
-                pending.result = error
+                _fail(item, error)
+            else:
+                allowed.append(item)
+        return allowed
 
-        loop = asyncio.get_running_loop()
-        deadline_at = loop.time() + self._deadline_s
-        delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
+    async def _attempt(self, items: list[WriteItem], ack: Ack, started_ms: int, deadline_at: float) -> list[WriteItem]:
+        """Send writes once. Return those that need another attempt with a higher version, and finish the others."""
+        queued_writer = self._queued_writer if ack == "accepted" and not _has_large_value(items) else None
 
-        # An attempt leaves a write without a result if its version was too low. It is then sent with a higher version.
-        remaining = _without_result(pending_writes)
-        while remaining and loop.time() < deadline_at:
-            await self._attempt(remaining, ack, started_ms, deadline_at)
-            attempted = remaining
-            remaining = _without_result(attempted)
+        try:
+            leases = await self._cache_writer.reserve(map(_get_key, items))
+        except OverloadedError as error:
+            for item in items:
+                _fail(item, copy_error(error))
+            return []
 
-            if remaining:
-                # Do not let the successful writes wait for the next attempt.
-                for pending in attempted:
-                    if on_early_result is not None and isinstance(pending.result, WriteResult):
-                        on_early_result(pending.position, pending.result)
-                self._metrics.retries.inc(len(remaining))
-                await asyncio.sleep(next(delays))  # the writer with the higher version may still be busy
+        try:
+            items = self._stamp(items, leases, started_ms)
 
-        return [
-            pending.result if isinstance(pending.result, WriteResult) else _build_error(pending)
-            for pending in pending_writes
-        ]
+            replies: Iterable[tuple[WriteItem, SendResult]]
+            if queued_writer is None:
+                replies = await self._direct_writer.store(items, deadline_at)
+            else:
+                replies = await queued_writer.accept(items, deadline_at)
+
+            return self._finish(replies, leases, used_queue=queued_writer is not None)
+        finally:
+            leases.release()
+
+    def _stamp(self, items: list[WriteItem], leases: Leases, started_ms: int) -> list[WriteItem]:
+        """Give each write a mutation whose version is above the newest known version of its key, and return the writes.
+
+        A write fails instead if its client has gone, or if the clock of this node is too far behind. A TTL counts from
+        `started_ms`, so that a second attempt does not extend it.
+        """
+        traceparent = REQUEST_CONTEXT.get().traceparent
+        current_requester = get_requester()
+        for item in items:
+            item.requester = item.write.requester or current_requester
+
+        now_ms = self._clock.now_ms()
+        poll_requesters(set(map(_get_requester, items)))  # after reading the clock: see `kvcore.node.requester`
+
+        stamped = []
+        for item in items:
+            if item.requester.is_gone:
+                _fail(item, abandoned_error())
+                continue
+
+            write = item.write
+            try:
+                if write.key in leases.versions:
+                    self._clock.observe(leases.versions[write.key])
+                if item.superseded_by is not None:
+                    self._clock.observe(item.superseded_by)
+                version = self._clock.stamp(now_ms)
+            except ClockSkewError as error:
+                _fail(item, error)
+                continue
+
+            entry = write.build_entry(version, started_ms)
+            trace = write.traceparent or traceparent
+            item.mutation = Mutation(write.key, entry, trace, lease_id=leases.id_of(write.key))
+            stamped.append(item)
+        return stamped
+
+    def _finish(
+        self, replies: Iterable[tuple[WriteItem, SendResult]], leases: Leases, *, used_queue: bool
+    ) -> list[WriteItem]:
+        """Finish the writes whose replies are final, and return the superseded writes."""
+        superseded = []
+        for item, reply in replies:
+            mutation = item.mutation
+            if isinstance(reply, KvcoreError):
+                _fail(item, reply)
+                continue
+
+            if mutation.lease_id:
+                leases.open.discard(mutation.key)  # the writer has updated the slot, which ends the lease
+            item.may_be_queued = used_queue
+
+            if not isinstance(reply, ApplyResult):
+                item.finish(reply)
+            elif reply.status is _APPLIED or self._has_lost_to_concurrent_write(item, reply):
+                item.finish(WriteResult(mutation.entry.version, stored=True))
+            elif reply.status is ApplyStatus.REJECTED:
+                _fail(item, RejectedByStoreError(f"the store refuses this write: {reply.reason}"))
+            elif reply.status is ApplyStatus.UNKNOWN:
+                _fail(item, UnavailableError("the write may have been applied, and overwritten or deleted since"))
+            else:
+                item.superseded_by = reply.version
+                superseded.append(item)
+        return superseded
+
+    def _has_lost_to_concurrent_write(self, item: WriteItem, result: ApplyResult) -> bool:
+        """Return True if a superseded write counts as stored, and overwritten a moment later.
+
+        Suppose that this write has version 5, and the store has version 7. If version 7 was written while this request
+        was running, no client can tell whether version 5 came just before it, so the request has succeeded. Without
+        this rule, the writers of a hot key would supersede each other until they time out.
+
+        But version 7 may be an earlier write from a node whose clock is ahead. This write must replace that one, so it
+        is sent again with version 8. Version 7 is certainly not earlier in two cases:
+
+        * This node has stamped version 7, and so has stamped it after version 5.
+        * This is a second attempt. Its version is above what the store had at the first attempt.
+        """
+        if result.status is not ApplyStatus.SUPERSEDED:
+            return False
+        if result.stopped_by is not None:
+            return False  # a deletion by prefix or the purge has stopped the write, and no other write has replaced it
+
+        is_second_attempt = item.superseded_by is not None
+        return is_second_attempt or self._clock.is_own_version(result.version)
 
     async def restore(
         self, entries: Mapping[str, Entry], caller: str, apply: _Apply | None = None
@@ -196,132 +283,16 @@ class WritePath:
     async def _apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
         deadline_at = asyncio.get_running_loop().time() + self._deadline_s
         requester = get_requester()
-        poll_requesters([requester])
-        return await self._direct_writer.store(mutations, deadline_at, [requester] * len(mutations))
-
-    async def _attempt(self, writes: list[_PendingWrite], ack: Ack, started_ms: int, deadline_at: float) -> None:
-        """Send writes once, and set the results of those that need no other attempt.
-
-        A TTL counts from `started_ms`, so that a second attempt does not extend it.
-        """
-        send: _Send = self._direct_writer.store
-        uses_queue = False
-        if self._queued_writer and ack == "accepted" and not _has_large_value(writes):
-            send = self._queued_writer.accept
-            uses_queue = True
-
-        try:
-            leases = await self._cache_writer.reserve([pending.write.key for pending in writes])
-        except OverloadedError as error:
-            for pending in writes:
-                pending.result = copy_error(error)
-            return
-
-        with leases:
-            mutations, requesters = self._build_mutations(writes, leases, started_ms)
-            if len(mutations) < len(writes):  # some writes have got an error instead of a version
-                writes = _without_result(writes)
-
-            results = await send(mutations, deadline_at, requesters)
-            for pending, mutation, result in zip(writes, mutations, results, strict=True):
-                # An `ApplyResult` is a reply of the store. Anything else is final: an accepted write, or an error.
-                if not isinstance(result, ApplyResult):
-                    pending.result = result
-                elif result.status is _APPLIED:
-                    pending.result = WriteResult(mutation.entry.version, stored=True)
-                else:
-                    pending.may_be_queued = uses_queue
-                    self._record_unapplied(pending, mutation, result)
-
-                if mutation.lease_id and not isinstance(result, KvcoreError):
-                    leases.open.discard(mutation.key)  # `send` has updated the slot, which ends the lease
-
-    def _build_mutations(
-        self, writes: list[_PendingWrite], leases: Leases, started_ms: int
-    ) -> tuple[list[Mutation], list[Requester]]:
-        """Give each write a version above the newest known version of its key. Return the mutations and their clients.
-
-        A write gets an error instead if its client has gone, or if the clock of this node is too far behind.
-        """
-        traceparent = REQUEST_CONTEXT.get().traceparent
-        now_ms = self._clock.now_ms()
-        current = get_requester()
-        requesters = [pending.write.requester or current for pending in writes]
-        poll_requesters(requesters)  # after reading the clock: see `kvcore.node.requester`
-
-        mutations: list[Mutation] = []
-        for pending, requester in zip(writes, requesters, strict=True):
-            if requester.is_gone:
-                pending.result = abandoned_error()
-                continue
-
-            write = pending.write
-            try:
-                # Move the clock past the cached version, and past the version that has stopped the previous attempt.
-                if write.key in leases.versions:
-                    self._clock.observe(leases.versions[write.key])
-                if pending.superseded_by != ZERO:
-                    self._clock.observe(pending.superseded_by)
-                version = self._clock.stamp(now_ms)
-            except ClockSkewError as error:
-                pending.result = error
-                continue
-
-            entry = write.build_entry(version, started_ms)
-            trace = write.traceparent or traceparent
-            mutations.append(Mutation(write.key, entry, trace, lease_id=leases.id_of(write.key)))
-
-        # Leave out the clients of the failed writes, so that the two lists match.
-        if len(mutations) < len(writes):
-            requesters = [pending.write.requester or current for pending in _without_result(writes)]
-        return mutations, requesters
-
-    def _record_unapplied(self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult) -> None:
-        """Set the result of a write that the store has not reported as applied, unless the write must be sent again."""
-        if result.status is ApplyStatus.REJECTED:
-            pending.result = RejectedByStoreError(f"the store refuses this write: {result.reason}")
-        elif result.status is ApplyStatus.UNKNOWN:
-            pending.result = UnavailableError("the write may have been applied, and overwritten or deleted since")
-        elif self._has_lost_to_concurrent_write(pending, result):
-            pending.result = WriteResult(mutation.entry.version, stored=True)
-        else:
-            pending.superseded_by = result.version
-
-    def _has_lost_to_concurrent_write(self, pending: _PendingWrite, result: ApplyResult) -> bool:
-        """Return True if a superseded write counts as stored, and overwritten a moment later.
-
-        Suppose that this write has version 5, and the store has version 7. If version 7 was written while this request
-        was running, no client can tell whether version 5 came just before it, so the request has succeeded. Without
-        this rule, the writers of a hot key would supersede each other until they time out.
-
-        But version 7 may be an earlier write from a node whose clock is ahead. This write must replace that one, so it
-        is sent again with version 8. Version 7 is certainly not earlier in two cases:
-
-        * This node has stamped version 7, and so has stamped it after version 5.
-        * This is a second attempt. Its version is above what the store had at the first attempt.
-        """
-        if result.stopped_by is not None:
-            return False  # a deletion by prefix or the purge has stopped the write, and no other write has replaced it
-
-        is_second_attempt = pending.superseded_by != ZERO
-        return is_second_attempt or self._clock.is_own_version(result.version)
+        poll_requesters({requester})
+        return await self._direct_writer.store_mutations(mutations, deadline_at, requester)
 
 
-def _has_large_value(writes: list[_PendingWrite]) -> bool:
-    return any(len(pending.write.value or b"") > LARGE_VALUE_BYTES for pending in writes)
+def _has_large_value(items: list[WriteItem]) -> bool:
+    return any(len(item.write.value or b"") > LARGE_VALUE_BYTES for item in items)
 
 
-def _without_result(writes: list[_PendingWrite]) -> list[_PendingWrite]:
-    return [pending for pending in writes if pending.result is None]
-
-
-def _build_error(pending: _PendingWrite) -> KvcoreError:
-    """Return the error of a write that has failed, or that has no result because its deadline has passed."""
-    error = pending.result
-    if not isinstance(error, KvcoreError):
-        error = UnavailableError("the write did not succeed in time: try again", outcome="not-applied")
-
-    error = error.after(may_have_applied=pending.may_be_queued)
+def _fail(item: WriteItem, error: KvcoreError) -> None:
+    error = error.after(may_have_applied=item.may_be_queued)
     if isinstance(error, UnavailableError) and error.outcome == "unknown":
-        return error.with_message(f"{error}; sending it again is safe")
-    return error
+        error = error.with_message(f"{error}; sending it again is safe")
+    item.finish(error.with_traceback(None))  # the frames refer to the item, and that cycle would keep its value

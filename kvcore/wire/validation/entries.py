@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec import UNSET, Raw
 
@@ -29,22 +29,27 @@ _JSON_TYPE: Final = re.compile(
 """The media types that clients send with JSON in UTF-8. Many name a charset that they do not use."""
 
 
+class _Store(Protocol):
+    @property
+    def limits(self) -> Limits: ...
+
+
 class EntryValidator:
     """Checks keys and values.
 
     Args:
         limits: The configured limits.
-        get_store_limits: Returns the limits of the store, which may change while it is open. The lower limit applies.
+        store: Has limits too, which may change while it is open. The lower limit applies.
     """
 
-    def __init__(self, limits: Limits, get_store_limits: Callable[[], Limits] | None = None) -> None:
+    def __init__(self, limits: Limits, store: _Store | None = None) -> None:
         self._limits = self._configured_limits = self._store_limits = limits
-        self._get_store_limits = get_store_limits or (lambda: limits)
+        self._store = store
 
     @property
     def limits(self) -> Limits:
         """The largest key and value, in bytes."""
-        store_limits = self._get_store_limits()
+        store_limits = self._store_limits if self._store is None else self._store.limits
         if store_limits is not self._store_limits:
             self._limits = Limits(
                 max_key_bytes=min(self._configured_limits.max_key_bytes, store_limits.max_key_bytes),

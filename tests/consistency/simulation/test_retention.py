@@ -10,8 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import QueueStats, Snapshot
-from kvcore.backends.operations import WriteResult
-from kvcore.model import ZERO, Mutation, evaluate_mutation
+from kvcore.model import ZERO, evaluate_mutation
 from kvcore.node import retention, worker
 from kvcore.node.cache import invalidator, refresher
 from kvcore.node.history.deletions import Deletions
@@ -100,15 +99,12 @@ class TestWithoutARule:
 
     def test_a_direct_write_keeps_its_version(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """It counts as overwritten, and vanishes."""
-        handle = WritePath._record_unapplied
+        has_lost = WritePath._has_lost_to_concurrent_write
 
-        def take_as_applied(self: WritePath, pending: Any, mutation: Mutation, result: Any) -> None:
-            if result.stopped_by == "purge_horizon":
-                pending.result = WriteResult(mutation.entry.version, stored=True)
-            else:
-                handle(self, pending, mutation, result)
+        def take_as_lost(self: WritePath, item: Any, result: Any) -> bool:
+            return result.stopped_by == "purge_horizon" or has_lost(self, item, result)
 
-        monkeypatch.setattr(WritePath, "_record_unapplied", take_as_applied)
+        monkeypatch.setattr(WritePath, "_has_lost_to_concurrent_write", take_as_lost)
         assert_run_fails(monkeypatch, ["slow node"], ["new key"], "has vanished")
 
     def test_a_transaction_ignores_the_horizon(self, monkeypatch: pytest.MonkeyPatch) -> None:

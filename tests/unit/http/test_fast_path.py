@@ -786,7 +786,7 @@ async def test_the_error_of_a_transaction_does_not_reach_another_batch() -> None
     """That batch is applied, so it must not get the outcome "not-applied"."""
     bodies = [batch_body(("a", b'"put","value":1'), atomic=atomic) for atomic in (True, False)]
     async with open_server() as server:
-        with patch.object(server.node.service, "transact_many", side_effect=OverloadedError("full")):
+        with patch.object(server.node.service.transactions, "run", side_effect=OverloadedError("full")):
             statuses = await server.statuses(*(request("POST /batch", body, (HOST, JSON_TYPE)) for body in bodies))
         assert statuses == [503, 200]
 

@@ -95,7 +95,7 @@ async def test_no_100_continue_follows_a_refusal(caplog: pytest.LogCaptureFixtur
 def test_the_response_to_a_read_does_not_copy_a_large_value() -> None:
     """The connection gets the bytes that the cache has."""
     value = json.dumps("x" * 100_000).encode()
-    parts = build_read_response(ReadResult(Entry(version_at(1), value), "hit"), False, 0).encode(b"", True)
+    parts = build_read_response(ReadResult(Entry(version_at(1), value), "hit"), False).encode(b"", True)
     head, _, body = b"".join(parts).partition(b"\r\n\r\n")
     assert any(part is value for part in parts)
     assert body == b'{"data":{"value":%s}}' % value

@@ -11,8 +11,8 @@ from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.node.cache.refresher import build_refreshes
 from kvcore.node.cache.ttl_policy import TtlPolicy
-from kvcore.node.tiers.poison import PROBE, result_of_repeat
-from kvcore.node.writes.apply import apply_all
+from kvcore.node.tiers.bisection import PROBE
+from kvcore.node.writes.apply import apply_in_rounds, result_of_repeat
 from tests.support.fake_cluster import make_settings
 from tests.support.fakes import FakeStore
 
@@ -85,7 +85,7 @@ async def test_mutations_are_sent_in_as_few_calls_as_possible(name: str) -> None
     """A key appears once in a call, restored entries keep their order, and each mutation gets its own result."""
     mutations, calls, statuses = CASES[name]
     store = RecordingStore()
-    results = await apply_all(store, mutations)
+    results = await apply_in_rounds(store, mutations)
     assert store.calls == calls
     assert [result.status for result in results] == statuses
 
@@ -97,7 +97,7 @@ async def test_an_error_after_a_part_was_applied_says_unknown(healthy_calls: int
     store.faults.planned.extend([None] * healthy_calls)
     store.faults.always = "before"
     with pytest.raises(UnavailableError) as exc_info:
-        await apply_all(store, [make_mutation("a", 1, restored=True), make_mutation("a", 2, restored=True)])
+        await apply_in_rounds(store, [make_mutation("a", 1, restored=True), make_mutation("a", 2, restored=True)])
     assert exc_info.value.outcome == outcome
 
 

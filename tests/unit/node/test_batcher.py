@@ -9,20 +9,19 @@ from typing import Any, TypeVar
 
 import pytest
 
-from kvcore.errors import BackendError, OverloadedError, UnavailableError, unwrap
+from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError, unwrap
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.poison import isolated
 from kvcore.node.tuning import TierTuning
 
 T = TypeVar("T")
 
 
 def make_batcher(
-    call: Any, *, item_size: Any = lambda item: 0, coalesce: bool = False, **limits: Any
+    call: Any, *, size_of: Any = lambda item: 0, coalesce: bool = False, **limits: Any
 ) -> Batcher[Any, Any]:
     """Return a batcher that makes one call at a time, unless `limits` say otherwise."""
     tuning = TierTuning(**{"in_flight": 1, "batch": 100, "waiting": 100} | limits)
-    return Batcher(call, "the test", tuning, item_size=item_size, coalesce=coalesce)
+    return Batcher(call, "the test", tuning, size_of=size_of, coalesce=coalesce)
 
 
 class Echo:
@@ -54,9 +53,14 @@ class Echo:
             await asyncio.sleep(0)
 
 
+async def send(batcher: Batcher[T, T], items: Sequence[T], deadline_at: float | None = None) -> list[T | KvcoreError]:
+    """Return the replies to items."""
+    return [reply for _, reply in await batcher.send(items, deadline_at)]
+
+
 async def call(batcher: Batcher[T, T], item: T) -> T:
     """Return the result of one item, or raise its error."""
-    (result,) = await batcher.many([item])
+    (result,) = await send(batcher, [item])
     return unwrap(result)
 
 
@@ -77,7 +81,7 @@ async def test_a_deadline_keeps_the_results_that_came_in_time() -> None:
         return items
 
     batcher = make_batcher(slow_call, batch=1, waiting=10)
-    results = await batcher.many("abc", asyncio.get_running_loop().time() + 1.5)
+    results = await send(batcher, "abc", asyncio.get_running_loop().time() + 1.5)
     await batcher.aclose()
     assert [type(result) for result in results] == [str, UnavailableError, UnavailableError]
     assert results[1] is not results[2]
@@ -97,8 +101,8 @@ async def test_items_go_together_in_order_within_the_limits() -> None:
 async def test_calls_and_waiting_items_are_limited_in_bytes() -> None:
     """A call takes one item of any size, or several within the limit; too many waiting bytes are refused."""
     echo = Echo()
-    batcher = echo.batcher(batch_bytes=5, waiting_bytes=23, item_size=lambda item: int(item))
-    *results, error = await batcher.many("9234411")
+    batcher = echo.batcher(batch_bytes=5, waiting_bytes=23, size_of=lambda item: int(item))
+    *results, error = await send(batcher, "9234411")
     assert results == list("923441")
     assert isinstance(error, OverloadedError)
     assert echo.calls == ["9", "23", "4", "41"]
@@ -153,7 +157,7 @@ async def test_an_inline_call_has_only_the_items_of_its_caller() -> None:
     batcher = echo.batcher()
 
     async def read(items: str) -> list[object]:
-        return [result async for chunk in batcher.iter_results(items, inline=True) for _, result in chunk]
+        return [result async for chunk in batcher.stream(items, inline=True) for _, result in chunk]
 
     first, *others = (asyncio.create_task(read(items)) for items in ("ab", "c", "d"))
     await asyncio.sleep(1)  # in virtual time
@@ -219,7 +223,7 @@ async def test_items_that_make_the_backend_fail_fail_alone(bad: set[int]) -> Non
             raise BackendError("a bug")
         return items
 
-    batcher: Batcher[int, int] = make_batcher(isolated(buggy_call), batch=1000, waiting=1000)
+    batcher: Batcher[int, int] = make_batcher(buggy_call, batch=1000, waiting=1000)
     async with asyncio.timeout(60):
         results = await asyncio.gather(*map(partial(call, batcher), range(1000)), return_exceptions=True)
     assert {n for n, result in enumerate(results) if isinstance(result, BackendError)} == bad

@@ -9,7 +9,7 @@ from typing import TypeVar
 import pytest
 
 from kvcore.errors import KvcoreError, OverloadedError
-from kvcore.model import ZERO
+from kvcore.node.items import ReadItem
 from kvcore.node.service import ABSENT, PRESENT, Get, Patch
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
@@ -67,11 +67,12 @@ async def test_reads_that_meet_a_stall_see_accepted_writes(stall_s: float, has_q
     """This holds for a single read, a batch, and the hits that the fast path asks for."""
     cluster, node = await make_cluster(reader_has_queue=has_queue)
     cluster.cache.faults = Stall(stall_s)
-    single, batch, hits = await asyncio.gather(
-        node.get("key"), node.batch.read(["key", "other"]), node.batch.reads.read_hits(["key"], [ZERO])
+    item = ReadItem("key")
+    single, batch, _ = await asyncio.gather(
+        node.get("key"), node.batch.read(["key", "other"]), node.batch.reads.serve_hits([item])
     )
     assert single.cache == "hit"
-    assert single == batch[0] == hits[0]
+    assert single == batch[0] == item.result
 
 
 async def test_requests_that_find_no_place_behind_a_stall_are_refused() -> None:

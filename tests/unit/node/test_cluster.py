@@ -113,7 +113,7 @@ async def test_the_metrics_of_a_node_show_the_work_of_the_others() -> None:
             process.metrics.reads.results["hit"].inc()
             for _ in range(55):
                 process.metrics.worker.lag.observe(0.01)
-                process.metrics.tiers.call_observer("store", "apply")("ok", 0.01)
+                process.metrics.tiers.call_observer("store", "apply", "ok")(0.01)
         await asyncio.sleep(3)
 
         assert await first.gauge("worker_writes_per_second") == pytest.approx(10, rel=0.15)

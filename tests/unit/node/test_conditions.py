@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from kvcore.errors import ConditionFailedError, KvcoreError
+from kvcore.node.items import WriteItem
 from kvcore.node.service import ABSENT, Check, Condition, Patch, TransactionRequest, Write, WriteResult
 from tests.support.fake_cluster import FakeCluster
 
@@ -52,14 +53,20 @@ async def test_a_condition_that_waits_delays_no_other_request() -> None:
     cluster.cache.slots.clear()
     cached = await cluster.service.put("cached", b"1")
     started_at, early = loop.time(), {}
-    results = await cluster.service.batch.write(
-        [
-            Write("key", b"2", condition=Condition(lost.version)),
-            Write("other", b"1", condition=ABSENT),
-            Write("cached", b"2", condition=Condition(cached.version)),
-        ],
-        on_early_result=lambda position, result: early.update({position: (result, loop.time() - started_at)}),
-    )
+
+    class TimedItem(WriteItem):
+        def finish(self, result: WriteResult | KvcoreError) -> None:
+            self.result = result
+            early[items.index(self)] = result, loop.time() - started_at
+
+    items = [
+        TimedItem(Write("key", b"2", condition=Condition(lost.version))),
+        TimedItem(Write("other", b"1", condition=ABSENT)),
+        TimedItem(Write("cached", b"2", condition=Condition(cached.version))),
+    ]
+    await cluster.service.batch.serve_writes(items, None, "")
+
+    results = [item.result for item in items]
     assert isinstance(results[0], ConditionFailedError)
     assert [type(result) for result in results[1:]] == [WriteResult] * 2
     assert [early[1], early[2]] == [(results[1], 0), (results[2], 0)]

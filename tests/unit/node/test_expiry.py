@@ -9,9 +9,10 @@ import pytest
 
 from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.config.settings import CacheSettings
-from kvcore.errors import KeyNotFoundError
-from kvcore.model import ZERO, Entry
+from kvcore.errors import KeyNotFoundError, unwrap
+from kvcore.model import Entry
 from kvcore.node.changes.feed import Feed
+from kvcore.node.items import ReadItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import Get, Patch
 from kvcore.node.tiers.tier import Tier
@@ -72,8 +73,9 @@ async def read_from_cache(cluster: FakeCluster) -> Entry | None:
 async def read_hit(cluster: FakeCluster) -> Entry | None:
     """Read a cached key as the fast path does."""
     node = cluster.node(cache=DistantCache(cluster.cache))
-    (hit,) = await node.batch.reads.read_hits(["key"], [ZERO])
-    return (hit or await node.get("key")).entry
+    item = ReadItem("key")
+    misses = await node.batch.reads.serve_hits([item])
+    return (await node.get("key") if misses else unwrap(item.result)).entry
 
 
 async def read_in_transaction(cluster: FakeCluster) -> Entry | None:
@@ -130,7 +132,8 @@ async def test_a_cached_read_sees_a_renewal_whose_reply_is_still_on_its_way() ->
     cluster = await start_cluster(age_s=1.7)
     await cluster.node(cache=FakeCache()).batch.transact([Patch("key", ttl_s=600)])
     await asyncio.sleep(0.5)
-    assert await cluster.service.batch.reads.read_hits(["key"], [ZERO]) == [None]
+    item = ReadItem("key")
+    assert await cluster.service.batch.reads.serve_hits([item]) == [item]
     assert (await cluster.service.get("key")).entry == cluster.store.entries["key"]
 
 

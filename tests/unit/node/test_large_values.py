@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import sys
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -10,9 +12,9 @@ from typing import Any
 import pytest
 
 from kvcore.config.settings import CacheSettings, LimitSettings
-from kvcore.errors import UnavailableError, ValueTooLargeError
+from kvcore.errors import RequestError, UnavailableError, ValueTooLargeError
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Limits, Mutation
-from kvcore.node.service import ABSENT
+from kvcore.node.service import ABSENT, Write
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
 from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, make_settings
@@ -110,3 +112,18 @@ def test_a_tier_that_hangs_opens_its_breaker_although_the_node_is_busy() -> None
                 breaker.record_success()
         states.append(breaker.state.value)
     assert states == ["closed", "open"]
+
+
+@pytest.mark.parametrize("condition", [None, ABSENT])
+async def test_a_refused_write_frees_its_value(condition: Any) -> None:
+    """The traceback of its error must not form a cycle that the garbage collector cannot see."""
+    service = FakeCluster().service.batch
+    value = bytes(1000)
+    references = sys.getrefcount(value)
+
+    (error,) = await service.write([Write("", value, condition=condition)])
+    assert isinstance(error, RequestError)
+
+    del error
+    gc.collect()
+    assert sys.getrefcount(value) == references

@@ -118,11 +118,11 @@ async def test_a_bulk_call_is_a_span_of_all_its_requests() -> None:
     """A call that belongs to no sampled trace makes no span."""
     tracer = Mock()
     tier = Tier("store", FakeStore(), StoreSettings(backend="fake"), tracer=tracer)
-    get = tier.batcher(tier.guarded("get", tier.backend.get), item_size=len)
+    get = tier.batcher(tier.guarded("get", tier.backend.get), size_of=len)
 
     async def read(*traceparents: str) -> None:
         REQUEST_CONTEXT.set(RequestContext("", traceparents))
-        await get.many(["key"])
+        await get.send(["key"])
 
     await asyncio.gather(read())
     await asyncio.gather(read(SECOND_TRACE))

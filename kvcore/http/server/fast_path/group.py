@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sized
 from contextlib import contextmanager
 from typing import Final
 
@@ -17,14 +17,14 @@ from kvcore.http.requests import decode_query_component, percent_decode
 from kvcore.http.responses import Response, build_common_headers
 from kvcore.http.server.fast_path.matching import FastRequest
 from kvcore.http.turns import Turns
-from kvcore.node.memory import MemoryClaim
+from kvcore.node.memory import SMALL_BYTES, MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
 
-__all__ = ("RESPONSE_CHUNK_SIZE", "RequestGroup", "filter_pending", "request_context")
+__all__ = ("RequestGroup", "request_context")
 
-RESPONSE_CHUNK_SIZE: Final = 64
-"""At most this many responses with values are built before they are sent, which limits their memory."""
+_MAX_UNSENT: Final = 64
+"""At most this many responses are built before they are sent, which limits their memory."""
 
 
 class RequestGroup:
@@ -59,6 +59,8 @@ class RequestGroup:
         self._middleware = middleware
         self._server_tasks = server_tasks
         self._cors_headers = middleware.cors.get_headers(self.scope)
+        self._unsent: list[tuple[FastRequest, Response]] = []
+        self._response_count = 0
 
     @property
     def turns(self) -> Turns:
@@ -89,9 +91,9 @@ class RequestGroup:
                 self._middleware.limiter.check_token(grant)
             except KvcoreError as error:
                 self.fail(request, error)
-        return filter_pending(requests)
+        return [request for request in requests if not request.response_started]
 
-    def claim_for(self, requests: Sequence[FastRequest]) -> MemoryClaim:
+    def claim_for(self, requests: Sized) -> MemoryClaim:
         """Return an empty memory claim for requests that are served together."""
         return MemoryClaim(self.node.memory, is_group=len(requests) > 1)
 
@@ -109,8 +111,7 @@ class RequestGroup:
             except Exception as error:  # noqa: BLE001 - it becomes the response
                 self.fail(request, error)
             else:
-                if not request.response_started:  # if the group has failed meanwhile, the request has its response
-                    self.send([(request, response)])
+                self.respond(request, response)
 
         task = asyncio.create_task(serve())
         self.tasks_of_requests.append(task)
@@ -129,22 +130,47 @@ class RequestGroup:
                 response = internal_error(request.key, error)
         else:  # the task was cancelled, because the node stops
             response = shutdown_response()
-        self.send([(request, response)])
+        self.respond(request, response)
+        self._send()
 
-    def send(self, responses: list[tuple[FastRequest, Response]]) -> None:
-        """Send responses, and then measure and log their requests."""
+    def respond(self, request: FastRequest, response: Response) -> None:
+        """Give a request its response, unless it has a response already.
+
+        The responses of one iteration of the event loop are sent together. A large response is sent at once, so that
+        its connection has counted its memory before the next response is built.
+        """
+        if request.response_started:
+            return
+
+        request.response_started = True
+        self._response_count += 1
+        unsent = self._unsent
+        unsent.append((request, response))
+
+        is_last = self._response_count == len(self.requests)
+        if is_last or len(unsent) == _MAX_UNSENT or len(response.body) > SMALL_BYTES:
+            self._send()
+        elif len(unsent) == 1:
+            asyncio.get_running_loop().call_soon(self._send)
+
+    def _send(self) -> None:
+        """Send the responses so far, and then measure and log their requests."""
+        responses = self._unsent
+        if not responses:
+            return
+
+        self._unsent = []
         monitor = self._middleware.monitor
-        common_headers = build_common_headers()
-        cors_headers = self._cors_headers
+        before_id = build_common_headers()
+        after_id = b"\r\n" + self._cors_headers
 
         # All responses are encoded first, and then written without a pause. That wakes a proxy less often.
         payloads = [
-            (request, response.encode(common_headers % request.id + cors_headers, request.keep_alive))
+            (request, response.encode(before_id + request.id + after_id, request.keep_alive))
             for request, response in responses
         ]
+        monitor.in_progress -= len(payloads)
         for request, parts in payloads:
-            request.response_started = True
-            monitor.in_progress -= 1
             request.connection.send_response(request, parts)
 
         now_s = time.perf_counter()
@@ -158,11 +184,6 @@ class RequestGroup:
             if monitor.logs_requests:
                 with request_context(request):
                     monitor.log(request.scope(), request.key, self.operation, status, now_s - request.started_at)
-
-
-def filter_pending(requests: list[FastRequest]) -> list[FastRequest]:
-    """Return the requests that have no response yet."""
-    return [request for request in requests if not request.response_started]
 
 
 @contextmanager

@@ -42,6 +42,7 @@ _KEY_TARGET: Final = re.compile(rb"(/kv/|/kv\?key=|/raw\?key=)%s(?:[?&](.{1,200}
 _TARGETS: Final = {
     b"GET": _KEY_TARGET,
     b"DELETE": _KEY_TARGET,
+    # `/kv` has its key in the body, so `(?<=v)` lets the key be missing after that form.
     b"PUT": re.compile(rb"(/kv/|/raw\?key=|/kv(?=\?|$))(?:(?<=v)|%s)(?:[?&](.{1,200}))?" % _KEY).fullmatch,
 }
 _TRANSACTION_TARGETS: Final = {
@@ -77,7 +78,7 @@ class ResponseWriter(Protocol):
 
 
 @final
-class GroupKey(msgspec.Struct, frozen=True, gc=False):
+class GroupKey(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     """What the requests of a group have in common.
 
     A group is authorized by its first request. So this must contain every header that the authorizer reads.
@@ -188,7 +189,6 @@ class RequestMatcher:
         if b"content-length" in headers and not self._is_small_body(method, headers[b"content-length"]):
             return None
 
-        # For example, `/raw?key=a&ttl=60` gives `/raw?key=`, `a` and `ttl=60`.
         form, raw_key, query = match.groups(b"")
 
         # These defaults hold unless a header or a parameter says otherwise.

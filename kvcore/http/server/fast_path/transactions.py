@@ -2,42 +2,77 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
+from typing import Any
 
 from kvcore.backends.authenticator import Grant
+from kvcore.errors import KvcoreError
 from kvcore.http.requests import estimate_parsed_bytes, parse_patch
-from kvcore.http.responses import MAX_COPIED_BYTES, Response
+from kvcore.http.responses import Response
 from kvcore.http.routes.batch import BatchRunner, parse_batch
-from kvcore.http.server.fast_path.group import RESPONSE_CHUNK_SIZE, RequestGroup, request_context
+from kvcore.http.server.fast_path.group import RequestGroup, request_context
 from kvcore.http.server.fast_path.matching import FastRequest
 from kvcore.http.turns import FEW_KEYS, Turns, estimate_keys
 from kvcore.http.writes import build_patch, build_patch_response, check_patch_head
+from kvcore.model import Entry
+from kvcore.node.items import PatchItem, TransactionItem
 from kvcore.node.memory import SMALL_BYTES, get_claim, wait_for_memory
-from kvcore.node.service import Patch, TransactionRequest
+from kvcore.node.transactions.operations import TransactionResult
 
 __all__ = ("serve_batches", "serve_patches")
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
+
+class _RespondingPatch(PatchItem, kw_only=True):
+    group: RequestGroup
+    request: FastRequest
+
+    def finish(self, result: Entry | KvcoreError) -> None:
+        _respond(self, build_patch_response, self.patch, result)
+
+
+class _RespondingTransaction(TransactionItem, kw_only=True):
+    group: RequestGroup
+    request: FastRequest
+    runner: BatchRunner
+
+    def finish(self, result: TransactionResult) -> None:
+        _respond(self, self.runner.build_transaction_response, self.transaction.operations, result)
+
+
+def _respond(
+    item: _RespondingPatch | _RespondingTransaction,
+    build: Callable[[Any, Any], Response],
+    asked: object,
+    result: object,
+) -> None:
+    if not isinstance(result, KvcoreError):
+        get_claim().release()  # from now on, each connection counts the response that its client has not read
+
+    try:
+        response = build(asked, result)
+    except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the other requests
+        item.group.fail(item.request, error)
+    else:
+        item.group.respond(item.request, response)
 
 
 async def serve_patches(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> None:
     """Pass all patches to the service in one call."""
     check_patch_head(grant, group.key.ack)
 
-    patches: dict[FastRequest, Patch] = {}
+    items = []
     for request in requests:
         try:
             data = parse_patch(request.body)
             request.key = data.key
-            patches[request] = build_patch(data, grant, request.write_headers, request.connection.requester)
+            patch = build_patch(data, grant, request.write_headers, request.connection.requester)
+            items.append(_RespondingPatch(patch, group=group, request=request))
         except Exception as error:  # noqa: BLE001 - even a bug that one body triggers must not fail the other requests
             group.fail(request, error)
 
     with group.claim_for(requests):
-        await _transact(group, patches, partial(group.node.service.patch, caller=grant.name), build_patch_response)
+        await group.node.service.transactions.run(items, grant.name)
 
 
 async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> None:
@@ -45,7 +80,7 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
     node = group.node
     limits = node.settings.limits
     runner = BatchRunner(node.service, limits, node.metrics, grant, group.key.ack)
-    transactions: dict[FastRequest, TransactionRequest] = {}
+    items = []
 
     with group.claim_for(requests) as claim:
         for request in requests:
@@ -63,8 +98,8 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
                 operations, is_atomic = parse_batch(request.body, limits, idempotency_key)
                 if is_atomic:
                     claim.add(size_bytes)
-                    requester = request.connection.requester
-                    transactions[request] = runner.build_transaction(operations, idempotency_key, requester)
+                    transaction = runner.build_transaction(operations, idempotency_key, request.connection.requester)
+                    items.append(_RespondingTransaction(transaction, group=group, request=request, runner=runner))
                 elif len(requests) > 1:
                     run = partial(runner.run_independently, operations, headers)
                     group.serve_alone(request, run, held_bytes=size_bytes)
@@ -73,17 +108,16 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
                     with request_context(request):
                         response = await runner.run_independently(operations, headers)
                     claim.release()
-                    group.send([(request, response)])
+                    group.respond(request, response)
             except Exception as error:  # noqa: BLE001 - a bug that one body triggers must not fail the other requests
                 group.fail(request, error)
 
-        if transactions:
-            await _transact(
-                group,
-                transactions,
-                node.service.transact_many,
-                lambda transaction, result: runner.build_transaction_response(transaction.operations, result),
-            )
+        try:
+            if items:
+                await node.service.transactions.run(items, is_batch=True)
+        except Exception as error:  # noqa: BLE001 - the batches that run in their own tasks must not get this error
+            for item in items:
+                group.fail(item.request, error)
 
 
 async def _wait_and_run_batch(
@@ -93,49 +127,3 @@ async def _wait_and_run_batch(
         await wait_for_memory(size_bytes)
         operations, is_atomic = parse_batch(request.body, runner.limits, idempotency_key)
         return await runner.run(operations, is_atomic, idempotency_key, request.headers.items())
-
-
-async def _transact(
-    group: RequestGroup,
-    items_by_request: Mapping[FastRequest, Item],
-    run: Callable[..., Awaitable[Sequence[Result]]],
-    build_response: Callable[[Item, Result], Response],
-) -> None:
-    """Pass patches or transactions to `run`, which is a method of the service, and respond to their requests.
-
-    If some of them must wait for queued writes, the service reports the results of the others early.
-    """
-    requests = list(items_by_request)
-    items = list(items_by_request.values())
-
-    def respond(results: Iterable[tuple[int, Result]]) -> None:
-        responses = []
-        for position, result in results:
-            request = requests[position]
-            # The final results include those that were reported early, and have been sent already.
-            if request.response_started:
-                continue
-
-            try:
-                response = build_response(items[position], result)
-            except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the other requests
-                group.fail(request, error)
-                continue
-
-            responses.append((request, response))
-            # A large response is sent at once, so that its connection has counted it before the next is built.
-            if len(response.body) > MAX_COPIED_BYTES or len(responses) == RESPONSE_CHUNK_SIZE:
-                group.send(responses)
-                responses = []
-
-        if responses:
-            group.send(responses)
-
-    try:
-        results = await run(items, on_early_result=lambda position, result: respond([(position, result)]))
-    except Exception as error:  # noqa: BLE001 - the batches that run in their own tasks must not get this error
-        for request in requests:
-            group.fail(request, error)
-    else:
-        get_claim().release()  # each connection counts the response that its client has not read
-        respond(enumerate(results))

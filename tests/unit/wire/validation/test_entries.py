@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from kvcore.errors import RequestError
@@ -15,7 +17,7 @@ NOW_MS = 1_800_000_000_000
 @pytest.mark.parametrize(("configured", "of_store"), [(LOW, HIGH), (HIGH, LOW)])
 def test_the_lower_limit_applies_to_the_byte(configured: Limits, of_store: Limits) -> None:
     """One invalid key among many is found too."""
-    validator = EntryValidator(configured, lambda: of_store)
+    validator = EntryValidator(configured, SimpleNamespace(limits=of_store))
     assert validator.invalid_keys(["abcd", "éé"]) == {}
     for key in ("abcde", "ééa", "", "a\0", "\ud800"):
         assert list(validator.invalid_keys(["a", key, "z"])) == [key]

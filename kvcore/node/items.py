@@ -1,0 +1,70 @@
+"""An *item* carries one read, write or transaction from the HTTP layer to the tiers, and its result back.
+
+The service calls `finish` once for each item, as soon as the result is known. By default, `finish` keeps the result for
+the caller. The fast path overrides `finish` to respond at once, so that no request waits for a slower request.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from kvcore.backends.operations import CacheStatus, Patch, ReadResult, Requester, Write, WriteResult
+from kvcore.errors import KvcoreError
+from kvcore.model import ZERO, Entry, Mutation, Version
+from kvcore.node.transactions.operations import TransactionRequest
+
+__all__ = ("PatchItem", "ReadItem", "TransactionItem", "WriteItem")
+
+Result = TypeVar("Result")
+
+_NOT_YET: Final[Any] = object()
+
+
+class Item(msgspec.Struct, Generic[Result], eq=False, kw_only=True):
+    """Something that a client has asked for."""
+
+    result: Result | KvcoreError = _NOT_YET
+
+    def finish(self, result: Result | KvcoreError) -> None:
+        """Take the final result. An override must not raise, because other items share the task."""
+        self.result = result
+
+
+class ReadItem(Item[ReadResult]):
+    """A read of a key. If the read needs the store, `cache_status` says why."""
+
+    key: str
+    min_version: Version = ZERO
+    cache_status: CacheStatus = "bypass"
+
+
+class WriteItem(Item[WriteResult]):
+    """A put or a delete.
+
+    Attributes:
+        write: What the client has asked for.
+        mutation: The write with the version of its current attempt.
+        requester: The client that waits for this attempt.
+        superseded_by: The version that has stopped the previous attempt, if there was one.
+        may_be_queued: A previous attempt was given to the queue, so no failure can promise that nothing was changed.
+    """
+
+    write: Write
+    mutation: Mutation = _NOT_YET
+    requester: Requester = _NOT_YET
+    superseded_by: Version | None = None
+    may_be_queued: bool = False
+
+
+class PatchItem(Item[Entry]):
+    """A patch. Its result is the new entry."""
+
+    patch: Patch
+
+
+class TransactionItem(Item[list[Entry | None]]):
+    """Operations that succeed or fail together. Their result has the entry after each operation."""
+
+    transaction: TransactionRequest
