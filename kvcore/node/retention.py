@@ -31,6 +31,8 @@ __all__ = ("Retention",)
 
 logger = logging.getLogger(__name__)
 
+_UNKNOWN_MS: Final = 0
+"""An unknown time counts as the earliest time, so that everything is kept. `QueueStats` has the same convention."""
 _MAX_PURGE_ROWS: Final = 1000
 _PURGE_TIMEOUT_S: Final = 30.0
 
@@ -60,7 +62,7 @@ class _QueueProgress:
     returned to the queue could still be waiting, and be older than the writes that the workers hold.
 
     Attributes:
-        stored_before_ms: That time, in Unix milliseconds. 0: not known.
+        stored_before_ms: That time, in Unix milliseconds, or `_UNKNOWN_MS`.
         lag_s: How far the workers are behind, as far as is known. Unlike `stored_before_ms`, this figure has no safety
             margin, so that a warning ends as soon as the workers have caught up.
     """
@@ -69,41 +71,40 @@ class _QueueProgress:
         self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=DEADLINE_S)
         self._redelivery_s = redelivery_s
         self._now_s = asyncio.get_running_loop().time
-        self._started_at = self._now_s()
-        self._first: _Sample | None = None
-        self._reached_ms = 0  # `oldest_ms` of the latest sample that showed progress
-        self.stored_before_ms = 0
+        self._sampling_since = self._now_s()
+        self._previous: _Sample | None = None
+        self._reached_ms = _UNKNOWN_MS  # `oldest_ms` of the latest sample that showed progress
+        self.stored_before_ms = _UNKNOWN_MS
         self.lag_s = 0.0
 
     async def update(self, now_ms: int) -> None:
         """Sample the queue. `now_ms` must have been read before this call."""
         started_at = self._now_s()
-        if self._first is not None and self._first.oldest_ms > now_ms:  # the clock was set back
-            self._first = None
-            self._reached_ms = 0
-            self.stored_before_ms = 0
-            self._started_at = started_at
+        if self._previous is not None and self._previous.oldest_ms > now_ms:  # the clock was set back
+            self._previous = None
+            self._reached_ms = _UNKNOWN_MS
+            self.stored_before_ms = _UNKNOWN_MS
+            self._sampling_since = started_at
 
         with suppress(UnavailableError):
             self._add_sample(await self._stats(), started_at, now_ms)
 
-        # While the progress is unknown (0), count from the start of sampling.
-        if self._reached_ms:
-            self.lag_s = (now_ms - self._reached_ms) / 1000
+        if self._reached_ms == _UNKNOWN_MS:
+            self.lag_s = started_at - self._sampling_since
         else:
-            self.lag_s = started_at - self._started_at
+            self.lag_s = (now_ms - self._reached_ms) / 1000
 
     def _add_sample(self, stats: QueueStats, started_at: float, now_ms: int) -> None:
         """Advance `stored_before_ms` if this sample and the previous one prove progress, as the class explains."""
         is_behind = stats.waiting["writes"] > 0
         unacked_ms = stats.oldest_unacked_ms
-        # 0: a worker has not replied. None: no worker reports a write, which tells nothing about those that wait.
-        is_oldest_unknown = unacked_ms == 0 or (is_behind and unacked_ms is None)
+        # That no worker holds a write tells nothing about the writes that wait.
+        is_oldest_unknown = unacked_ms == _UNKNOWN_MS or (is_behind and unacked_ms is None)
         if is_oldest_unknown:
             return
 
         oldest_ms = min(now_ms, unacked_ms or now_ms)
-        previous = self._first
+        previous = self._previous
         if previous is not None:
             # Keep the previous sample until the workers have moved on, and any write that it missed has had time to
             # reach the queue.
@@ -116,7 +117,7 @@ class _QueueProgress:
                 return
             self.stored_before_ms = min(previous.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
 
-        self._first = _Sample(self._now_s(), oldest_ms, unacked_ms)
+        self._previous = _Sample(self._now_s(), oldest_ms, unacked_ms)
 
 
 class Retention:
@@ -148,7 +149,7 @@ class Retention:
             self._reports = store.guarded(
                 "reports", require(backend, Capability.REPORTS).reports, deadline_s=DEADLINE_S
             )
-        self._before = ZERO
+        self._purge_below = ZERO
 
     @property
     def problem(self) -> str:
@@ -168,7 +169,7 @@ class Retention:
         Raises:
             UnavailableError: the store does not respond.
         """
-        result = await self._purge(self._before)
+        result = await self._purge(self._purge_below)
         self._metrics.purged.inc(result.removed)
         return result
 
@@ -211,13 +212,13 @@ class Retention:
                 before_ms = max(before_ms, trimmed.start_us // 1000 - ahead_ms)
         finally:
             # Let the purge advance even if the trim has failed.
-            self._before = version_at(min(before_ms, keep_from_ms))
+            self._purge_below = version_at(min(before_ms, keep_from_ms))
         return trimmed
 
     async def _read_stored_before_ms(self, now_ms: int) -> int:
-        """Return a time before which no write can still be queued, or 0 if that is not known.
+        """Return a time before which no write can still be queued, or `_UNKNOWN_MS`.
 
-        It is not known if this node has no queue, but another process that uses the store reports one.
+        The time is unknown if this node has no queue, but another process that uses the store reports one.
         """
         if self._queue is not None:
             await self._queue.update(now_ms)
@@ -227,7 +228,7 @@ class Retention:
         for saved in saved_reports:
             with suppress(msgspec.DecodeError):
                 if json_decoder(Report).decode(saved.data).has_queue:
-                    return 0
+                    return _UNKNOWN_MS
         return now_ms
 
 

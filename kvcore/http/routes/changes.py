@@ -157,7 +157,7 @@ class _WatchResponse:
         self._is_stream = accepts_events(scope) and IS_HEAD not in scope
         scope[LONG_LIVED] = self._is_stream or query.wait > 0
         self._limit = MAX_CHANGES if self._is_stream else query.limit
-        self._has_started = False
+        self._has_sent_headers = False
         self._claim = get_claim()
         self._authorized_at = asyncio.get_running_loop().time()
 
@@ -177,8 +177,6 @@ class _WatchResponse:
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Send a page, or a stream. The last event of a stream is a problem that says why it ends."""
-        # The problem to end with. If the block below neither returns nor raises, the node is stopping.
-        response = _DRAINING
         # Do not count the reads of the feed in this request's memory: watchers share them, and only a few run at once.
         # `_hold_next_page` counts each finished page instead.
         CURRENT_CLAIM.set(None)
@@ -190,6 +188,7 @@ class _WatchResponse:
                 elif not self._feed.is_draining:
                     await self._long_poll(send)
                     return
+            response = _DRAINING
         except KvcoreError as error:
             response = problem_response(error)
         except Exception as error:  # noqa: BLE001 - it is logged
@@ -197,8 +196,8 @@ class _WatchResponse:
         finally:
             self._claim.release()
 
-        if self._has_started:
-            await _send_body(send, format_event(response.body, name=b"problem"), more=False)
+        if self._has_sent_headers:
+            await _send_body(send, format_event(response.body, name=b"problem"), more_body=False)
         else:
             await adapt_for_event_source(self._scope, response)(self._scope, receive, send)
 
@@ -206,7 +205,7 @@ class _WatchResponse:
         parts = _format_json(await self._hold_next_page(self._query.wait))
         headers = b"%scontent-type: application/json\r\ncontent-length: %d\r\n" % (NO_STORE, sum(map(len, parts)))
         await send({"type": "http.response.start", "status": 200, "headers": asgi_headers(headers)})
-        await self._send_parts(send, parts, more=False)
+        await self._send_parts(send, parts, more_body=False)
 
     async def _stream(self, send: Send) -> None:
         """Send events until the node drains."""
@@ -217,37 +216,36 @@ class _WatchResponse:
 
             # A heartbeat tells the client its cursor and whether it has caught up, and keeps a quiet stream alive.
             has_just_caught_up = is_behind and not page.more
-            if not self._has_started or not page.blocks or has_just_caught_up:
+            if not self._has_sent_headers or not page.blocks or has_just_caught_up:
                 parts.append(format_event(_encode(Heartbeat(page.cursor, page.more)), page.cursor, b"heartbeat"))
 
-            if not self._has_started:
-                self._has_started = True
+            if not self._has_sent_headers:
+                self._has_sent_headers = True
                 await send({"type": "http.response.start", "status": 200, "headers": asgi_headers(STREAM_HEADERS)})
                 parts.insert(0, retry_line())
-            await self._send_parts(send, parts, more=True)
+            await self._send_parts(send, parts, more_body=True)
             is_behind = page.more
 
             # Wait until the client has read this page, without holding it or the next one.
             del page, parts
             self._claim.release()
-            await _send_body(send, b"", more=True)
+            await _send_body(send, b"", more_body=True)
 
-    async def _send_parts(self, send: Send, parts: Sequence[bytes], *, more: bool) -> None:
-        """Send the parts of a page, in pieces if the page is long. `more`: the response goes on after this page."""
+    async def _send_parts(self, send: Send, parts: Sequence[bytes], *, more_body: bool) -> None:
+        """Send the parts of a page, in pieces if the page is long."""
         remaining = sum(map(len, parts))
         if remaining <= _PIECE_BYTES:
-            await _send_body(send, b"".join(parts), more=more)
+            await _send_body(send, b"".join(parts), more_body=more_body)
             return
 
         pieces = _split_into_pieces(parts)
         while remaining:
-            # The semaphore limits how many pieces all watchers together send in one iteration of the event loop.
             await self._fan_out.pieces.acquire()
             self._fan_out.pieces.release()  # before the piece is sent, because a slow client must not keep a turn
 
             piece = next(pieces)
             remaining -= len(piece)
-            await _send_body(send, piece, more=more or remaining > 0)
+            await _send_body(send, piece, more_body=more_body or remaining > 0)
 
     async def _hold_next_page(self, wait_s: float) -> _Page:
         """Return as much of the next page as fits into the memory budget, if the token is still valid.
@@ -390,8 +388,8 @@ class _WatchResponse:
         return cursor, _encode(change)
 
 
-async def _send_body(send: Send, body: bytes, *, more: bool) -> None:
-    await send({"type": "http.response.body", "body": body, "more_body": more})
+async def _send_body(send: Send, body: bytes, *, more_body: bool) -> None:
+    await send({"type": "http.response.body", "body": body, "more_body": more_body})
 
 
 def _format_json(page: _Page) -> list[bytes]:

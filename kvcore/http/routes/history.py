@@ -112,17 +112,16 @@ class HistoryController(Controller):
         parse_read_headers(request.scope["headers"])
         grant.check_scope("read")
 
-        # A page has the deletions that are older than `before`. The service returns the same bound for the next page.
         before = None if query.cursor is None else decode_cursor("", query.cursor)
         async with turns.listing(query.limit):
-            found, before = await service.deletions.list(before, query.limit)
+            found, next_before = await service.deletions.list(before, query.limit)
 
         items = [
             _build_deletion(deletion_id, record, grant)
             for deletion_id, record in found
             if record.prefix.startswith(grant.prefixes)
         ]
-        cursor = encode_cursor("", before) if before else before
+        cursor = encode_cursor("", next_before) if next_before else None
         return wire.DeletionPage(items, cursor, service.deletions.are_kept)
 
     @endpoint("GET", "/deletions/{id:path}", operation_id="getDeletion", access="token")
@@ -171,8 +170,8 @@ class HistoryController(Controller):
             restored=result.undone,
             already_restored=result.already_undone,
             skipped=len(result.skipped),
-            refused=sum(reason == "refused" for _, reason, _ in result.skipped),
-            skipped_keys=[wire.SkippedKey(*skipped) for skipped in result.skipped] if "read" in grant.scopes else [],
+            refused=sum(key.reason == "refused" for key in result.skipped),
+            skipped_keys=result.skipped if "read" in grant.scopes else [],
         )
         cursor = encode_cursor("", result.after, data.id.encode()) if result.after else result.after
         return wire.UndoPage(counts, cursor)
@@ -194,7 +193,7 @@ def _build_version(record: VersionRecord) -> wire.KeptVersion:
         version=record.version,
         time=to_datetime(record.at_ms),
         author=record.author,
-        deleted=record.media_type is None,
+        deleted=record.is_delete,
         size_bytes=record.size_bytes,
         media_type=record.media_type,
         expires_at=to_datetime(record.expires_at_ms),

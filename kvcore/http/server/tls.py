@@ -62,16 +62,15 @@ def _create_context(cert_file: str, key_file: str | None, client_ca_file: str | 
     context.options |= ssl.OP_NO_RENEGOTIATION  # only the first handshake is counted in the memory budget
     context.set_alpn_protocols(["http/1.1"])
 
-    # The settings that an error names: those of the file that is being loaded.
-    setting_names = "http.tls_cert_file, http.tls_key_file"
+    settings_to_blame = "http.tls_cert_file, http.tls_key_file"
     try:
         load_certificate(context, cert_file, key_file)
         if client_ca_file is not None:
-            setting_names = "http.tls_client_ca_file"
+            settings_to_blame = "http.tls_client_ca_file"
             load_authorities(context, client_ca_file)
             context.verify_mode = ssl.CERT_REQUIRED
     except SettingsError as error:
-        raise SettingsError(f"{setting_names}: {error}") from None
+        raise SettingsError(f"{settings_to_blame}: {error}") from None
     return context
 
 

@@ -42,7 +42,6 @@ async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[T
         for kind, name, diagnosis in zip(kinds, backend_names, diagnoses, strict=True)
     ]
 
-    # Add a section about this machine: how its clock compares with each server's, and which plugins are broken.
     ahead_ms = {name: ms for diagnosis in diagnoses for name, ms in diagnosis.ahead_ms.items()}
     local_findings = [*clock_findings(ahead_ms, int(settings.clock.max_ahead_s * 1000)), *_plugin_findings(plugins)]
     return [*sections, TierFindings(tier=None, backend="", findings=local_findings)] if local_findings else sections

@@ -173,14 +173,14 @@ class Invalidator:
 
         self._turn = _Turn(patience_s=min(_PATIENCE_S, settings.max_staleness_s / 4))
         self._step_limits = _STEP_LIMITS
-        self._samples: deque[_Sample] = deque(maxlen=_MAX_SAMPLES)  # those that are not confirmed yet, oldest first
+        self._unconfirmed: deque[_Sample] = deque(maxlen=_MAX_SAMPLES)  # oldest first
         self._caught_up: tuple[str, HighWatermarks] | None = None  # a valid checkpoint, and the ends that it covers
 
         self._error = ""
         self._distrust_count = 0
         self._confirmed_at = self._now_s()
         self._trusted_until = math.inf
-        self._active = asyncio.Event()
+        self._awake = asyncio.Event()
         self.started = asyncio.Event()
         self.store_is_down = False
 
@@ -196,11 +196,11 @@ class Invalidator:
 
     def distrust_cache(self) -> None:
         """Do not trust the cache until a round that begins later has confirmed it."""
-        if not self._active.is_set():
+        if not self._awake.is_set():
             self._confirmed_at = self._now_s()
         self._distrust_count += 1
         self._trusted_until = -math.inf
-        self._active.set()
+        self._awake.set()
 
     async def read_purge_horizon(self) -> Version:
         """Return the store's purge horizon, or `ZERO` if it has no change log. May raise `UnavailableError`."""
@@ -208,7 +208,7 @@ class Invalidator:
 
     def lag_s(self) -> float:
         """Return the seconds since the cache was last confirmed, or 0 while it needs no confirmation."""
-        return self._now_s() - self._confirmed_at if self._active.is_set() else 0.0
+        return self._now_s() - self._confirmed_at if self._awake.is_set() else 0.0
 
     @property
     def problem(self) -> str:
@@ -230,7 +230,7 @@ class Invalidator:
     async def run(self) -> None:
         """Confirm the cache again and again, until cancelled."""
         while True:
-            await self._active.wait()
+            await self._awake.wait()
             try:
                 if self._log is None:
                     await self._run_round_without_log()
@@ -252,7 +252,7 @@ class Invalidator:
             await asyncio.sleep(self._interval_s)
 
         checkpoint = await self._read_checkpoint()
-        self._samples.append(sample)
+        self._unconfirmed.append(sample)
 
         is_idle = (checkpoint, watermarks) == self._caught_up
         if is_idle:  # neither the checkpoint nor the log has changed since they were compared, so save the query
@@ -262,7 +262,7 @@ class Invalidator:
         # If another process repairs, rely on its checkpoint. Take over only if a sample stays unconfirmed too long.
         if not self._turn.is_mine and await self._is_in_log(log, checkpoint, watermarks):
             self._confirm_samples(Position.parse(checkpoint))
-            if not self._samples or not self._turn.should_take_over(self._samples[0].at):
+            if not self._unconfirmed or not self._turn.should_take_over(self._unconfirmed[0].at):
                 return
 
         await self._catch_up(log, checkpoint, watermarks)
@@ -278,7 +278,7 @@ class Invalidator:
         self._record_confirmation(started_at)
         if distrust_count == self._distrust_count:
             self._trusted_until = math.inf
-            self._active.clear()
+            self._awake.clear()
 
     async def _back_off(self, error: UnavailableError) -> None:
         """Record that a round has failed, and give the failing server time to recover."""
@@ -328,16 +328,16 @@ class Invalidator:
 
     def _confirm_samples(self, checkpoint: Position) -> None:
         """Confirm the newest sample that a checkpoint covers. The caller must have found the checkpoint in the log."""
-        covered = [sample for sample in self._samples if checkpoint.covers(sample.watermarks)]
+        covered = [sample for sample in self._unconfirmed if checkpoint.covers(sample.watermarks)]
         if not covered:
             return
 
         # Forget all older samples too, even those from before a restore, which the checkpoint may never cover.
         newest = covered[-1]
-        while self._samples and self._samples[0].at <= newest.at:
-            self._samples.popleft()
+        while self._unconfirmed and self._unconfirmed[0].at <= newest.at:
+            self._unconfirmed.popleft()
         # If no sample is left, remember this state, so that the next round can tell that nothing has changed.
-        self._caught_up = None if self._samples else (str(checkpoint), newest.watermarks)
+        self._caught_up = None if self._unconfirmed else (str(checkpoint), newest.watermarks)
 
         self._record_confirmation(newest.at)
         if newest.distrust_count == self._distrust_count:  # otherwise the sample may lack a write that has failed
@@ -358,8 +358,9 @@ class Invalidator:
         is_overdue = False
 
         while not is_overdue:
-            position = await self._repair(log, checkpoint, watermarks)
-            if position is None:
+            try:
+                position = await self._repair(log, checkpoint, watermarks)
+            except (RequestError, CursorExpiredError):  # the log does not continue from the checkpoint
                 break
 
             # Read the clock before the compare-and-set. A process that is overdue only because it was paused then
@@ -372,19 +373,13 @@ class Invalidator:
                 return
             checkpoint = str(position)
 
-        # Either the log does not continue from the checkpoint, or catching up takes too long.
         await self._start_over(log, checkpoint, is_overdue=is_overdue)
 
-    async def _repair(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> Position | None:
-        """Refresh the next keys in the log.
-
-        Return the position after them, or None if the log does not continue from the checkpoint.
-        """
+    async def _repair(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> Position:
+        """Refresh the next keys in the log, and return the position after them."""
         try:
             versions, position = await log.versions(Position.parse(checkpoint), watermarks, self._step_limits)
             await self._refresh_keys(versions, watermarks.purge_horizon)
-        except (RequestError, CursorExpiredError):
-            return None
         except UnavailableError:
             # On a slow link, a step of the same size would miss its deadline again and again.
             if self._step_limits.keys > _KEYS_PER_CALL:
@@ -424,7 +419,7 @@ class Invalidator:
         position = await log.position(sample.watermarks)
         await self._clear_cache("its checkpoint is too old" if checkpoint else "it has no checkpoint")
 
-        self._samples.append(sample)
+        self._unconfirmed.append(sample)
         is_saved = await self._advance_checkpoint(checkpoint, position)
         if is_overdue and not is_saved:
             # Clearing a large cache takes seconds, so another process has taken over, and has begun to work off the

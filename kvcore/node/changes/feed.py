@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
 from operator import itemgetter
@@ -51,7 +51,7 @@ class ChangeEvent(msgspec.Struct, frozen=True):
     key: str
     entry: Entry
     position: Position
-    encoded: dict[tuple[bool, bool], tuple[str, bytes]] = {}
+    encoded: dict[Hashable, tuple[str, bytes]] = {}
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -64,7 +64,7 @@ class Page(msgspec.Struct, frozen=True):
     changes: Sequence[ChangeEvent]
     position: Position
     more: bool
-    encoded: dict[tuple[bool, bool], Sequence[tuple[str, bytes]]] = {}
+    encoded: dict[Hashable, Sequence[tuple[str, bytes]]] = {}
 
 
 class _Watcher(msgspec.Struct, eq=False):
@@ -95,10 +95,10 @@ class Feed:
         self.page_bytes = min(settings.limits.page_bytes, _MAX_PAGE_BYTES)
         self._metrics = metrics.changes
 
-        self._watchers: dict[_Watcher, None] = {}  # the watcher that was served longest ago is first
+        self._watchers: dict[_Watcher, None] = {}  # an ordered set: the watcher served longest ago is first
         self._wakeup = asyncio.Event()
         self._watermarks = HighWatermarks(epoch=0, numbers=())
-        self._head = Position((), 0)
+        self._log_end = Position((), 0)
         self._live_position: Position | None = None  # the position of the watchers that keep up
         self.is_draining = False
 
@@ -114,7 +114,6 @@ class Feed:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Page | Exception] = loop.create_future()
         watcher = _Watcher(after, prefix, limit, loop.time() + wait_s, future)
-        # The dict serves as an ordered set. The poller finds the watcher there, and sets the result of its future.
         self._watchers[watcher] = None
         # Only a watcher that is up to date, and willing to wait, can be left to the poller's next regular round.
         if not wait_s or after is None or after != self._live_position:
@@ -185,29 +184,29 @@ class Feed:
             await asyncio.sleep(_ROUND_DELAY_S)
 
     async def _poll_once(self, watchers: Sequence[_Watcher]) -> None:
-        """Run one round: find the end of the log (`_head`), and read pages for some of the watchers behind it."""
+        """Run one round: find the end of the log, and read pages for some of the watchers behind it."""
         if not watchers:
             self._live_position = None
             return
 
         watermarks = await self._log.watermarks()
         if watermarks != self._watermarks:
-            self._head = await self._log.position(watermarks)
+            self._log_end = await self._log.position(watermarks)
             self._watermarks = watermarks
 
         idle: list[_Watcher] = []
         lagging: dict[tuple[Position, int], list[_Watcher]] = {}  # by position and limit
         for watcher in watchers:
-            if watcher.position is None or watcher.position == self._head:
+            if watcher.position is None or watcher.position == self._log_end:
                 idle.append(watcher)
             else:
                 lagging.setdefault((watcher.position, watcher.limit), []).append(watcher)
 
         # Idle watchers have no changes to get, but their time to wait may be over.
-        self._deliver(idle, [], self._head)
+        self._deliver(idle, [], self._log_end)
         # `_live_position` follows the watchers that keep up. If none is left there, it jumps to the end of the log.
         if (self._live_position, MAX_CHANGES) not in lagging:
-            self._live_position = self._head
+            self._live_position = self._log_end
 
         # Prefer the watchers that are nearest to the end of the log. But use one read for the watcher that has waited
         # longest, so that no watcher starves.
@@ -237,9 +236,9 @@ class Feed:
             matches = list(takewhile(lambda log_entry: log_entry.key in entries, matches))
             last_read = matches[-1]
 
-        position = self._head if last_read is None else last_read.position
-        # These are the watchers that keep up. Only their delay says how fast the feed is.
-        if (after, limit) == (self._live_position, MAX_CHANGES) and last_read is not None:
+        position = self._log_end if last_read is None else last_read.position
+        are_keeping_up = after == self._live_position and limit == MAX_CHANGES
+        if are_keeping_up and last_read is not None:  # only their delay says how fast the feed is
             self._live_position = position
             oldest = matches[0] if matches else last_read
             self._metrics.delay.observe(max(0.0, time.time() - oldest.at_us / 1e6))
@@ -260,7 +259,7 @@ class Feed:
         for watcher in watchers:
             if watcher in self._watchers:
                 self._watchers[watcher] = self._watchers.pop(watcher)  # move it to the end
-        if position != self._head:
+        if position != self._log_end:
             self._wakeup.set()
 
     async def _read_purged(self, keys: Sequence[str]) -> dict[str, Version]:
@@ -290,7 +289,7 @@ class Feed:
         # The watchers of a page run one after the other. So the part of a page that does not fit into the memory budget
         # is freed before the next page is encoded.
         for prefix, sharers in due.items():
-            page = Page(by_prefix.get(prefix, ()), position, more=position != self._head)
+            page = Page(by_prefix.get(prefix, ()), position, more=position != self._log_end)
             for watcher in sharers:
                 watcher.resolve(page)
 

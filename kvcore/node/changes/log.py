@@ -128,10 +128,8 @@ class ChangeLogReader:
     async def position(self, watermarks: HighWatermarks) -> Position:
         """Return the position at the high watermarks."""
         headers = await self._headers(_record_ids(watermarks.numbers))
-        return Position(
-            _strip_zeros(watermarks.numbers),
-            _checksum(watermarks, [header.at_us for header in headers if header is not None]),
-        )
+        times_us = [header.at_us for header in headers if header is not None]
+        return Position(_strip_zeros(watermarks.numbers), _checksum(watermarks, times_us))
 
     async def contains(self, position: Position, watermarks: HighWatermarks) -> bool:
         """Return True if a position belongs to this log, in the epoch of the high watermarks. This reads no keys.
@@ -215,7 +213,6 @@ class ChangeLogReader:
         Return the position's record number in each partition, the times of those records by partition, and the
         following records with their ids and times.
         """
-        # A position leaves out its trailing zeros. Add them, so that there is one number for each partition.
         trailing_zeros = [0] * (len(watermarks.numbers) - len(after.numbers))
         numbers = [*after.numbers, *trailing_zeros]
         is_beyond_log = len(numbers) > len(watermarks.numbers) or any(
@@ -226,15 +223,8 @@ class ChangeLogReader:
 
         # Read the headers of the records at the position and after it. If one is missing, the log was trimmed.
         unread_by_partition = _unread_ids(numbers, watermarks, limits)
-        header_ids = [
-            *_record_ids(numbers),
-            *(record_id for partition in unread_by_partition for record_id in partition),
-        ]
-        headers = {
-            record_id: header
-            for record_id, header in zip(header_ids, await self._headers(header_ids), strict=True)
-            if header is not None
-        }
+        header_ids = [*_record_ids(numbers), *chain(*unread_by_partition)]
+        headers = await self._find_headers(header_ids)
         if len(headers) < len(header_ids):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
 
@@ -252,14 +242,8 @@ class ChangeLogReader:
         if len(records) < len(ids_to_read):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
 
-        return (
-            numbers,
-            times,
-            [
-                (record_id, headers[record_id].at_us, record)
-                for record_id, record in zip(ids_to_read, records, strict=True)
-            ],
-        )
+        record_times = [headers[record_id].at_us for record_id in ids_to_read]
+        return numbers, times, list(zip(ids_to_read, record_times, records, strict=True))
 
     async def trim(self, *, before_us: int, max_changes: int, keep_from_us: int, now_us: int) -> TrimResult:
         """Remove the records older than `before_us`, and then more while the log has over `max_changes` changes.
@@ -269,22 +253,18 @@ class ChangeLogReader:
         store's clock, and `now_us` is the present time.
         """
         watermarks = await self.watermarks()
-        firsts = await self._find_firsts(watermarks)
+        first_numbers = await self._find_first_numbers(watermarks)
         last_ids = _record_ids(watermarks.numbers)
+        if not last_ids:
+            return TrimResult(records=0, start_us=0, more=False)
+
         start_us = 0
-        rounds = 0
-
-        # Each round removes one batch of the oldest records. `firsts` has the number of the first remaining record in
-        # each partition. `last_ids` never changes, and is empty only if the log is empty.
-        while last_ids:
-            rounds += 1
-            if rounds > _MAX_TRIM_ROUNDS:
-                break
-
-            first_ids = _record_ids(firsts)
-            following_ids = _unread_ids(firsts, watermarks, _TRIM_LIMITS)
+        is_out_of_rounds = False
+        for _ in range(_MAX_TRIM_ROUNDS):
+            first_ids = _record_ids(first_numbers)
+            following_ids = _unread_ids(first_numbers, watermarks, _TRIM_LIMITS)
             ids = list({*first_ids, *last_ids, *chain(*following_ids)})
-            headers = {id_: header for id_, header in zip(ids, await self._headers(ids), strict=True) if header}
+            headers = await self._find_headers(ids)
             if len(headers) < len(ids):  # another node is trimming
                 break
 
@@ -307,17 +287,23 @@ class ChangeLogReader:
                 previous_id = RecordId(id_.partition, id_.number - 1)
                 old_ids.append(previous_id)
                 change_count -= headers[id_].total_changes - headers[previous_id].total_changes
-                firsts[id_.partition] = id_.number
+                first_numbers[id_.partition] = id_.number
             if not old_ids:
                 break
 
             await self._trim(old_ids)
             await asyncio.sleep(0.01)  # leave time for requests
+        else:
+            is_out_of_rounds = True
 
-        record_count = sum(end - firsts[partition] + 1 for partition, end in last_ids)
-        return TrimResult(record_count, start_us, more=rounds > _MAX_TRIM_ROUNDS)
+        record_count = sum(end - first_numbers[partition] + 1 for partition, end in last_ids)
+        return TrimResult(record_count, start_us, more=is_out_of_rounds)
 
-    async def _find_firsts(self, watermarks: HighWatermarks) -> list[int]:
+    async def _find_headers(self, ids: Sequence[RecordId]) -> dict[RecordId, ChangeRecordHeader]:
+        """Return the headers of those records that exist."""
+        return {id_: header for id_, header in zip(ids, await self._headers(ids), strict=True) if header is not None}
+
+    async def _find_first_numbers(self, watermarks: HighWatermarks) -> list[int]:
         """Return the number of the first record of each partition, or 0 for an empty partition.
 
         This uses bisection, because a scan would have to pass all deleted rows that the database has not vacuumed yet.

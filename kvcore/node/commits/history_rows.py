@@ -51,6 +51,7 @@ __all__ = (
     "key_head_of",
     "list_name",
     "max_added_bytes",
+    "printable_name",
     "put_deletion",
     "put_page",
     "read_deletion",
@@ -102,6 +103,11 @@ class VersionRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_at_ms: int | None = None
     kept_until_ms: int = 0
     value_row: int | None = None
+
+    @property
+    def is_delete(self) -> bool:
+        """Whether this version has deleted the key."""
+        return self.media_type is None
 
 
 class VersionList(msgspec.Struct, frozen=True, array_like=True):
@@ -184,6 +190,11 @@ class PageName(NamedTuple):
         return self.keys_row, self.values_row
 
 
+def printable_name(name: str) -> str:
+    """Return the name of a row as messages show it."""
+    return name.replace(RESERVED_PREFIX, "history:")
+
+
 def key_head(key: str) -> str:
     """Return the first bytes of a key, which appear in the names of its rows."""
     return key.encode()[:_KEY_HEAD_BYTES].decode(errors="ignore")
@@ -253,7 +264,7 @@ class SnapshotReader:
             return None
 
         entry = self.snapshot.entries[name]
-        error = find_unreadable(name.replace(RESERVED_PREFIX, "history:"), entry)
+        error = find_unreadable(printable_name(name), entry)
         if error:
             raise error
         return entry.value
@@ -409,13 +420,13 @@ def record_versions(
             replaced_record = records[-1]
 
         # Before the new versions, make sure that the history has the state that they replace: either a key that is
-        # deleted or expired, or a readable value. The author of an unrecorded write is unknown (None).
+        # deleted or expired, or a readable value.
         if replaced is None or not replaced.is_live(builder.now_ms):
             if replaced is not None and records and replaced_record is None:  # a delete that was not recorded
-                added.insert(0, _NewVersion(Entry(replaced.version), None, version_ms(replaced.version)))
+                added.insert(0, _NewVersion(Entry(replaced.version), author=None, at_ms=version_ms(replaced.version)))
         elif key in value_keys and not find_unreadable(key, replaced):
             if replaced_record is None:  # a put that was not recorded
-                added.insert(0, _NewVersion(replaced, None, version_ms(replaced.version)))
+                added.insert(0, _NewVersion(replaced, author=None, at_ms=version_ms(replaced.version)))
             elif not builder.has(value_row_name(name, replaced_record.value_row or 0)):
                 # An erasure has removed only the value, so record the version again.
                 records.pop()

@@ -25,7 +25,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
 from itertools import accumulate
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -44,7 +44,7 @@ from kvcore.errors import (
     UnreadableValueError,
     outcome_not_applied,
 )
-from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, successor
+from kvcore.model import ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock, latest_timestamp
 from kvcore.node.commits.history_rows import (
     DELETIONS,
@@ -56,6 +56,7 @@ from kvcore.node.commits.history_rows import (
     SnapshotReader,
     kept_bytes,
     max_added_bytes,
+    printable_name,
     put_deletion,
     put_page,
     read_deletion,
@@ -67,6 +68,7 @@ from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import check_requester, get_requester
+from kvcore.wire.history import SkippedKey
 from kvcore.wire.idempotency import result_ttl_s
 
 __all__ = ("Deletions", "KeptPage", "UndoResult")
@@ -80,8 +82,6 @@ _OPT_OUT: Final = "send it with undo=false"
 _DAMAGED_VALUE: Final = "its value is damaged"
 _DAMAGED_PAGE: Final = "this list of deleted keys is damaged, so its keys cannot be restored or named"
 _LOST_PAGES: Final = "a part of this deletion was lost to damage, so its keys cannot be restored or named"
-
-_SkipReason = Literal["changed", "expired", "refused"]
 
 
 class KeptPage(NamedTuple):
@@ -117,7 +117,7 @@ class UndoResult(msgspec.Struct):
     after: str | None
     undone: int = 0
     already_undone: int = 0
-    skipped: list[tuple[str, _SkipReason, str]] = []
+    skipped: list[SkippedKey] = []
 
 
 class Deletions:
@@ -292,7 +292,7 @@ class Deletions:
         if not listed.items:
             await self.get(deletion_id)  # raises if the deletion is gone
             # The scan may have stopped early among expired rows. The next call then continues from there.
-            return KeptPage(None, [], {}, listed.after and PageName.parse(listed.after).stamp)
+            return KeptPage(name=None, keys=[], entries={}, after=listed.after and PageName.parse(listed.after).stamp)
 
         page = PageName.parse(listed.items[0].key)
         await wait_for_memory(3 * sum(row.size_bytes for row in listed.items if row.key in page.rows))
@@ -307,12 +307,11 @@ class Deletions:
                 entries[item.key] = entry
 
         is_last = listed.after is None and listed.items[-1].key in page.rows
-        # If a row of the page exists but no key could be read, the list of keys is damaged or gone.
         has_lost_keys = not kept and any(map(stored.has, page.rows))
         keys = [item.key for item, _ in kept]
         return KeptPage(page, keys, entries, None if is_last else page.stamp, damaged, has_lost_keys)
 
-    async def find_lost_pages(self, deletion_id: str) -> Sequence[tuple[str, _SkipReason, str]]:
+    async def find_lost_pages(self, deletion_id: str) -> Sequence[SkippedKey]:
         """Return an item for `UndoResult.skipped` if pages of a deletion have no row left. Raises as `get` does."""
         record = await self.get(deletion_id)
         pages: set[PageName] = set()
@@ -323,8 +322,7 @@ class Deletions:
             return []
         if await self.get(deletion_id) != record:  # an erasure may have removed a page during the listing
             return await self.find_lost_pages(deletion_id)
-        # The lost keys are unknown, so the item has a printable name of the deletion's rows in place of a key.
-        return [((PAGES + deletion_id).replace(RESERVED_PREFIX, "history:"), "refused", _LOST_PAGES)]
+        return [SkippedKey(printable_name(PAGES + deletion_id), "refused", _LOST_PAGES)]
 
     async def undo_page(
         self, found: KeptPage, refusals: Mapping[str, RequestError], *, author: str, is_dry_run: bool
@@ -338,9 +336,8 @@ class Deletions:
         if page is None:
             return UndoResult(found.after)
         if found.has_lost_keys:
-            # The keys are unknown, so report a printable name of their row instead.
-            name = page.keys_row.replace(RESERVED_PREFIX, "history:")
-            return UndoResult(found.after, skipped=[(name, "refused", _DAMAGED_PAGE)])
+            unknown_keys = SkippedKey(printable_name(page.keys_row), "refused", _DAMAGED_PAGE)
+            return UndoResult(found.after, skipped=[unknown_keys])
 
         def decide(builder: CommitBuilder) -> UndoResult:
             record = _read_record(builder, page.deletion_id)
@@ -355,9 +352,9 @@ class Deletions:
 
                 obstacle = _find_obstacle(builder, found, item)
                 if obstacle:
-                    result.skipped.append((item.key, *obstacle))
+                    result.skipped.append(obstacle)
                 elif item.key in refusals:
-                    result.skipped.append((item.key, "refused", str(refusals[item.key])))
+                    result.skipped.append(SkippedKey(item.key, "refused", str(refusals[item.key])))
                 else:
                     _bring_back(builder, item, found.entries[item.key])
                     result.undone += 1
@@ -400,21 +397,21 @@ def _delete_key(builder: CommitBuilder, record: DeletionRecord, key: str, old: E
     return KeptKey(key, tombstone, len(value), old.media_type, old.expires_at_ms, checksum=crc32(value)), value
 
 
-def _find_obstacle(stored: SnapshotReader, page: KeptPage, item: KeptKey) -> tuple[_SkipReason, str] | None:
-    """Return the reason and the detail if an undo must skip a key."""
+def _find_obstacle(stored: SnapshotReader, page: KeptPage, item: KeptKey) -> SkippedKey | None:
+    """Return why an undo must skip a key, or None if the key can come back."""
     kept_entry = page.entries.get(item.key)
     current = stored.snapshot.entries.get(item.key)
 
     if is_damaged(current):
-        return "refused", _DAMAGED_VALUE
+        return SkippedKey(item.key, "refused", _DAMAGED_VALUE)
     # A key may come back only if it still has the tombstone that this deletion gave it.
     if current is None or current.version != item.tombstone:
-        return "changed", ""
+        return SkippedKey(item.key, "changed")
     if item.key in page.damaged:
-        return "refused", _DAMAGED_VALUE
+        return SkippedKey(item.key, "refused", _DAMAGED_VALUE)
     # `page.entries` leaves out the values that had already expired when the page was read.
     if kept_entry is None or not kept_entry.is_live(stored.now_ms):
-        return "expired", ""
+        return SkippedKey(item.key, "expired")
     return None
 
 

@@ -112,10 +112,9 @@ class Eraser:
     async def _erase_from_page(self, page: PageName, text: str, is_prefix: bool) -> int:
         """Erase the matching keys of a page of a deletion, and return their number."""
         record_name = DELETIONS + page.deletion_id
-        # Remove the whole page if everything is erased (`text` is empty), if its deletion is gone, or if the erased
-        # prefix covers the whole deletion.
-        record = read_deletion(await self._store.read([record_name]), page.deletion_id) if text else None
-        if record is None or (is_prefix and record.prefix.startswith(text)):
+        erases_everything = not text
+        record = None if erases_everything else read_deletion(await self._store.read([record_name]), page.deletion_id)
+        if record is None or (is_prefix and record.prefix.startswith(text)):  # no key of the page may stay
             # The record still exists if the deletion began after the first step of this erasure.
             await self._store.commit(partial(_remove_deletions, [record_name], text), read_values=[record_name])
             return await self._remove_page(page)
@@ -158,18 +157,17 @@ class Eraser:
             if record is None:
                 return
 
-            # Subtract the erased keys from the totals of the deletion, and collect the keys that remain.
-            others = []
+            remaining = []
             for item, value in read_page(builder, page):
                 if matches(item.key):
                     record.keys = max(0, record.keys - 1)
                     record.undone_keys -= item.is_undone
                     record.size_bytes = max(0, record.size_bytes - kept_bytes(item.key, item.media_type, len(value)))
                 else:
-                    others.append((item, value))
+                    remaining.append((item, value))
 
-            if others:
-                put_page(builder, page, others, record)
+            if remaining:
+                put_page(builder, page, remaining, record)
             elif builder.has(page.keys_row):
                 # This commit removes the page. An undo must not report it as lost.
                 record.pages -= 1

@@ -35,10 +35,10 @@ class HistoryStore:
         """Whether the store can hold a history."""
         return Capability.LISTING in self.backend.capabilities and self.backend.limits.max_key_bytes >= MAX_NAME_BYTES
 
-    async def read(self, values: Collection[str], others: Iterable[str] = ()) -> SnapshotReader:
-        """Return a snapshot of rows or keys, without the values of `others`. May raise `UnavailableError`."""
+    async def read(self, names: Collection[str], *, without_values: Iterable[str] = ()) -> SnapshotReader:
+        """Return a snapshot of rows or keys. May raise `UnavailableError`."""
         # A dry run is a read-only transaction, so it locks and commits nothing.
-        return await self.commit(lambda builder: builder, read_values=values, lock_rows=others, is_dry_run=True)
+        return await self.commit(lambda builder: builder, read_values=names, lock_rows=without_values, is_dry_run=True)
 
     async def commit(
         self,

@@ -50,7 +50,7 @@ class Versions:
         # A listing gives the size of the current value without reading it. `key + "\x01"` is the next possible key.
         only_this_key = KeyRange(key, key + "\x01")
         page = await self._store.scanner.page(only_this_key, 1)
-        stored = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
+        stored = await self._store.read([list_name(key)], without_values=[key, *version_rows(key, MAX_VERSIONS)])
         records = _find_records(stored, key)
 
         current = stored.snapshot.entries.get(key)
@@ -72,7 +72,7 @@ class Versions:
     async def read(self, key: str, version: str) -> Entry:
         """Return a version of a key. Raise `NotInHistoryError` if `list` does not have it."""
         record = next((record for record in await self.list(key) if record.version == version), None)
-        if record is not None and record.media_type is None:  # the version is a delete
+        if record is not None and record.is_delete:
             return Entry(record.version)
 
         if record is not None:

@@ -39,6 +39,7 @@ logger = logging.getLogger(__name__)
 ChangeHandler = Callable[[Mapping[str, Entry]], Awaitable[None]]
 
 _KEY_PREFIX: Final = f"{SYSTEM_PREFIX}cursors/"
+_NO_OWNER: Final = ""
 _RENEWAL_S: Final = 3.0
 _TAKEOVER_S: Final = 10.0
 _STANDBY_INTERVAL_S: Final = 1.0
@@ -67,21 +68,21 @@ class Follower:
         self._key = f"{_KEY_PREFIX}{plugin}/{prefix}"
         self._id = secrets.token_hex(8)
         self._cursor = ""
-        self._own_cursor = ""  # the last cursor that came from the feed, as opposed to the cursor key
+        self._cursor_from_feed = ""
         self._lock = asyncio.Lock()
-        self._slow_at = math.inf
+        self._handler_overdue_at = math.inf
 
     @property
     def problem(self) -> str:
         """A warning if the handler seems to hang, or an empty string."""
-        is_slow = asyncio.get_running_loop().time() > self._slow_at
+        is_slow = asyncio.get_running_loop().time() > self._handler_overdue_at
         return f"its handler of changes has not returned for {_SLOW_HANDLER_S:g} s" if is_slow else ""
 
     async def prepare(self) -> None:
         """Create the cursor key if it is missing, with the end of the log. May raise `UnavailableError`."""
-        self._cursor = self._own_cursor = str((await self._feed.read(None, self.prefix)).position)
+        self._cursor = self._cursor_from_feed = str((await self._feed.read(None, self.prefix)).position)
         with suppress(ConditionFailedError):
-            await self._write(None, owner="")
+            await self._write(version=None, owner=_NO_OWNER)
 
     async def run(self) -> None:
         """Handle changes whenever this process is the owner, until cancelled or an error is raised."""
@@ -102,7 +103,7 @@ class Follower:
                     raise
             finally:
                 with suppress(KvcoreError):
-                    await self._save(owner="")  # lets another process take over at once
+                    await self._save(_NO_OWNER)  # lets another process take over at once
 
     async def _become_owner(self) -> None:
         """Wait until the cursor key has no owner or its owner has stopped writing it, and take over."""
@@ -118,7 +119,7 @@ class Follower:
                 seen_version = version
                 seen_at = now()
 
-            has_other_owner = state.owner not in ("", self._id)
+            has_other_owner = state.owner not in (_NO_OWNER, self._id)
             if not has_other_owner or now() - seen_at >= _TAKEOVER_S:
                 with suppress(ConditionFailedError):
                     await self._write(version, self._id)
@@ -143,9 +144,9 @@ class Follower:
         except CursorExpiredError:
             # An import can put the cursor of another store into the cursor key. Continuing at the end of the log would
             # skip the imported keys, so go back to this process's own cursor. Only if that has expired, go to the end.
-            if self._cursor == self._own_cursor:
-                self._own_cursor = str((await self._feed.read(None, self.prefix)).position)
-            self._cursor = self._own_cursor
+            if self._cursor == self._cursor_from_feed:
+                self._cursor_from_feed = str((await self._feed.read(None, self.prefix)).position)
+            self._cursor = self._cursor_from_feed
             raise CursorExpiredError(
                 "the cursor has expired or is that of another store, so changes were missed unless it was imported"
             ) from None
@@ -166,13 +167,13 @@ class Follower:
             if not is_still_owner:
                 return False
 
-            self._slow_at = asyncio.get_running_loop().time() + _SLOW_HANDLER_S
+            self._handler_overdue_at = asyncio.get_running_loop().time() + _SLOW_HANDLER_S
             try:
                 await self._handle(changes)
             finally:
-                self._slow_at = math.inf
+                self._handler_overdue_at = math.inf
 
-        self._cursor = self._own_cursor = str(page.position)
+        self._cursor = self._cursor_from_feed = str(page.position)
         return True
 
     async def _save(self, owner: str) -> bool:
@@ -193,7 +194,7 @@ class Follower:
         """Return the version and value of the cursor key. If the key was deleted, return the last known cursor."""
         (entry,) = await self._service.transact([Get(self._key)])
         if entry is None:
-            return None, _State(self._cursor, "")
+            return None, _State(self._cursor, _NO_OWNER)
 
         try:
             return entry.version, json_decoder(_State).decode(entry.value or b"")

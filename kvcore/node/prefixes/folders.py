@@ -59,7 +59,6 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
     """Return a page of keys and folders. `scan` lists the store, as `kvcore.backends.Listing.scan` does."""
     loop = asyncio.get_running_loop()
     deadline_at = loop.time() + _MAX_PAGE_S
-    # `rest` is the range that is still to be listed. It shrinks past each key, and past each whole folder.
     rest = request.key_range.with_prefix(request.prefix)
     items: list[KeyMetadata] = []
     folders: list[str] = []
@@ -90,7 +89,7 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
 
         rest = rest.after(page.after)
         if page.after is None or rest.is_empty:
-            return FolderPage(items, folders, None)
+            return FolderPage(items, folders, rest=None)
         if not page.items or loop.time() > deadline_at:  # an empty scan has spent its time on expired keys
             return FolderPage(items, folders, rest)
 

@@ -143,9 +143,8 @@ class PrefixOperations:
         key_range = _CLIENT_KEYS.with_prefix(prefix).after(None if after is None else after.key)
         keeps_values = undo and self._deletions.are_kept
 
-        # First find the id under which the values are kept, or None to delete them for good. Once keys may be gone, as
-        # on any later page, no error may claim that nothing was changed.
-        with outcome_unknown_if(after is not None):
+        may_have_deleted = after is not None
+        with outcome_unknown_if(may_have_deleted):
             self._check_prefix(prefix)
             if self._checks is not None:
                 self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
@@ -156,14 +155,12 @@ class PrefixOperations:
                 )
             elif keeps_values and after.deletion_id is None:
                 # The earlier pages were deleted for good, so the deletion that can be undone begins here.
-                may_have_deleted = True
                 new_id = self._clock.stamp()
                 deletion_id = await self._deletions.begin(
                     new_id, prefix, key_range, caller, idempotency_key, is_fenced=False
                 )
             else:
                 deletion_id = after.deletion_id if undo else None
-                may_have_deleted = True
 
         with outcome_unknown_if(may_have_deleted):
             page = await self._scan_for_deletion(key_range, limit)

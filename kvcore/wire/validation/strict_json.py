@@ -78,14 +78,14 @@ _decode_names: Final = json_decoder(float_hook=len).decode
 class _Piece(msgspec.Struct, frozen=True):
     """A part of a document between two commas, with the brackets that make it a document itself.
 
-    `before` and `after` are the brackets that are open at the start and at the end of the piece. The first `shared` of
-    them stay open throughout the piece.
+    `open_before` and `open_after` are the brackets that are open at the start and at the end of the piece. The first
+    `shared_levels` of them stay open throughout the piece.
     """
 
     document: bytes
-    before: bytes
-    after: bytes
-    shared: int
+    open_before: bytes
+    open_after: bytes
+    shared_levels: int
 
 
 def check_json(value: bytes) -> None:
@@ -218,26 +218,25 @@ def _check_content_at_once(body: bytes, full_body: bytes) -> None:
 
 def _check_content_in_pieces(body: bytes, full_body: bytes) -> None:
     """Check a large document piece by piece. Also find a member that an object repeats in a later piece."""
-    # For each array or object that is still open, outermost first: the names of its members so far. `piece.before` and
-    # `piece.after` have the opening brackets of these levels, at the start and at the end of a piece.
+    # For each array or object that is still open, outermost first: the names of its members so far.
     names_by_level: list[set[str]] = []
     for piece in _split(body, MAX_DEPTH + 1):
         _check_content_at_once(piece.document, full_body)
         # If only arrays cross the borders of this piece, there are no names to compare or to remember.
-        if b"{" not in piece.before + piece.after:
-            names_by_level = [set() for _ in piece.after]
+        if b"{" not in piece.open_before + piece.open_after:
+            names_by_level = [set() for _ in piece.open_after]
             continue
 
         # The objects that began in earlier pieces must not get a name again. They lie along the first children.
         document = call_without_gc(len(piece.document), _decode_names, piece.document)
-        for earlier, members in zip(names_by_level, _list_edge(document, len(piece.before), iter), strict=True):
+        for earlier, members in zip(names_by_level, _list_edge(document, len(piece.open_before), iter), strict=True):
             if not earlier.isdisjoint(members):
                 raise invalid_json(describe_duplicate_member(body))
 
-        # Remember the names of the objects that continue in the next piece. They lie along the last children. The first
-        # `piece.shared` levels have stayed open and keep their names, and the deeper levels are new.
-        names_by_level[piece.shared :] = [set() for _ in piece.after[piece.shared :]]
-        for earlier, members in zip(names_by_level, _list_edge(document, len(piece.after), reversed), strict=True):
+        # Remember the names of the objects that continue in the next piece. They lie along the last children. The
+        # shared levels have stayed open and keep their names, and the deeper levels are new.
+        names_by_level[piece.shared_levels :] = [set() for _ in piece.open_after[piece.shared_levels :]]
+        for earlier, members in zip(names_by_level, _list_edge(document, len(piece.open_after), reversed), strict=True):
             earlier.update(members)
             earlier.discard(_CONTINUED)
 

@@ -241,7 +241,7 @@ async def test_an_undo_skips_the_keys_that_are_refused() -> None:
         deletion_id = (await node.service.delete_prefix("", limit=10)).deletion_id or ""
         guard.check = refuse_k
         result = await node.service.undo(deletion_id, caller="ada")
-        assert (result.undone, [reason for _, reason, _ in result.skipped]) == (0, ["refused"])
+        assert (result.undone, [key.reason for key in result.skipped]) == (0, ["refused"])
         assert (guard.seen[-1].value, guard.seen[-1].caller) == (b"1", "ada")
         assert {write.key for write in guard.seen} == {"", "k"}
         guard.check = lambda write: None
