@@ -11,7 +11,15 @@ from typing import Any, Final
 import aiohttp
 from yarl import URL
 
-from kvcore.client._endpoint import CHUNK_BYTES, Endpoint, get_connect_timeout_s, reset_connection, split_upload
+from kvcore.client._endpoint import (
+    CHUNK_BYTES,
+    CONNECT_TIMED_OUT,
+    RESPONSE_TIMED_OUT,
+    Endpoint,
+    get_connect_timeout_s,
+    reset_connection,
+    split_upload,
+)
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.errors import UnavailableError
@@ -142,7 +150,8 @@ async def _upload(
 
 
 def _translate_error(endpoint: Endpoint, error: Exception) -> UnavailableError:
-    reason = "" if isinstance(error, TimeoutError) else (str(error) or type(error).__name__)
+    has_timed_out = isinstance(error, TimeoutError)
+    reason = str(error) or type(error).__name__
     if isinstance(error, _CONNECT_ERRORS):
-        return endpoint.connect_error(reason)
-    return endpoint.response_error(reason)
+        return endpoint.connect_error(CONNECT_TIMED_OUT if has_timed_out else reason)
+    return endpoint.response_error(RESPONSE_TIMED_OUT if has_timed_out else reason)

@@ -82,8 +82,8 @@ class BatchSender(msgspec.Struct):
                     results.append(error)
                 else:  # the node has lower limits
                     middle = len(chunk) // 2
-                    # `extendleft` reverses the order, so the first half is sent next.
-                    chunks.extendleft((chunk[middle:], chunk[:middle]))
+                    chunks.appendleft(chunk[middle:])
+                    chunks.appendleft(chunk[:middle])
             except KvcoreError as error:
                 # Once earlier chunks have results, raising would lose them. So the error becomes a result too.
                 if not results:

@@ -11,7 +11,7 @@ from operator import attrgetter
 from time import monotonic
 from typing import Final, Protocol
 
-from kvcore.client._endpoint import Endpoint
+from kvcore.client._endpoint import RESPONSE_TIMED_OUT, Endpoint
 from kvcore.client._request_queue import Group, RequestQueue, Waiter
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import SEND_ALONE, Attempt, Call
@@ -29,7 +29,7 @@ _MAX_JOINABLE_IN_TASKS: Final = 32
 _DEADLINE_TOLERANCE_S: Final = 0.05
 _INTERRUPTED: Final = "the request was interrupted"
 _get_deadline: Final = attrgetter("deadline_at")
-_SEND: Final = object()
+_YOUR_TURN_TO_SEND: Final = object()
 """Wakes a caller that must send the request of its group."""
 
 
@@ -106,8 +106,7 @@ class Dispatcher:
                 with self._lock:
                     _expire(waiter, self._endpoint)
 
-            # `_SEND` tells this thread to send the request for its group. Any other result is its reply or its error.
-            return unwrap(self._send_group(waiter) if future.result is _SEND else future.result)
+            return unwrap(self._send_group(waiter) if future.result is _YOUR_TURN_TO_SEND else future.result)
         finally:
             self._leave(thread)
 
@@ -117,11 +116,9 @@ class Dispatcher:
         if group is None or len(group.waiters) == 1:
             return self.transport.send(sender.attempt.call, *sender.get_limits(monotonic()))
 
-        # The batch and its reply are None if one of the calls is invalid. Each call is then told to go alone.
-        reply: ReceivedResponse | KvcoreError | None
+        reply: ReceivedResponse | KvcoreError
         try:
-            batch = group.build_batch()
-            reply = None if batch is None else self.transport.send(batch, *sender.get_limits(monotonic()))
+            reply = self.transport.send(group.build_batch(), *sender.get_limits(monotonic()))
         except KvcoreError as error:
             reply = error
 
@@ -135,7 +132,7 @@ class Dispatcher:
         while self._queue and (group := self._queue.take()):
             # The sending thread cannot return before the response arrives, so choose the one with the last deadline.
             sender = max(group.waiters, key=_get_deadline)
-            sender.future.set_result(_SEND)
+            sender.future.set_result(_YOUR_TURN_TO_SEND)
             group.has_sender = True
 
     def _leave(self, thread: int) -> None:
@@ -150,7 +147,7 @@ class Dispatcher:
 
             # The request ends when its sender leaves, so wake the threads that still wait for it. The same applies if
             # the group has no sender, because an exception from a signal handler has interrupted `_start_requests`.
-            if waiter.group and (waiter.future.result is _SEND or not waiter.group.has_sender):
+            if waiter.group and (waiter.future.result is _YOUR_TURN_TO_SEND or not waiter.group.has_sender):
                 _fail(waiter.group, self._endpoint)
                 self._queue.release(waiter.group)
             elif waiter.group and not waiter.group.has_reply:
@@ -205,9 +202,8 @@ class AsyncDispatcher:
             self._schedule_start()
 
         try:
-            # `_SEND` means that the call was not joined with others, so this task sends the request itself.
             reply = await waiter.future
-            if reply is _SEND:
+            if reply is _YOUR_TURN_TO_SEND:
                 return await self.transport.send(attempt.call, *waiter.get_limits(monotonic()))
             return unwrap(reply)
         finally:
@@ -219,8 +215,8 @@ class AsyncDispatcher:
                 waiter.group = None  # a cycle would keep the value until the garbage collector runs
                 # The last caller to leave ends the request. If a caller leaves before the reply, the request goes on
                 # for the others, and may still apply that caller's write.
-                group.remaining -= 1
-                if not group.remaining:
+                group.callers_waiting -= 1
+                if not group.callers_waiting:
                     self._end_request(group)
                 elif not group.has_reply:
                     self._queue.abandon(waiter, group)
@@ -234,7 +230,7 @@ class AsyncDispatcher:
         self._is_start_scheduled = False
         while group := self._queue.take():
             if len(group.waiters) == 1:
-                group.waiters[0].future.set_result(_SEND)
+                group.waiters[0].future.set_result(_YOUR_TURN_TO_SEND)
             else:  # in a task of its own, so that cancelling one caller does not affect the others
                 latest_waiter = max(group.waiters, key=_get_deadline)
                 group.deadline_at = latest_waiter.deadline_at
@@ -256,10 +252,9 @@ class AsyncDispatcher:
                 waiter.timer = self._loop.call_later(delay_s, _expire, waiter, self._endpoint)
 
     async def _send_batch(self, group: Group, last: Waiter) -> None:
-        reply: ReceivedResponse | KvcoreError | None
+        reply: ReceivedResponse | KvcoreError
         try:
-            batch = group.build_batch()
-            reply = None if batch is None else await self.transport.send(batch, *last.get_limits(monotonic()))
+            reply = await self.transport.send(group.build_batch(), *last.get_limits(monotonic()))
         except KvcoreError as error:
             reply = error
 
@@ -303,4 +298,4 @@ def _expire(waiter: Waiter, endpoint: Endpoint) -> None:
         message = f"{endpoint.url}: all connections of the client were busy until the deadline"
         waiter.future.set_result(UnavailableError(message, outcome="not-applied", retry_after_s=0))
     else:
-        waiter.future.set_result(endpoint.response_error(""))
+        waiter.future.set_result(endpoint.response_error(RESPONSE_TIMED_OUT))

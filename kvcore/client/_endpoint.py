@@ -31,10 +31,20 @@ from kvcore.system.environment import (
 )
 from kvcore.system.secret import Secret, has_password
 
-__all__ = ("CHUNK_BYTES", "Endpoint", "get_connect_timeout_s", "reset_connection", "split_upload")
+__all__ = (
+    "CHUNK_BYTES",
+    "CONNECT_TIMED_OUT",
+    "RESPONSE_TIMED_OUT",
+    "Endpoint",
+    "get_connect_timeout_s",
+    "reset_connection",
+    "split_upload",
+)
 
 CHUNK_BYTES: Final = 64 << 10
 """A larger body is sent in chunks of this size, so that the timeout ends a stalled upload, but not a slow one."""
+CONNECT_TIMED_OUT: Final = "no connection in time"
+RESPONSE_TIMED_OUT: Final = "no response in time"
 _MAX_CONNECT_TIMEOUT_S: Final = 5.0
 _TOKEN: Final = re.compile(r"[!-~]+")
 _HOST: Final = re.compile(r"[\w.:%-]+")
@@ -142,8 +152,7 @@ class Endpoint:
         self.ssl_context = (ssl_context or get_default_context()) if uses_tls else None
 
     def connect_error(self, reason: str) -> UnavailableError:
-        """Return the error for a request that was not sent. An empty `reason` stands for a timeout."""
-        reason = reason or "no connection in time"
+        """Return the error for a request that was not sent."""
         if self.proxy_hint:
             message = f"{self.url} cannot be reached ({reason}); {self.proxy_hint}"
         elif "CERTIFICATE_VERIFY_FAILED" in reason:
@@ -166,11 +175,11 @@ class Endpoint:
         return UnavailableError(message, outcome="not-applied", retry_after_s=0)
 
     def response_error(self, reason: str) -> UnavailableError:
-        """Return the error for a request that may have been sent. An empty `reason` stands for a timeout."""
+        """Return the error for a request that may have been sent."""
         if _CERTIFICATE_ALERT.search(reason):  # in TLS 1.3, the client learns only now that the handshake has failed
             return self.connect_error(reason)
         hint = f"; {self.proxy_hint}" if self.proxy_hint else ""
-        return UnavailableError(f"{self.url}: {reason or 'no response in time'}{hint}", retry_after_s=0)
+        return UnavailableError(f"{self.url}: {reason}{hint}", retry_after_s=0)
 
 
 def _suggest_trust(reason: str) -> str:

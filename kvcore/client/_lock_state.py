@@ -78,7 +78,7 @@ class LockState:
         self._has_feed = True
         self._has_warned = False
         self._may_own_key = False
-        self._is_stopped = False
+        self._has_block_ended = False
         self._renew_at = self._lost_at = -math.inf
 
     def check(self) -> Check:
@@ -131,8 +131,7 @@ class LockState:
                 return False
             raise
 
-        # Set the times at which the lock must be renewed, and at which it counts as lost.
-        self._extend(first_sent_at)
+        self._count_ttl_from(first_sent_at)
         if self.renewal_delay_s() > 0:
             return True
 
@@ -155,7 +154,7 @@ class LockState:
             # The time from the creation of the key may not be used up yet.
             return bool(self.remaining_s())
 
-        self._extend(sent_at)
+        self._count_ttl_from(sent_at)
         return bool(self.remaining_s())
 
     def _create(self, deadline_at: float) -> Steps[None]:
@@ -179,7 +178,7 @@ class LockState:
                 self._warn_of_lasting_key()
 
             # Read the key again when it changes or expires. Without the feed, read it after a pause that grows.
-            poll_delay_s = backoff_s(self._retries, polls + 1, 0)
+            poll_delay_s = backoff_s(self._retries, polls + 1, retry_after_s=0)
             expires_in_s = value.expires_at.timestamp() - time.time() if value.expires_at else math.inf
             if expires_in_s <= 0:  # our clock is ahead of the node's
                 expires_in_s = poll_delay_s
@@ -247,11 +246,11 @@ class LockState:
         """Return False once the lock is lost, or its block has ended."""
         if not self.remaining_s():
             self.lose("it was not renewed in time")
-        return not (self.loss_reason or self._is_stopped)
+        return not (self.loss_reason or self._has_block_ended)
 
     def lose(self, reason: str) -> None:
         """Mark the lock as lost, unless its block has ended: the release can make a late renewal fail."""
-        if not (self.loss_reason or self._is_stopped):
+        if not (self.loss_reason or self._has_block_ended):
             self.loss_reason = reason
 
     def remaining_s(self) -> float:
@@ -280,14 +279,14 @@ class LockState:
             self.lose(f"its renewal was refused: {error}")
         else:
             if self.is_active():
-                self._extend(sent_at)
+                self._count_ttl_from(sent_at)
 
     def _send_renewal(self, timeout_s: float) -> Steps[object]:
         # Renewing twice does no harm, so the store need not remember each renewal.
         operations = (self.check(), Expire(self.name, self._ttl_s))
         return self._build_operations(timeout_s, tries=1).transaction(operations, idempotency_key=False)
 
-    def _extend(self, sent_at: float) -> None:
+    def _count_ttl_from(self, sent_at: float) -> None:
         """Count the TTL from when the request was sent, because the node cannot have started the TTL any earlier."""
         self._renew_at = sent_at + self._ttl_s * _RENEW_AFTER
         self._lost_at = sent_at + self._ttl_s * _LOST_AFTER
@@ -297,7 +296,7 @@ class LockState:
     def stop(self) -> None:
         """Mark the end of the block."""
         self.is_active()  # after a pause of the process, no timer may have noticed the loss yet
-        self._is_stopped = True
+        self._has_block_ended = True
 
     def release(self) -> Steps[None]:
         """Delete the key if it is this holder's. If no node responds, leave it to expire."""
@@ -305,8 +304,8 @@ class LockState:
             return
         self._may_own_key = False
 
-        # Without a fencing token, no response has confirmed that the key was created.
-        if not self.fencing_token:
+        is_creation_confirmed = bool(self.fencing_token)
+        if not is_creation_confirmed:
             # The request that creates the key may still be on its way, and could arrive after the delete below. So
             # repeat that request first: once the store knows its idempotency key, the late original has no effect.
             # At worst the repeat takes a free lock, which the delete then releases.
@@ -317,7 +316,7 @@ class LockState:
             yield from self._operations_until(self._lost_at).transaction([self.check(), Delete(self.name)])
         except KvcoreError as error:
             # A failed check after the block shows that the holder has lost the lock without noticing.
-            if isinstance(error, ConditionFailedError) and self._is_stopped:
+            if isinstance(error, ConditionFailedError) and self._has_block_ended:
                 self.loss_reason = self.loss_reason or "its key has expired, or was changed"
 
     # ------------------------------------------------------------------------------------------------------------------

@@ -48,6 +48,7 @@ Done_co = TypeVar("Done_co", covariant=True)
 
 _MIN_LEASE_TTL_S: Final = 600
 _DESCRIPTORS: Final[tuple[type, ...]] = (classmethod, staticmethod, property)
+_LEASE: Final = b""
 _MISSING: Final = object()
 
 _logger: Final = logging.getLogger("kvcore.client")
@@ -115,7 +116,7 @@ class Memoizer:
         self.breakers = breakers
         self.clock = clock
 
-        self.flights: PerProcess[dict[str, Future[_Outcome | None]]] = PerProcess(dict)
+        self.flights: PerProcess[dict[str, Future[_Outcome]]] = PerProcess(dict)
 
 
 # --- a function -------------------------------------------------------------------------------------------------------
@@ -358,11 +359,15 @@ class Memo:
 
 
 class _Outcome(msgspec.Struct, frozen=True):
-    """How a flight has ended. `data` is empty if the result cannot be cached. A cancelled flight has no outcome."""
+    """How a flight has ended. `data` is empty if the result cannot be cached."""
 
     data: bytes = b""
     error: Exception | None = None
     may_be_invalidated: bool = False
+    is_cancelled: bool = False
+
+
+_CANCELLED: Final = _Outcome(is_cancelled=True)
 
 
 class _MemoCall:
@@ -374,23 +379,23 @@ class _MemoCall:
         self._budget = TimeBudget(FALLBACK_WAIT_S, memoizer.clock, memoizer.breakers)
         self._memo = memo
         self._key = key
-        self._flight: Future[_Outcome | None] | None = None
-        self._outcome: _Outcome | None = None
+        self._led_flight: Future[_Outcome] | None = None
+        self._outcome = _CANCELLED
         self._lease_version: str | None = None
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
-        if self._flight is None:
+        if self._led_flight is None:
             return
 
         flights = self._memoizer.flights.get()
-        if flights.get(self._key) is self._flight:
+        if flights.get(self._key) is self._led_flight:
             flights.pop(self._key, None)
 
-        _own_flights.set(_own_flights.get() - {self._flight})
-        self._flight.set_result(_Outcome(error=error) if isinstance(error, Exception) else self._outcome)
+        _own_flights.set(_own_flights.get() - {self._led_flight})
+        self._led_flight.set_result(_Outcome(error=error) if isinstance(error, Exception) else self._outcome)
 
     def find(self) -> Steps[Any]:
         """Return the result from kvcore or from another caller. Return `_MISSING` if the function must run."""
@@ -401,14 +406,11 @@ class _MemoCall:
             return (yield from self._lead_or_wait())
 
         result = _MISSING if value is None else self._memo.decode(value.data)
-        # On a miss, the callers in this process share a "flight": its leader runs the function, and the others wait.
         if result is _MISSING:
             result = yield from self._lead_or_wait()
-        if self._flight is None:  # only the leader of a flight takes a lease
+        if self._led_flight is None:
             return result
 
-        # The lease is a placeholder in the key. An invalidation deletes it, which keeps an outdated result from being
-        # saved. If the key exists already, `_take_lease` returns its value instead.
         try:
             value = yield from self._budget.run(self._take_lease())
         except KvcoreError as error:
@@ -422,7 +424,7 @@ class _MemoCall:
 
     def _lead_or_wait(self) -> Steps[Any]:
         """Start a flight and return `_MISSING`, or return the result of another caller's flight."""
-        own_flight: Future[_Outcome | None] = Future()
+        own_flight: Future[_Outcome] = Future()
         own_flight.set_running_or_notify_cancel()  # so that no waiter can cancel it
 
         flight_is_older = True
@@ -434,17 +436,17 @@ class _MemoCall:
             while not flight.done():
                 yield Wait(flight, MAX_ATTEMPT_S)
 
-            # Start again if the leader was cancelled, which leaves no outcome. Also start again if the key may have
-            # been invalidated after the flight began, but before this call did. Only the first flight can be that old.
+            # The key may have been invalidated after the flight began, but before this call did. Only the first flight
+            # can be that old.
             outcome = flight.result()
-            if outcome is None or (outcome.may_be_invalidated and flight_is_older):
+            if outcome.is_cancelled or (outcome.may_be_invalidated and flight_is_older):
                 flight_is_older = False
                 continue
             if outcome.error is not None:
                 raise outcome.error
             return self._memo.decode(outcome.data)  # each caller gets its own copy
 
-        self._flight = own_flight
+        self._led_flight = own_flight
         _own_flights.set(_own_flights.get() | {own_flight})
         return _MISSING
 
@@ -452,7 +454,9 @@ class _MemoCall:
         """Write a lease. If the key exists, use its version as the lease, and return its value."""
         ttl_s = max(self._memo.ttl_s, _MIN_LEASE_TTL_S)
         with suppress(ConditionFailedError):
-            lease = yield from self._operations.put(self._key, b"", ttl_s=ttl_s, if_absent=True, idempotency_key=False)
+            lease = yield from self._operations.put(
+                self._key, _LEASE, ttl_s=ttl_s, if_absent=True, idempotency_key=False
+            )
             self._lease_version = lease.version
             return None
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import Future
 from contextlib import suppress
-from typing import Final, Protocol, TypeVar
+from typing import Final, Literal, Protocol, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -17,8 +16,10 @@ from kvcore.client._batch_operations import Delete, Get, Operation, Result, Writ
 from kvcore.client._near_memory import (
     FRESH_S,
     MAX_AGE_S,
+    NEVER_SEEN,
     Confirmation,
     Fill,
+    Follower,
     LastSeen,
     NearEntry,
     NearMemory,
@@ -27,7 +28,7 @@ from kvcore.client._near_memory import (
 )
 from kvcore.client._outages import Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
-from kvcore.client._retry import Attempt, Retries, Steps, Wait, backoff_s
+from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Retries, Steps, Wait, backoff_s
 from kvcore.client._watch import build_changes_call
 from kvcore.errors import (
     AccessError,
@@ -174,7 +175,7 @@ class NearCache:
         self._reads += 1
         if self._reads >= _MAX_READS_AT_ONCE:
             self._reads = 0
-            yield 0.0  # a pause of no length lets other tasks run, which a loop of hits would starve
+            yield LET_OTHERS_RUN
 
         # Entries are served only while a follower polls the change feed of their prefix.
         feeds = list(dict.fromkeys(map(memory.get_feed, keys)))
@@ -238,10 +239,11 @@ class NearCache:
                 found, errors = yield from self._ask_node_in_batch(memory, keys)
                 values |= found
 
-            # Read the rest one by one. `_ask_node` returns nothing if its read must be repeated.
             for key in keys:
                 while key not in values and key not in errors:
-                    values |= yield from self._ask_node(memory, key, wait_s)
+                    reply = yield from self._ask_node(memory, key, wait_s)
+                    if reply != "ask again":
+                        values[key] = reply
         finally:
             # Another thread may have deleted the prefix while a response was on its way. That deletion has no version
             # to compare with, so the response must not become a fallback.
@@ -304,7 +306,7 @@ class NearCache:
         A fill never reads the node's cache. That cache may have a stale value, or a queued write that the store will
         reject. The change feed would report neither, so the wrong value would stay.
         """
-        # A fill is a read from the store. This call's own fill gets the missing keys that no other caller is reading.
+        # This call's own fill gets the missing keys that no other caller is reading.
         own_fill = Fill()
         own_fill.result.set_running_or_notify_cancel()  # so that no waiter can cancel it
         stored: dict[str, Value | None] = {}
@@ -345,8 +347,8 @@ class NearCache:
 
         return {key: result for key, result in zip(keys, results, strict=True) if isinstance(result, Value | None)}
 
-    def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[_Values]:
-        """Read a key from the node, no older than its last seen state. Return {} if the read must be repeated."""
+    def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[Value | Literal["ask again"] | None]:
+        """Read a key from the node, no older than its last seen state."""
         seen = memory.get_last_seen(key)
         # Waiting helps only for a write that may still be queued. The node must give up before the deadline, because
         # only its response tells the client to forget a version that never comes.
@@ -366,13 +368,13 @@ class NearCache:
 
             # The version may never come: the store has rejected the write, or was restored from a backup.
             # So forget that version. If it had been stored, repeat the read without it.
-            memory.replace_last_seen(key, seen)
+            memory.replace_last_seen(key, seen, NEVER_SEEN)
             if not seen.is_stored:
                 raise
-            return {}
+            return "ask again"
 
         is_usable = memory.record_read(key, value, seen, from_store=False)
-        return {key: value} if is_usable else {}
+        return value if is_usable else "ask again"
 
     def _confirm(self, key: str, value: Value, seen: LastSeen, wait_s: float) -> Steps[Value | None]:
         """Check a value for a key that was last seen missing, because the node's cache may have lost the delete."""
@@ -453,50 +455,47 @@ class NearCache:
             now = feed.read_at = self._clock()
             needs_follower = feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S
             if needs_follower and not self.is_closed:
-                # The future tells readers when the first poll has ended. It also identifies the new follower.
-                first_poll: Future[None] = Future()
-                feed.follower = feed.first_poll = first_poll
-                first_poll.set_running_or_notify_cancel()  # so that no waiter can cancel it
-                feed.started_at = feed.polled_at = now
+                follower = feed.follower = Follower(started_at=now)
+                feed.polled_at = now
                 with suppress(RuntimeError):  # no thread can start, for example at exit; reads then go to the node
-                    self._start(self._follow(memory, feed, first_poll))
+                    self._start(self._follow(memory, feed, follower))
 
     def _wait_for_first_polls(self, feeds: Sequence[PrefixFeed]) -> Steps[None]:
         for feed in feeds:
-            wait_s = feed.started_at + min(_FIRST_POLL_WAIT_S, self._deadline_s / 2) - self._clock()
-            if wait_s > 0 and feed.follower and not feed.first_poll.done():
+            follower = feed.follower
+            if follower is None or follower.first_poll.done():
+                continue
+
+            wait_s = follower.started_at + min(_FIRST_POLL_WAIT_S, self._deadline_s / 2) - self._clock()
+            if wait_s > 0:
                 with suppress(UnavailableError):  # the caller has no time left, but may still get a fallback
-                    yield Wait(feed.first_poll, wait_s)
+                    yield Wait(follower.first_poll, wait_s)
 
-    def _follow(self, memory: NearMemory, feed: PrefixFeed, first_poll: Future[None]) -> Steps[None]:
-        """Poll a feed until another follower takes over, or nobody has read its prefix for `MAX_AGE_S`.
-
-        The future `first_poll` also identifies this follower in `feed.follower`.
-        """
+    def _follow(self, memory: NearMemory, feed: PrefixFeed, follower: Follower) -> Steps[None]:
+        """Poll a feed until another follower takes over, or nobody has read its prefix for `MAX_AGE_S`."""
         try:
-            is_own_process = yield from self._poll_while_needed(memory, feed, first_poll)
-            if not is_own_process:
+            yield from self._poll_while_needed(memory, feed, follower)
+            if self._is_inherited(memory):
                 return
 
             # Unless another follower has taken over, nobody will see further changes.
             with memory.lock:
-                if feed.follower is first_poll:
+                if feed.follower is follower:
                     self._abandon_cursor(memory, feed)
         finally:
             with memory.lock:
-                if feed.follower is first_poll:
+                if feed.follower is follower:
                     feed.follower = None
 
-    def _poll_while_needed(self, memory: NearMemory, feed: PrefixFeed, first_poll: Future[None]) -> Steps[bool]:
-        """Run the polls of a follower, and pause after failures. Return False if a fork has ended the polls."""
+    def _poll_while_needed(self, memory: NearMemory, feed: PrefixFeed, follower: Follower) -> Steps[None]:
+        """Run the polls of a follower, and pause after failures."""
         failures = 0
         wait_s = 0  # how long the node may hold a poll: not at all until the follower has caught up
         hits = memory.hits
 
-        # `first_poll` identifies this follower. Stop if another has taken over, or nobody reads the prefix any more.
-        while feed.follower is first_poll and self._clock() - feed.read_at < MAX_AGE_S:
-            if self._memory.get() is not memory:  # this is a greenlet that a forked process has inherited
-                return False
+        while feed.follower is follower and self._clock() - feed.read_at < MAX_AGE_S:
+            if self._is_inherited(memory):
+                return
 
             # Hits do not set `read_at`, to be fast. But fallbacks need their polls as long as the application reads.
             if self._stale_if_error_s and memory.hits != hits:
@@ -505,7 +504,7 @@ class NearCache:
 
             pause_s = 0.0
             try:
-                page = yield from self._poll(memory, feed, first_poll, wait_s, reconnect=failures > 0)
+                page = yield from self._poll(memory, feed, follower, wait_s, reconnect=failures > 0)
                 failures = 0
                 wait_s = 0 if page.more else _POLL_WAIT_S
             except UnavailableError as error:
@@ -518,12 +517,14 @@ class NearCache:
                 wait_s = 0
                 pause_s = self._handle_refusal(memory, feed, error)
 
-            if not first_poll.done():
-                first_poll.set_result(None)
+            if not follower.first_poll.done():
+                follower.first_poll.set_result(None)
             if pause_s:
                 yield pause_s
 
-        return True
+    def _is_inherited(self, memory: NearMemory) -> bool:
+        """Return True in a forked process, which inherits the greenlets of its parent's followers."""
+        return self._memory.get() is not memory
 
     def _handle_refusal(self, memory: NearMemory, feed: PrefixFeed, error: KvcoreError) -> float:
         """Let a feed start again from "now". Return how many seconds to pause first."""
@@ -545,7 +546,7 @@ class NearCache:
             memory.reset(feed)
 
     def _poll(
-        self, memory: NearMemory, feed: PrefixFeed, follower: object, wait_s: int, *, reconnect: bool
+        self, memory: NearMemory, feed: PrefixFeed, follower: Follower, wait_s: int, *, reconnect: bool
     ) -> Steps[ChangePage]:
         """Request one page of the feed, apply its changes to the near cache, and return the page."""
         sent_at = self._clock()

@@ -32,8 +32,10 @@ from kvcore.wire.kv import Value
 __all__ = (
     "FRESH_S",
     "MAX_AGE_S",
+    "NEVER_SEEN",
     "Confirmation",
     "Fill",
+    "Follower",
     "LastSeen",
     "NearEntry",
     "NearMemory",
@@ -81,7 +83,7 @@ class LastSeen(msgspec.Struct, frozen=True):
         return value.version >= self.version if from_store else value.version > self.version
 
 
-_NEVER_SEEN: Final = LastSeen()
+NEVER_SEEN: Final = LastSeen()
 
 
 class Confirmation(msgspec.Struct):
@@ -94,15 +96,23 @@ class Confirmation(msgspec.Struct):
     at_unix_s: float = _NEVER
 
 
+class Follower:
+    """Stands for the thread or task that polls a feed. `first_poll` is done when its first poll has ended."""
+
+    def __init__(self, started_at: float) -> None:
+        self.started_at = started_at
+        self.first_poll: Future[None] = Future()
+        self.first_poll.set_running_or_notify_cancel()  # so that no waiter can cancel it
+
+
 class PrefixFeed:
-    """The change feed of one prefix. `follower` stands for the thread or task that polls it."""
+    """The change feed of one prefix."""
 
     def __init__(self, prefix: str, clock: Callable[[], float]) -> None:
         self.prefix = prefix
         self.cursor = NOW
-        self.follower: object = None
-        self.first_poll: Future[None] = Future()
-        self.started_at = self.polled_at = self.read_at = clock()
+        self.follower: Follower | None = None
+        self.polled_at = self.read_at = clock()
         self.confirmation = Confirmation()
         self.is_in_outage = False
         self.served_stale_at = _NEVER
@@ -292,7 +302,7 @@ class NearMemory:
             # The state may have been evicted while the entry of the key has stayed.
             entry = self.entries.get(key)
             if entry is None:
-                return _NEVER_SEEN
+                return NEVER_SEEN
             return LastSeen(entry.value.version) if entry.value else LastSeen(is_missing=True)
 
     def list_last_seen(self, prefix: str) -> dict[str, LastSeen]:
@@ -300,8 +310,8 @@ class NearMemory:
         with self.lock:
             return {key: seen for key, seen in self._last_seen.items() if key.startswith(prefix)}
 
-    def replace_last_seen(self, key: str, old: LastSeen, new: LastSeen = _NEVER_SEEN) -> None:
-        """Replace or forget the last seen state of a key, unless it has changed."""
+    def replace_last_seen(self, key: str, old: LastSeen, new: LastSeen) -> None:
+        """Replace the last seen state of a key, unless it has changed."""
         with self.lock:
             if self.get_last_seen(key) == old:
                 self._set_last_seen(key, new)
@@ -375,7 +385,7 @@ class NearMemory:
         seen = self.get_last_seen(key)
         entry = self.entries.get(key)
         # Keep no state for a key that this client does not use.
-        if entry is None and seen is _NEVER_SEEN and key not in self._fills:
+        if entry is None and seen is NEVER_SEEN and key not in self._fills:
             return
 
         # Keep an entry that already shows this change, because the fill after a write is often faster than the feed.

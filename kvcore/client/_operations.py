@@ -174,7 +174,7 @@ class Operations:
             media_type = response.headers.get("content-type", "application/octet-stream")
             return ListedKey(key, version, int(size), media_type, parse_expiry(response))
 
-        get_call = self._build_get_call(key, min_version, wait_s, None, from_store)
+        get_call = self._build_get_call(key, min_version, wait_s, if_none_match=None, from_store=from_store)
         headers = {**get_call.headers, "Accept-Encoding": "identity"}  # a compressed response has another size
         head_call = Call(method="HEAD", target=get_call.target, headers=headers, parse=parse, wait_s=get_call.wait_s)
 
@@ -191,7 +191,7 @@ class Operations:
 
         # A response to HEAD has no body that could tell a missing key from another problem, so ask again with GET.
         remaining_s = max(wait_s - attempts.elapsed_s(), 0.0)
-        get_call = self._build_get_call(key, min_version, remaining_s, None, from_store)
+        get_call = self._build_get_call(key, min_version, remaining_s, if_none_match=None, from_store=from_store)
         value = yield from self._retrier.run(get_call, attempts)
         if value is None:
             return None
@@ -323,10 +323,10 @@ class Operations:
         names = dict.fromkeys(_to_keys(keys))
         results: dict[str, Value | None] = {}
         if not from_store:
-            results = yield from self._read_near(names, "", MAX_WAIT_S)
+            results = yield from self._read_near(names, min_version="", wait_s=MAX_WAIT_S)
 
         others = {key: Get(key) for key in names if key not in results}
-        results |= yield from self._run_many(others, None, from_store=from_store)
+        results |= yield from self._run_many(others, ack=None, from_store=from_store)
         return {key: value for key in names if (value := results[key]) is not None}
 
     def put_many(

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from kvcore.client._responses import ReceivedResponse
-from kvcore.client._retry import Attempt, Steps, Wait
+from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Steps, Wait
 from kvcore.errors import KvcoreError, UnavailableError
 
 __all__ = ("FALLBACK_WAIT_S", "Breakers", "TimeBudget")
@@ -194,7 +194,7 @@ class TimeBudget:
                 return replace(step, timeout_s=timeout_s, deadline_s=deadline_s)
             case Wait() if remaining_s > 0:
                 return replace(step, timeout_s=min(step.timeout_s, remaining_s))
-            case 0:  # this pause only lets other tasks run
+            case _ if step == LET_OTHERS_RUN:
                 return step
             case float() | int() if step < remaining_s and self._breakers is None:
                 return step

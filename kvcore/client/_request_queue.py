@@ -28,6 +28,12 @@ _MAX_BYTES: Final = 256 << 10
 """The limits of a joined batch. They are low, so that a node can work on one batch while the next is on its way."""
 _SHARED_REFUSALS: Final = (401, 429)
 """If a batch is refused with one of these statuses, each of its calls would be refused alone too."""
+_UNJOINABLE: Final = "unjoinable"
+_URGENT: Final = "urgent"
+
+
+class _InvalidBatchError(RequestError):
+    """A batch was not sent, because one of its calls is invalid."""
 
 
 class Waiter(msgspec.Struct, eq=False):
@@ -50,7 +56,7 @@ class Group(msgspec.Struct, eq=False):
 
     queue_key: Hashable
     waiters: list[Waiter] = []
-    remaining: int = 0
+    callers_waiting: int = 0
     has_reply: bool = False
     has_sender: bool = False
     deadline_at: float = 0.0
@@ -58,8 +64,8 @@ class Group(msgspec.Struct, eq=False):
     _joins: list[Join] = []
     _operations: list[Any] = []
 
-    def build_batch(self) -> Call[ReceivedResponse] | None:
-        """Return the request of the joined calls, or None if one of them is invalid.
+    def build_batch(self) -> Call[ReceivedResponse]:
+        """Return the request of the joined calls, or raise `RequestError` if one of them is invalid.
 
         Reads of one key share an operation. Increments of one key do not: each increment keeps its own
         idempotency key, so that it counts once even if its retry is joined with other calls.
@@ -71,15 +77,12 @@ class Group(msgspec.Struct, eq=False):
 
         try:
             payloads = list(map(encode_operation, self._operations))
-        except RequestError:
-            return None
+        except RequestError as error:
+            raise _InvalidBatchError(str(error)) from None
         return build_batch_call(payloads, lambda response: response, ack=joins[0].ack, from_store=joins[0].from_store)
 
-    def split_reply(self, reply: ReceivedResponse | KvcoreError | None) -> list[object]:
-        """Return what each call gets from the response to the batch, or from its error.
-
-        None stands for an invalid batch.
-        """
+    def split_reply(self, reply: ReceivedResponse | KvcoreError) -> list[object]:
+        """Return what each call gets from the response to the batch, or from its error."""
         self.has_reply = True
 
         if isinstance(reply, ReceivedResponse) and reply.status == 200:
@@ -93,12 +96,14 @@ class Group(msgspec.Struct, eq=False):
                     results = [by_key[join.operation.key] for join in self._joins]
                 return list(map(_get_reply, self._joins, results))
 
+        if isinstance(reply, _InvalidBatchError):
+            return [SEND_ALONE] * len(self.waiters)
         if isinstance(reply, KvcoreError):
             return [copy_error(reply) for _ in self.waiters]
 
         # A refused batch has changed nothing. The cause may be one call or a limit on batches, so send each call alone.
         # Any other response, such as 401 or 503, concerns all calls, and each of them parses it as its own.
-        is_refused = reply is None or (400 <= reply.status < 500 and reply.status not in _SHARED_REFUSALS)
+        is_refused = 400 <= reply.status < 500 and reply.status not in _SHARED_REFUSALS
         return [SEND_ALONE if is_refused else reply] * len(self.waiters)
 
 
@@ -138,14 +143,13 @@ class RequestQueue:
             self._held.append(waiter)
             return
 
-        # Calls that can share a batch wait in the same queue. Of the other calls, the urgent ones have a queue of their
-        # own, and the rest wait under the key None.
+        # Calls that can share a batch wait in the same queue.
         join = waiter.attempt.call.join
-        queue_key: Hashable = None
+        queue_key: Hashable = _UNJOINABLE
         if join is not None:
             queue_key = (join.kind, join.ack, join.from_store, waiter.attempt.call.wait_s)
         elif waiter.attempt.is_urgent:
-            queue_key = "urgent"
+            queue_key = _URGENT
 
         try:
             self._waiting[queue_key].append(waiter)
@@ -158,8 +162,7 @@ class RequestQueue:
             return None
 
         for queue_key in list(self._waiting):
-            # The key None has the calls that cannot be joined. Only `max_requests` limits those.
-            if queue_key is None or not self._is_full(queue_key):
+            if queue_key is _UNJOINABLE or not self._is_full(queue_key):
                 waiters = self._waiting.pop(queue_key)
                 group = self._take_group(queue_key, waiters)
                 if waiters:  # the remaining calls of this kind go behind the other kinds
@@ -241,5 +244,5 @@ class RequestQueue:
             group.waiters.append(waiter)
             waiters.popleft()
 
-        group.remaining = len(group.waiters)
+        group.callers_waiting = len(group.waiters)
         return group

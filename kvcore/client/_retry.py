@@ -34,6 +34,7 @@ from kvcore.model import LARGE_VALUE_BYTES, Ack
 from kvcore.wire.idempotency import RETRY_WINDOW_S
 
 __all__ = (
+    "LET_OTHERS_RUN",
     "MAX_ATTEMPT_S",
     "SEND_ALONE",
     "Attempt",
@@ -178,6 +179,9 @@ The reply to an attempt is its response. If the attempt was joined with others, 
 or `SEND_ALONE`. If the attempt fails, the client throws the error into the generator. A `TimeBudget` that has run out
 throws `UnavailableError` at any kind of step.
 """
+
+LET_OTHERS_RUN: Final = 0.0
+"""The pause that only lets other tasks or greenlets run."""
 
 SEND_ALONE: Final = object()
 """The reply that tells a joined call to send its own request: the batch was refused, or its result is not usable."""
@@ -324,8 +328,6 @@ class Retrier:
                 if self._url_check is not None:
                     yield from self.check_url(attempts)
 
-                # The client sends each attempt that is yielded. If it has joined the call with others into a batch, the
-                # reply is the parsed result, or `SEND_ALONE` if the call needs a request of its own.
                 reply = yield attempts.next_attempt(call)
                 if reply is SEND_ALONE:
                     reply = yield attempts.next_attempt(msgspec.structs.replace(call, join=None))

@@ -107,7 +107,6 @@ class Updater:
         with ExitStack() as stack:
             while True:
                 started_at = self._clock()
-                # A round reads the key, calls the function, and writes the result if the key has not changed meanwhile.
                 result = yield from update.run_round(operations)
                 if not isinstance(result, ConditionFailedError):
                     return result
@@ -123,7 +122,6 @@ class Updater:
                         " try again, or use increment, merge or a lock"
                     )
 
-                # Wait for the update ahead in the line, or else pause for a random time.
                 if previous_turn is not None:
                     yield Wait(previous_turn, remaining_s)
                 else:
@@ -204,7 +202,7 @@ class _Update(msgspec.Struct, frozen=True):
         if get_fields(self.default) is None:
             self._copy_default()
 
-        argument = decode_or_default(self.key, current, self.type_, None)
+        argument = decode_or_default(self.key, current, self.type_, default=None)
         old_placements = list_placements(argument)
 
         new_value = self._compute(argument)

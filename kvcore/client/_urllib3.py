@@ -27,7 +27,16 @@ from urllib3.exceptions import HTTPError
 from urllib3.util import parse_url, wait_for_read
 from urllib3.util.ssltransport import SSLTransport
 
-from kvcore.client._endpoint import CHUNK_BYTES, Endpoint, Url, get_connect_timeout_s, reset_connection, split_upload
+from kvcore.client._endpoint import (
+    CHUNK_BYTES,
+    CONNECT_TIMED_OUT,
+    RESPONSE_TIMED_OUT,
+    Endpoint,
+    Url,
+    get_connect_timeout_s,
+    reset_connection,
+    split_upload,
+)
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 
@@ -74,7 +83,7 @@ class Urllib3Transport:
                 reset_connection(sock.fileno())
             connection.close()
             if isinstance(error, _NETWORK_ERRORS):
-                raise self._endpoint.response_error(_describe_error(error)) from None
+                raise self._endpoint.response_error(_describe_error(error, if_timeout=RESPONSE_TIMED_OUT)) from None
             raise
 
         self._idle.append(connection)
@@ -150,7 +159,7 @@ class Urllib3Transport:
             connection.connect()
         except (*_NETWORK_ERRORS, ValueError) as error:
             connection.close()
-            raise self._endpoint.connect_error(_describe_error(error)) from None
+            raise self._endpoint.connect_error(_describe_error(error, if_timeout=CONNECT_TIMED_OUT)) from None
         return _Connection(self._endpoint.base, connection.sock)
 
 
@@ -214,8 +223,10 @@ def _build_connection(endpoint: Endpoint) -> HTTPConnection:
     if proxy is None or endpoint.is_forwarded:
         return HTTPSConnection(peer.host, peer.port, **options)
 
-    # HTTPS through a proxy needs a tunnel (CONNECT). `False` is `use_forwarding_for_https`.
-    config = ProxyConfig(context, False, assert_hostname, None)
+    # HTTPS through a proxy needs a tunnel (CONNECT).
+    config = ProxyConfig(
+        context, use_forwarding_for_https=False, assert_hostname=assert_hostname, assert_fingerprint=None
+    )
     connection = HTTPSConnection(peer.host, peer.port, proxy=parse_url(proxy.origin), proxy_config=config, **options)
     connection.set_tunnel(parse_url(node.origin).host or "", node.port, proxy.proxy_headers(), proxy.scheme)
     return connection
@@ -227,11 +238,11 @@ def _close_all(idle: list[_Connection]) -> None:
             idle.pop().close()
 
 
-def _describe_error(error: BaseException) -> str:
-    """Return the message of an error, or of the error that urllib3 has wrapped in it. Return "" for a timeout."""
+def _describe_error(error: BaseException, *, if_timeout: str) -> str:
+    """Return the message of an error, or of the error that urllib3 has wrapped in it."""
     wraps_error = error.args and isinstance(error.args[-1], Exception)
     cause = error.args[-1] if wraps_error else (error.__cause__ or error)
 
     if isinstance(error, TimeoutError) or isinstance(cause, TimeoutError):
-        return ""
+        return if_timeout
     return str(cause) or type(cause).__name__

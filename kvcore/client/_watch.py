@@ -57,7 +57,7 @@ class Watch:
         self._wait_s = wait_s
         self._on_retry = on_retry
 
-        self._started = False
+        self._has_url_worked = False
         # The first request does not wait, so that it quickly turns "now" into a cursor. If a long poll for "now"
         # failed, its retry would start at a later "now", and miss the changes in between.
         self._caught_up = False
@@ -72,7 +72,6 @@ class Watch:
 
             try:
                 timeout_s = min(self._retries.try_timeout_s + wait_s, MAX_ATTEMPT_S)
-                # The client sends an `Attempt` that is yielded, and pauses for a number of seconds that is yielded.
                 response = yield Attempt(replace(call, headers=headers), timeout_s)
                 page = self._parse(call, response)
             except UnavailableError as error:
@@ -84,7 +83,7 @@ class Watch:
             else:
                 self._after = page.cursor
                 self._caught_up = not page.more
-                self._started = True
+                self._has_url_worked = True
                 return page
 
     def _parse(self, call: Call[ChangePage], response: ReceivedResponse) -> ChangePage:
@@ -92,6 +91,6 @@ class Watch:
             return call.parse(response)
         except RequestError as error:
             # Once the URL has worked, 404 is from a proxy without nodes, or from a node that is not upgraded yet.
-            if response.status in (408, 429) or (response.status == 404 and self._started):
+            if response.status in (408, 429) or (response.status == 404 and self._has_url_worked):
                 raise UnavailableError(str(error), retry_after_s=parse_retry_after(response)) from error
             raise cover_attempts(error, is_write=False, may_have_applied=False) from None

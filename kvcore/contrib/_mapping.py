@@ -11,13 +11,16 @@ from urllib.parse import quote
 
 from kvcore.client import Retries
 
-__all__ = ("DEFAULT_RETRIES", "escape", "map_prefixes", "to_ttl_s")
+__all__ = ("DEFAULT_RETRIES", "DIGEST_MARK", "EXPIRES_AT_ONCE", "escape", "map_prefixes", "to_ttl_s")
 
 DEFAULT_RETRIES: Final = Retries(deadline_s=5.0, try_timeout_s=3.0)
 """An adapter runs inside a web request, and a server such as gunicorn kills a worker that waits for 30 seconds.
 
 If one node behind a load balancer hangs, there is time for a second attempt, which can reach another node.
 """
+EXPIRES_AT_ONCE: Final = 0
+DIGEST_MARK: Final = "#"
+"""Begins a segment that is the digest of a long name. No quoted name has this character."""
 _MAX_SEGMENT_BYTES: Final = 1024
 """Keeps keys short enough for the URL limits of proxies. Changing it hides existing keys."""
 _MAX_TTL_S: Final = 100 * 365 * 86_400
@@ -31,7 +34,7 @@ def escape(name: str) -> str:
     """
     segment = quote(name, safe=":", errors="surrogatepass")
     if len(segment) > _MAX_SEGMENT_BYTES:
-        return "#" + sha256(segment.encode()).hexdigest()  # no quoted name has a "#"
+        return DIGEST_MARK + sha256(segment.encode()).hexdigest()
     return segment
 
 
@@ -47,6 +50,6 @@ def map_prefixes(prefixes: Collection[str], to_keys: Callable[[str], Iterable[st
 
 
 def to_ttl_s(duration: float | timedelta) -> int:
-    """Round a duration up to whole seconds, at most 100 years. Return 0 if it is not positive."""
+    """Round a duration up to whole seconds, at most 100 years. Return `EXPIRES_AT_ONCE` if it is not positive."""
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    return math.ceil(min(max(seconds, 0), _MAX_TTL_S))
+    return math.ceil(min(max(seconds, EXPIRES_AT_ONCE), _MAX_TTL_S))

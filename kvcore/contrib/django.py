@@ -19,7 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.crypto import get_random_string
 
 from kvcore.client import Client, Delete, Get, NearCacheStats, Put, Value
-from kvcore.contrib._mapping import DEFAULT_RETRIES, escape, map_prefixes, to_ttl_s
+from kvcore.contrib._mapping import DEFAULT_RETRIES, EXPIRES_AT_ONCE, escape, map_prefixes, to_ttl_s
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
@@ -168,7 +168,7 @@ class KvcoreCache(BaseCache):
         client = self._begin_call(may_ignore_errors=True)
 
         with suppress(*self._ignored_errors):
-            if ttl_s == 0:
+            if ttl_s == EXPIRES_AT_ONCE:
                 client.delete(full_key)
                 return
 
@@ -190,7 +190,7 @@ class KvcoreCache(BaseCache):
     def _set_many(self, data: Mapping[Any, Any], ttl_s: int | None, version: int | None) -> list[Any]:
         full_keys = {key: self._build_key(key, version) for key in data}
         client = self._begin_call(may_ignore_errors=True)
-        if ttl_s == 0:
+        if ttl_s == EXPIRES_AT_ONCE:
             client.delete_many(full_keys.values())
             return []
 
@@ -224,8 +224,7 @@ class KvcoreCache(BaseCache):
         full_key = self._build_key(key, version)
         ttl_s = self.get_backend_timeout(timeout)
         data, media_type = _encode(value)
-        # The value would expire at once, so only report whether it could have been added.
-        if ttl_s == 0:
+        if ttl_s == EXPIRES_AT_ONCE:
             return self._client.get(full_key) is None
 
         try:
@@ -237,7 +236,7 @@ class KvcoreCache(BaseCache):
     def touch(self, key: Any, timeout: float | timedelta | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Give a key a new timeout. Return False if the key does not exist."""
         ttl_s = self.get_backend_timeout(timeout)
-        if ttl_s == 0:
+        if ttl_s == EXPIRES_AT_ONCE:
             return self.delete(key, version)
 
         try:
@@ -468,7 +467,7 @@ class SessionStore(SessionBase):
         # The node checks the condition. After a check by a read, a logout could come before the write, and be undone.
         if_match = None if must_create else "*"
         try:
-            if ttl_s:
+            if ttl_s != EXPIRES_AT_ONCE:
                 self._client.put(
                     full_key, data, media_type="text/plain", ttl_s=ttl_s, if_match=if_match, if_absent=must_create
                 )

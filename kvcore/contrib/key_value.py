@@ -18,7 +18,7 @@ from key_value.aio.stores.base import (  # type: ignore[attr-defined]  # only 0.
 )
 
 from kvcore.client import AsyncClient, Delete, Value
-from kvcore.contrib._mapping import escape, to_ttl_s
+from kvcore.contrib._mapping import DIGEST_MARK, escape, to_ttl_s
 from kvcore.errors import ConditionFailedError, KvcoreError
 
 __all__ = ("KvcoreStore",)
@@ -121,11 +121,11 @@ class KvcoreStore(BaseEnumerateKeysStore, BaseEnumerateCollectionsStore, BaseDes
             paths = page.prefixes if kind == "collection" else [item.key for item in page.items]
             for path in paths:
                 segment = path.removeprefix(prefix).removesuffix("/")
-                if not segment.startswith("#"):
+                if not segment.startswith(DIGEST_MARK):
                     names.append(unquote(segment, errors="surrogatepass"))
                     continue
 
-                # The segment is the digest of a long name, so only a stored document has the name.
+                # Only a stored document has the long name.
                 async for item in self._client.keys(path, values=True, page_size=1):
                     if item.value is not None:
                         names.append(item.value.json()[kind])

@@ -14,7 +14,7 @@ from typing import Self
 from litestar.stores.base import NamespacedStore
 
 from kvcore.client import AsyncClient, NearCacheStats, Retries
-from kvcore.contrib._mapping import DEFAULT_RETRIES, escape, map_prefixes, to_ttl_s
+from kvcore.contrib._mapping import DEFAULT_RETRIES, EXPIRES_AT_ONCE, escape, map_prefixes, to_ttl_s
 from kvcore.errors import ConditionFailedError, ValueGoneError
 
 __all__ = ("KvcoreStore",)
@@ -98,8 +98,7 @@ class KvcoreStore(NamespacedStore):
             ValueTooLargeError: the value exceeds `limits.max_value_bytes`.
         """
         ttl_s = to_ttl_s(expires_in) if expires_in else None
-        # A negative duration gives 0: the value has expired already.
-        if ttl_s == 0:
+        if ttl_s == EXPIRES_AT_ONCE:
             await self.delete(key)
             return
 
@@ -176,7 +175,7 @@ def _to_bytes(value: object) -> bytes:
 
 
 async def _renew(client: AsyncClient, full_key: str, version: str, ttl_s: int) -> None:
-    if ttl_s == 0:
+    if ttl_s == EXPIRES_AT_ONCE:
         await client.delete(full_key, if_match=version)
     else:
         await client.expire(full_key, ttl_s, if_match=version)

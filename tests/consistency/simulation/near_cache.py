@@ -27,7 +27,7 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 
 from kvcore.client import AsyncClient, Retries, Value
-from kvcore.client._endpoint import Endpoint
+from kvcore.client._endpoint import RESPONSE_TIMED_OUT, Endpoint
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.errors import KvcoreError, UnauthenticatedError, VersionNotReachedError, unwrap
@@ -94,7 +94,7 @@ class _Transport:
                     response = self._respond(problem.body, problem.status, content_type="application/problem+json")
                 await asyncio.sleep(self._scenario.choose_delay_s(url.path, call))
         except TimeoutError:
-            raise self._endpoint.response_error("") from None
+            raise self._endpoint.response_error(RESPONSE_TIMED_OUT) from None
         cluster.run.events.append(
             (cluster.now(), self._user.name, call.method, call.target, *call.headers, response.body)
         )

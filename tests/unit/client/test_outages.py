@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from kvcore.client import AsyncClient, Retries
-from kvcore.client._endpoint import Endpoint
+from kvcore.client._endpoint import RESPONSE_TIMED_OUT, Endpoint
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.errors import AccessError, ConditionFailedError, SettingsError, UnavailableError
@@ -98,7 +98,7 @@ class Scene:
 
         if server.responses[0] is HANG or delay_s > timeout_s:
             await asyncio.sleep(timeout_s)
-            raise self._endpoint.response_error("")
+            raise self._endpoint.response_error(RESPONSE_TIMED_OUT)
 
         response = await AsyncFakeTransport(server, self._endpoint).send(call, timeout_s, deadline_s)
         await asyncio.sleep(delay_s)
