@@ -203,7 +203,7 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
         info: dict[str, Any] = {}
         with translate_errors(str(master), "unknown"), suppress(exceptions.ResponseError):
             info = await master.client.info()
-        hits, misses, evictions = await master.add_counts()
+        hits, misses, evictions = await master.read_counts()
 
         return CacheStats(
             keys_count=await count_keys(master),

@@ -54,8 +54,7 @@ class Connector:
 
     def client(self, address: Address) -> Redis:
         """Return a client, which connects when it is used. Close it with `close`."""
-        is_unix_socket = not address.port
-        if is_unix_socket:
+        if address.is_unix_socket:
             options = self._options | {"connection_class": UnixDomainSocketConnection, "path": address.host}
             options.pop("tls", None)
             return Redis.from_pool(ConnectionPool(**options))

@@ -90,8 +90,7 @@ class KeyLimit:
 
     async def _evict_or_defer(self, master: Master) -> float:
         """Evict the excess, unless another process does. Return the seconds to wait before the next attempt."""
-        # Without arguments, this only reads the counters, which all processes share.
-        _, _, evictions = await master.add_counts()
+        evictions = (await master.read_counts()).evictions
         another_process_evicts = evictions != self._seen_evictions
         if another_process_evicts:
             # The eviction stays due, because the other process may have missed the newest entries, or may stop.
@@ -105,7 +104,7 @@ class KeyLimit:
         duration_s = time.monotonic() - started_at
 
         if removed_count:
-            _, _, self._seen_evictions = await master.add_counts(evictions=removed_count)
+            self._seen_evictions = (await master.add_counts(evictions=removed_count)).evictions
         # Pause in proportion to the work, so that evictions take only a small share of Redis's time.
         return _DELAY_FACTOR * duration_s
 

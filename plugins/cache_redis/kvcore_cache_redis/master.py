@@ -29,7 +29,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import resources
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from hiredis import pack_command
 from redis import exceptions
@@ -49,6 +49,7 @@ Argument = str | bytes | int
 
 CHECK_VALID_S: Final = 2.0
 """How long a successful check is valid. After this time, a node stops using the master until a check succeeds again."""
+_POOL_CLOSED: Final = None
 _RETRY_DELAY_S: Final = 0.05
 
 
@@ -90,6 +91,14 @@ async def check_commands(client: Redis, namespace: str, timeout_s: float | None 
 async def _execute(connection: Connection, *command: Argument) -> Any:
     await connection.send_command(*command)
     return await connection.read_response()
+
+
+class Counts(NamedTuple):
+    """The counters of a generation, which all processes share."""
+
+    hits: int
+    misses: int
+    evictions: int
 
 
 class Master:
@@ -191,9 +200,13 @@ class Master:
         """Replace the checkpoint of this generation if it is still `previous`. Return whether it was."""
         return bool(await self._evaluate(_CHECKPOINT, self._generation_keys, [self._name, previous, checkpoint]))
 
-    async def add_counts(self, *, hits: int = 0, misses: int = 0, evictions: int = 0) -> Sequence[int]:
-        """Add to the counters of this generation, and return the totals of hits, misses and evictions."""
-        return list(await self._evaluate(_COUNTERS, self._generation_keys, [hits, misses, evictions]))
+    async def read_counts(self) -> Counts:
+        """Return the counters of this generation."""
+        return await self.add_counts()
+
+    async def add_counts(self, *, hits: int = 0, misses: int = 0, evictions: int = 0) -> Counts:
+        """Add to the counters of this generation, and return the totals."""
+        return Counts(*await self._evaluate(_COUNTERS, self._generation_keys, [hits, misses, evictions]))
 
     async def run_reports(self, *arguments: Argument) -> Any:
         """Run `reports.lua`. Reports belong to no generation, so they outlast a failover."""
@@ -318,7 +331,7 @@ class Pool:
         self._connect = connect
         self._size = size
         self._connections: set[Connection] = set()
-        self._free: asyncio.LifoQueue[Connection | None] = asyncio.LifoQueue()  # None: the pool is closed
+        self._free: asyncio.LifoQueue[Connection | None] = asyncio.LifoQueue()
         self._waiter_count = 0
         self._opener: asyncio.Task[None] | None = None
         self._close_reason = ""
@@ -342,9 +355,8 @@ class Pool:
             finally:
                 self._waiter_count -= 1
 
-            # `aclose` puts None into the queue to say that the pool is closed.
-            if connection is None:
-                self._free.put_nowait(None)  # wake the next waiting call too
+            if connection is _POOL_CLOSED:
+                self._free.put_nowait(_POOL_CLOSED)  # wake the next waiting call too
                 raise UnavailableError(self._close_reason, outcome="not-applied")
             if not await connection.can_read():
                 return connection
@@ -384,7 +396,7 @@ class Pool:
             self._opener.cancel()
             await asyncio.wait([self._opener])
 
-        self._free.put_nowait(None)
+        self._free.put_nowait(_POOL_CLOSED)
         await asyncio.gather(*map(close, self._connections))
 
     def _open_more(self) -> None:

@@ -15,6 +15,7 @@ from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Secret, SettingsError, parse
 __all__ = ("Address", "RedisSettings", "RedisUrl")
 
 _SENTINEL: Final = re.compile(r"(?P<host>\[[^][/?#@\s]+\]|[^][:/?#@\s]+)(:(?P<port>[0-9]{1,5}))?")
+_NO_PORT: Final = 0
 _TRUE: Final = ("true", "yes", "1")
 _FALSE: Final = ("false", "no", "0")
 _UNVERIFIED: Final = ("none", "cert_none")
@@ -40,13 +41,18 @@ _URL_REMEDIES: Final = {
 
 
 class Address(NamedTuple):
-    """A host name or IP address, and a port. With port 0, `host` is the path of a Unix socket."""
+    """A host name or IP address, and a port, or else the path of a Unix socket."""
 
     host: str
     port: int
 
+    @property
+    def is_unix_socket(self) -> bool:
+        """Whether `host` is the path of a Unix socket."""
+        return self.port == _NO_PORT
+
     def __str__(self) -> str:
-        if not self.port:
+        if self.is_unix_socket:
             return self.host
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
@@ -166,8 +172,7 @@ def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
     """Split a URL. Raises `ValueError` if it is malformed, and `SettingsError` if a part would have no effect."""
     parts = urlsplit(text)
     if parts.scheme == "unix":
-        # The address of a Unix socket is its path with the port 0.
-        address = Address(unquote(parts.path), 0)
+        address = Address(unquote(parts.path), _NO_PORT)
         database = ""
         _, _, host_and_port = parts.netloc.rpartition("@")
         is_valid = address.host.startswith("/") and not host_and_port
@@ -213,7 +218,7 @@ def _parse_url(text: str, settings: RedisSettings) -> RedisUrl:
 
 def _check_tls_options(url: RedisUrl, options: dict[str, str], *, uses_tls: bool) -> None:
     """Refuse options for TLS that would have no effect."""
-    if uses_tls and not url.address.port:
+    if uses_tls and url.address.is_unix_socket:
         raise SettingsError("cache.redis.url is a Unix socket, which has no TLS: remove ssl and cache.redis.tls")
     if uses_tls and options.get("ssl") in _FALSE:
         raise SettingsError(

@@ -143,12 +143,12 @@ async def _lock(state: State, document: bytes, method: str) -> None:
 async def _unlock(state: State, document: bytes) -> None:
     """Remove the lock, either for `force-unlock` or at the end of the run that holds it."""
     if not document:  # the force-unlock of Terraform and of older OpenTofu sends no body, and so no ID
-        await state.unlock(None)
+        await state.unlock(lock_id=None)
         return
 
     details = _check_lock_document(document)
-    # A force-unlock with a body names the lock's ID, but no operation.
-    if not details.operation:
+    is_force_unlock = not details.operation
+    if is_force_unlock:
         await state.unlock(details.id)
         return
 

@@ -90,7 +90,7 @@ class State:
         while True:
             lock = await self._get(self._lock_key)
             if lock is None and lock_id is not None:
-                raise LockError(None)
+                raise LockError(holder=None)
             if lock is not None:
                 _check_holder(lock, lock_id)
 
@@ -124,8 +124,8 @@ class State:
         """
         idempotency_key = sha256(self._lock_key.encode() + b"\0" + document).hexdigest().encode()
         has_document = Check(self._lock_key, value=document)
-        # A write without a value deletes the key.
-        was_released = await self._commit(has_document, Write(self._lock_key), idempotency_key=idempotency_key)
+        delete_lock = Write(self._lock_key, value=None)
+        was_released = await self._commit(has_document, delete_lock, idempotency_key=idempotency_key)
 
         # The lock is still there if a script has sent other details, or has used the same ID for an earlier lock.
         try:

@@ -7,7 +7,7 @@ import logging
 import ssl
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import aio_pika
 from aio_pika.abc import AbstractChannel
@@ -33,6 +33,13 @@ See https://www.rabbitmq.com/docs/direct-reply-to.
 """
 _AMQP_HEARTBEAT_S: Final = 10
 _CLOSE_TIMEOUT_S: Final = 0.5
+
+
+class QueueCounts(NamedTuple):
+    """How many messages wait in a queue, and how many consumers it has."""
+
+    waiting: int
+    consumers: int
 
 
 class RabbitConnection(aio_pika.Connection, TransportFactory):
@@ -103,8 +110,8 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
             self.close_reason = self.close_reason or format_error(error)
         self.abort()
 
-    async def inspect(self, queue: str) -> tuple[int, int]:
-        """Return how many messages wait in a queue, and how many consumers it has.
+    async def inspect(self, queue: str) -> QueueCounts:
+        """Return the counts of a queue.
 
         If the queue is missing, this raises `UnavailableError` and ends the connection. Reconnecting then declares the
         queue again.
@@ -113,7 +120,7 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
             declared_queue = await asyncio.shield(in_background(self.control.get_queue(queue)))
 
         declaration = declared_queue.declaration_result
-        return declaration.message_count or 0, declaration.consumer_count or 0
+        return QueueCounts(declaration.message_count or 0, declaration.consumer_count or 0)
 
 
 @asynccontextmanager

@@ -52,6 +52,8 @@ _REPLY_TIMEOUT_S: Final = 1.0
 """How long to wait for the counts of other processes. Both the request and the reply pass a possibly distant broker."""
 _SILENCE_S: Final = 15.0
 """Longer than the 10 s after which each node asks again what the workers hold."""
+_UNKNOWN_TOTAL: Final = (None, 0)
+"""How `QueueStats` says that `unacked` and `oldest_unacked_ms` are unknown."""
 _WARNINGS_WAIT_S: Final = 0.3
 _WARNINGS: Final = "warnings"
 """The correlation id of a request for warnings, and the type of its responses."""
@@ -390,10 +392,10 @@ class UnackedCounter:
     async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:
         """Return `unacked` and `oldest_unacked_ms` for `QueueStats`, given the number of consumers of each channel.
 
-        Unless all of these consumers reply in time, return (None, 0), which means "unknown".
+        Unless all of these consumers reply in time, return `_UNKNOWN_TOTAL`.
         """
         if self._exchange is None or self._channel.is_closed:
-            return None, 0
+            return _UNKNOWN_TOTAL
 
         counts: list[UnackedCount] = []
         correlation_id = secrets.token_hex(8)
@@ -410,7 +412,7 @@ class UnackedCounter:
                 while Counter(consumers) - Counter(count.channel for count in counts):
                     counts += await replies.get()
         except TimeoutError:
-            return None, 0
+            return _UNKNOWN_TOTAL
         finally:
             del self._replies[correlation_id]
 

@@ -59,12 +59,10 @@ class DeadLetterQueue:
 
         try:
             async with self._messages() as messages:
-                # Read until all requested ids are found (`<` tests for a proper subset), or no message is left.
-                while removed_ids < requested_ids and (message := await anext(messages, None)):
+                while removed_ids != requested_ids and (message := await anext(messages, None)):
                     letters = _parse_dead_letters(message)
                     matches = [letter for letter in letters if letter.id in requested_ids]
-                    # An unreadable message has the version ZERO, and cannot be replayed.
-                    if not matches or (replay and matches[0].mutation.version == ZERO):
+                    if not matches or (replay and _is_unreadable(matches[0])):
                         continue
 
                     if replay:
@@ -113,6 +111,10 @@ class DeadLetterQueue:
                     done, _ = await asyncio.wait({in_background(requeue())}, timeout=_REQUEUE_TIMEOUT_S)
                     if not done:
                         self._connection.abort("dead letters could not be returned to their queue")
+
+
+def _is_unreadable(letter: DeadLetter) -> bool:
+    return letter.mutation.version == ZERO
 
 
 def _parse_dead_letters(message: AbstractIncomingMessage) -> list[DeadLetter]:

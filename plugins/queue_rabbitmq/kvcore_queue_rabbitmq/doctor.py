@@ -113,7 +113,7 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
     for name, arguments in settings.queues().items():
         try:
             # First check that the queue exists, so that none is created. Declaring it then compares its arguments.
-            queues[name] = await _declare(connection, name, None)
+            queues[name] = await _declare(connection, name, {}, passive=True)
             await _declare(connection, name, arguments)
         except UnavailableError as error:
             yield _unusable_queue_finding(settings, name, error)
@@ -130,8 +130,8 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
         yield _error(connection.server, "publishing is blocked", error, remedy)
         return
 
-    # Join the exchange of the running processes only to ask for their warnings. `tuple` returns none of our own.
-    unacked_counter = UnackedCounter(connection, f"{settings.prefix}.workers", consumers=(), warnings=tuple)
+    # Join the exchange of the running processes only to ask for their warnings.
+    unacked_counter = UnackedCounter(connection, f"{settings.prefix}.workers", consumers=(), warnings=lambda: ())
     in_background(unacked_counter.run())
     with suppress(TimeoutError):
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
@@ -154,12 +154,13 @@ async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) 
                 yield finding
 
 
-async def _declare(connection: RabbitConnection, name: str, arguments: Arguments | None) -> AbstractQueue:
-    """Redeclare an existing queue, which changes nothing. Without arguments, only check that it exists."""
-    passive = arguments is None
+async def _declare(
+    connection: RabbitConnection, name: str, arguments: Arguments, *, passive: bool = False
+) -> AbstractQueue:
+    """Redeclare an existing queue, which changes nothing. If `passive`, only check that it exists."""
     with translate_errors("not-applied"):
         async with connection.channel() as channel:
-            return await channel.declare_queue(name, durable=True, passive=passive, arguments=dict(arguments or {}))
+            return await channel.declare_queue(name, durable=True, passive=passive, arguments=dict(arguments))
 
 
 def _username(settings: RabbitSettings) -> str:

@@ -52,6 +52,7 @@ _CONFIRM_VALID_S: Final = 1.0
 """For this long after a confirmed message, `ping` assumes that the queue accepts messages, and publishes nothing."""
 _MAX_PING_BACKLOG: Final = 100
 """If this many messages wait, `ping` publishes nothing. Otherwise pings would fill a queue that has no workers."""
+_NO_OBJECTION: Final = ""
 _NOT_ASKED: Final = "RabbitMQ has not confirmed yet that its queues belong to this database"
 
 T = TypeVar("T")
@@ -109,8 +110,8 @@ class RabbitQueue(Queue, QueueAdministration, Status):
     async def stay_connected(self) -> None:
         """Keep a connection until cancelled. Whenever the connection is lost, go on to the next host."""
         # An objection keeps the process from becoming ready, here until a broker confirms that the queues belong to
-        # this store. The empty string withdraws it.
-        self._object_to_store(_NOT_ASKED)
+        # this store.
+        self._set_objection(_NOT_ASKED)
         # Claiming the queues needs the id of the store. Wait for it, but let the queue finish opening.
         if self._tracker is not None and self._store_id is None:
             self.opened.set()
@@ -123,7 +124,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             if attempt == len(hosts):  # every host has been tried once
                 self.opened.set()
                 if self._tracker is not None and self._tracker.objection == _NOT_ASKED:
-                    self._object_to_store("")  # no broker replies, and a process can work without its queue
+                    self._set_objection(_NO_OBJECTION)  # no broker replies, and a process can work without its queue
 
             try:
                 await self._run_session(host)
@@ -150,9 +151,9 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             self._host_errors[host] = problem
 
         if isinstance(error, ForeignQueueError):
-            self._object_to_store(problem)
+            self._set_objection(problem)
 
-    def _object_to_store(self, objection: str) -> None:
+    def _set_objection(self, objection: str) -> None:
         if self._tracker is not None:
             self._tracker.objection = objection
 
@@ -176,8 +177,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
             publisher_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
             if store_id is not None:
                 await run_step(claim(publisher_connection.control, settings, store_id))
-                # The queues belong to this store, so withdraw the objection that keeps the process unready.
-                self._object_to_store("")
+                self._set_objection(_NO_OBJECTION)
 
             consumer_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
             if self._has_declared:
@@ -284,8 +284,8 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
         if time.monotonic() - publisher.confirmed_at > _CONFIRM_VALID_S:
             queue = self._settings.queue("writes")
-            backlog, _ = await connection.inspect(queue)
-            if backlog < _MAX_PING_BACKLOG:
+            counts = await connection.inspect(queue)
+            if counts.waiting < _MAX_PING_BACKLOG:
                 await publisher.ping(queue)
         return connection.server
 
@@ -297,9 +297,9 @@ class RabbitQueue(Queue, QueueAdministration, Status):
     async def stats(self) -> QueueStats:
         _, connection, unacked_counter, _ = self.session
         queues = {channel: await connection.inspect(self._settings.queue(channel)) for channel in get_args(Channel)}
-        waiting = {channel: messages for channel, (messages, _) in queues.items()}
-        consumers = {channel: consumers for channel, (_, consumers) in queues.items()}
-        dead, _ = await connection.inspect(self._settings.dead_letter_queue)
+        waiting = {channel: counts.waiting for channel, counts in queues.items()}
+        consumers = {channel: counts.consumers for channel, counts in queues.items()}
+        dead = (await connection.inspect(self._settings.dead_letter_queue)).waiting
 
         unacked, oldest_ms = await unacked_counter.total(consumers)
         return QueueStats(

@@ -124,8 +124,8 @@ class Connection(AsyncConnection[TupleRow]):
     """
     system_id = timeline = 0
     """PostgreSQL's system identifier and timeline. Each is 0 if the server does not reveal it."""
-    # `is_pooled`: the connection belongs to our own pool. `is_behind_pooler`: it leads to a proxy such as PgBouncer.
-    is_pooled = is_behind_pooler = False
+    is_in_own_pool = False
+    is_behind_pooler = False
     skipped_standby = False
     """True if somebody cancelled a commit on this connection while it waited for the synchronous standby.
 
@@ -164,7 +164,7 @@ class Connection(AsyncConnection[TupleRow]):
             return await waiting.wait_async(gen, self.pgconn.socket, interval=interval, timeout=timeout)
         except asyncio.CancelledError:
             # The pool lets an abandoned statement finish, and reuses its connection. Other connections are closed.
-            if not self.is_pooled:
+            if not self.is_in_own_pool:
                 self.pgconn.finish()
             raise
 
@@ -186,7 +186,7 @@ class Connection(AsyncConnection[TupleRow]):
         With `prepare`, the first use on a connection takes one more round trip, and later uses are faster.
         """
         # A PostgreSQL server whose timeline is unknown forbids the WAL functions.
-        if name == "log_watermarks" and self.started_at and not self.timeline:
+        if name == "log_watermarks" and self.server.kind == "PostgreSQL" and not self.timeline:
             name = "log_watermarks_without_wal"
 
         text = statement(name, self.server.kind)
@@ -367,12 +367,14 @@ async def connect_to_primaries(settings: PgwireSettings) -> AsyncIterator[list[C
     deadline_at = time.monotonic() + _FREE_CONNECTION_TIMEOUT_S
 
     async with AsyncExitStack() as stack:
-        first = await connect_to_any(settings, addresses, None, lambda _: time.monotonic() < deadline_at)
+        first = await connect_to_any(
+            settings, addresses, check=None, should_retry=lambda _: time.monotonic() < deadline_at
+        )
         stack.push_async_callback(first.close)
 
-        # The start time identifies a server, which may have several addresses. It is empty on CockroachDB.
+        # The start time identifies a server, which may have several addresses.
         primaries = {first.started_at: first}
-        is_postgresql = bool(first.started_at)
+        is_postgresql = first.server.kind == "PostgreSQL"
         # The addresses before that of `first` have just failed. `connect` also fails for a standby.
         untried = addresses[addresses.index(first.address) + 1 :] if is_postgresql else []
         for address in untried:

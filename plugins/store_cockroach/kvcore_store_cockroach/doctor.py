@@ -143,7 +143,8 @@ class _Doctor:
         server_findings = await asyncio.gather(*map(self._check_server, addresses))
         finding_by_address = dict(zip(addresses, server_findings, strict=True))
 
-        if self._ahead_ms:  # a primary was reached
+        has_reached_primary = bool(self._ahead_ms)
+        if has_reached_primary:
             # `_check_server` has reported each standby as an error, but beside a primary it is normal.
             for address in self._standbys:
                 finding_by_address[address] = Finding(

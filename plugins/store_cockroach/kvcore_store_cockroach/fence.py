@@ -24,16 +24,20 @@ async def fence(database: Database, prefix: str, version: Version) -> None:
             f"the clock of this node is {ahead_ms / 1000:.0f} s ahead of the database's: synchronize the clocks with NTP"
         )
 
-    # Only a flag, which nothing waits for. Once the fence may be written, no error may say "not-applied".
-    may_exist = asyncio.Event()
+    may_exist = False  # once the fence may be written, no error may say "not-applied"
+
+    def on_in_doubt() -> None:
+        nonlocal may_exist
+        may_exist = True
+
     try:
-        await database.run("fence", {"prefix": prefix, "version": version}, on_in_doubt=may_exist.set)
-        may_exist.set()
+        await database.run("fence", {"prefix": prefix, "version": version}, on_in_doubt=on_in_doubt)
+        may_exist = True
         # CockroachDB is serializable, so it orders each write before or after the fence by itself.
         if server.kind == "PostgreSQL":
             await _wait_for_writers(database)
     except UnavailableError as error:
-        raise error.after(may_have_applied=may_exist.is_set()) from error.__cause__
+        raise error.after(may_have_applied=may_exist) from error.__cause__
 
 
 async def _wait_for_writers(database: Database) -> None:

@@ -380,7 +380,7 @@ class Database:
         finally:
             self._limit_error = ""
 
-        connection.is_pooled = True
+        connection.is_in_own_pool = True
         self._connections.add(connection)
         self.server = connection.server
 

@@ -64,8 +64,6 @@ class Purger:
         before_ms = version_ms(before)
         now_s = asyncio.get_running_loop().time()
 
-        # A sweep searches the indexes from their start, which is slow on CockroachDB. So the calls between two sweeps
-        # begin where the sweep before the last one ended.
         is_sweep = now_s >= self._next_sweep_at
         lower = _LowerBounds() if is_sweep else self._lower_bounds
         bounds = {

@@ -287,7 +287,7 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
     rows = await connection.run(
         "columns", {"schema": connection.schema, "names": sql.TextArray(tables(connection.server))}
     )
-    # A missing schema gives no rows. A schema without any of our tables gives one row of NULLs.
+    schema_exists = bool(rows)  # a schema without any of our tables gives one row of NULLs
     existing_tables = {table: set(columns) for table, columns in rows if table}
 
     has_migrations_table = existing_tables.get("kvcore_migrations", set()) >= _COLUMNS["kvcore_migrations"]
@@ -311,8 +311,7 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
                 f'set store.{settings.backend}.schema to "{others[0]}", or to "{connection.schema}" for new tables'
             )
 
-    # Only if the schema is missing, because this statement needs a privilege even with IF NOT EXISTS.
-    if not rows:
+    if not schema_exists:  # the statement needs a privilege even with IF NOT EXISTS
         await connection.execute(SQL("CREATE SCHEMA IF NOT EXISTS {}").format(Identifier(connection.schema)))
 
     await _check_usage(connection)

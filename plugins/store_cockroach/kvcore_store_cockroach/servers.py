@@ -17,6 +17,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from enum import IntEnum
 from typing import Final, NamedTuple
 
 import psycopg
@@ -39,6 +40,14 @@ _SURVEY_WAIT_S: Final = 10.0
 """How long the first connection to a server waits for the survey, which may find that the server has been replaced."""
 _PROMOTION_WAIT_S: Final = 0.3
 """The same wait if the server was just promoted. It is short, because the failed server will probably not reply."""
+
+
+class _Rank(IntEnum):
+    """The order in which to try the servers."""
+
+    LIKELY_PRIMARY = 0
+    MAY_BECOME_PRIMARY = 1
+    DOWN = 2
 
 
 class _Reply(NamedTuple):
@@ -78,14 +87,14 @@ class Servers:
                 self._survey.cancel()
                 await asyncio.wait([self._survey])
 
-    def rank(self, address: ServerAddress) -> int:
-        """Rank an address: 0 is probably the primary, 1 could become the primary, and 2 was down in the last survey."""
+    def rank(self, address: ServerAddress) -> _Rank:
+        """Rank an address by the last survey."""
         reply = self._replies.get(address)
         if reply is None or (self._chosen and self._chosen.server.kind == "CockroachDB"):
-            return 0
+            return _Rank.LIKELY_PRIMARY
         if reply.connection is not None and self.is_current(reply.connection):
-            return 0
-        return 2 if reply.state.status == "down" else 1
+            return _Rank.LIKELY_PRIMARY
+        return _Rank.DOWN if reply.state.status == "down" else _Rank.MAY_BECOME_PRIMARY
 
     def observe_acceptance(self, accepted_at_ms: int) -> None:
         """Record the time of the last `kvctl store accept`, as a ping has read it from the database in use.

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 __all__ = ("commands",)
 
+_OFF: Final = "off"
 _MAX_PASSES: Final = 5
 _MAX_PRINTED_FAILURES: Final = 20
 
@@ -70,7 +71,7 @@ def status(connection: Connection, as_json: AsJson = False) -> None:
     with connection.open() as client:
         processes, incomplete_reason = _list_processes(client)
 
-    rows = [(item.role, item.address, item.status, " ".join(item.key_ids) or "off") for item in processes]
+    rows = [(item.role, item.address, item.status, " ".join(item.key_ids) or _OFF) for item in processes]
     show(processes, format_table([("ROLE", "ADDRESS", "STATUS", "KEYS"), *rows]), as_json=as_json)
     if incomplete_reason:
         print_message(incomplete_reason)
@@ -136,9 +137,9 @@ def _find_common_key(client: Client) -> str:
     if incomplete_reason:
         print_message(f"check yourself that all processes have the same first key: {incomplete_reason}")
 
-    # A process encrypts with its first key. "" stands for a process whose encryption is off.
-    first_ids = {process.key_ids[0] if process.key_ids else "" for process in processes}
-    if first_ids == {""}:
+    # A process encrypts with its first key.
+    first_ids = {process.key_ids[0] if process.key_ids else _OFF for process in processes}
+    if first_ids == {_OFF}:
         raise KvcoreError("encryption is off: set plugins.store_encryption.keys_file, and restart all processes")
     if len(first_ids) > 1:
         raise KvcoreError(
