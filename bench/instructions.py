@@ -26,7 +26,8 @@ from deploy.servers.group import find_executable
 from deploy.servers.nodes import split_settings
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import clean_environment, run_tool, wait_until
-from kvcore.node.auth.tokens import hash_token, new_token
+from kvcore.node.auth.tokens import hash_token
+from kvcore.wire.tokens import new_token
 
 SYSTEMS: Final = ("embedded", "production")
 _ROUNDS: Final = 5

@@ -25,7 +25,8 @@ from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.production import connection_settings, migrate
 from deploy.servers.service import SettingValue
-from kvcore.node.auth.tokens import hash_token, new_token
+from kvcore.node.auth.tokens import hash_token
+from kvcore.wire.tokens import new_token
 
 ROOT: Final = Path(__file__).parents[1]
 _MAX_CONNECTIONS: Final = 8192

@@ -45,6 +45,7 @@ __all__ = (
     "MAX_TTL_S",
     "RESERVED_PREFIX",
     "TIMESTAMP_DIGITS",
+    "TOKENS_ROW",
     "VERSION_PATTERN",
     "ZERO",
     "Ack",
@@ -92,7 +93,10 @@ MAX_TTL_S: Final = 100 * 366 * 86_400
 """The maximum TTL of a key."""
 
 RESERVED_PREFIX: Final = "\U0010ffff" * 4
-"""The keys that begin with this are rows of the history, and no client can name them. They sort after all others."""
+"""The keys that begin with this are kvcore's own rows, and no client can name them. They sort after all others."""
+
+TOKENS_ROW: Final = RESERVED_PREFIX + "t"
+"""The row with the digests of the stored tokens. The reserved rows before it belong to the history."""
 
 Ack = Literal["accepted", "stored"]
 """When a write is acknowledged: as soon as the queue has it, or when the store has it.

@@ -25,7 +25,7 @@ class Reports(Protocol):
     """
 
     async def save_report(self, process_id: str, data: bytes) -> None:
-        """Replace the report of a process. `process_id` consists of hex digits, and `data` has about a kilobyte."""
+        """Replace the report of a process. `process_id` consists of hex digits, and `data` has a few kilobytes."""
         ...
 
     async def reports(self) -> Sequence[SavedReport]:

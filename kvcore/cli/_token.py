@@ -66,7 +66,8 @@ def create(
 
     import tomlkit
 
-    from kvcore.node.auth.tokens import check_unique, hash_token, new_token
+    from kvcore.node.auth.tokens import check_unique, hash_token
+    from kvcore.wire.tokens import new_token
 
     secret = new_token()
     entry: dict[str, Any] = {"name": name, "sha256": hash_token(secret).hex(), "scopes": scopes}

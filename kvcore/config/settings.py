@@ -11,9 +11,10 @@ from msgspec import Meta
 
 from kvcore.backends import MAX_KEY_BYTES
 from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
-from kvcore.backends.authenticator import Grant, Scope
+from kvcore.backends.authenticator import Scope
 from kvcore.model import Ack
 from kvcore.system.secret import Secret
+from kvcore.wire.tokens import check_token_name
 
 __all__ = (
     "AUTH_NONE",
@@ -249,7 +250,6 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 _DIGEST: Final = re.compile("[0-9a-fA-F]{64}")
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 
 
 class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -267,10 +267,7 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
     def __post_init__(self) -> None:
         """Check the name and the digest. The message does not repeat the digest, since it could be the token itself."""
-        if not _NAME.fullmatch(self.name):
-            raise ValueError(
-                "the name of a token must have 1 to 100 of A-Z a-z 0-9 . _ @ - and begin with a letter or a digit"
-            )
+        check_token_name(self.name)
         if not _DIGEST.fullmatch(self.sha256.reveal()):
             raise ValueError(
                 f"the token {self.name!r}: sha256 must be 64 hex digits; make tokens with kvctl token create"
@@ -280,11 +277,6 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     def digest(self) -> bytes:
         """The digest as bytes."""
         return bytes.fromhex(self.sha256.reveal())
-
-    @property
-    def grant(self) -> Grant:
-        """The grant of the token."""
-        return Grant(self.name, frozenset(self.scopes), self.prefixes)
 
 
 class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -39,6 +39,7 @@ from kvcore.http.routes.history import HistoryController
 from kvcore.http.routes.keys import KeysController
 from kvcore.http.routes.kv import JsonValueController, RawValueController
 from kvcore.http.routes.pages import OpenApiJson, SwaggerUi, explain_problem, page_handlers
+from kvcore.http.routes.tokens import TokenController
 from kvcore.http.routing import KEY_PATH, RouteTable
 from kvcore.http.scope import DEPENDENCIES
 from kvcore.node.runtime import Instance, Node, WorkerInstance
@@ -61,6 +62,7 @@ _CONTROLLERS: Final[Sequence[type[Controller]]] = (
     ClusterMetricsController,
     ClusterController,
     NodeController,
+    TokenController,
     MaintenanceController,
     QueueController,
     DeadLetterController,
@@ -125,7 +127,7 @@ def _add_middleware(
     app: Litestar, routes: RouteTable, instance: Instance, dependencies: dict[str, object], *, is_mounted: bool = False
 ) -> Middleware:
     authorizer = build_authorizer(instance, routes, is_mounted=is_mounted)
-    limiter = Limiter(instance.settings, instance.metrics)
+    limiter = Limiter(instance.settings, instance.metrics, instance.token_usage)
     dependencies = dependencies | {
         "instance": instance,
         "authorizer": authorizer,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import binascii
 import logging
 import re
-import traceback
 from typing import Any, Final, Literal
 
 from litestar.handlers import BaseRouteHandler
@@ -14,11 +13,12 @@ from litestar.utils.path import normalize_path
 
 from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Authenticator, Grant
 from kvcore.config.settings import AuthSettings
-from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
+from kvcore.errors import KvcoreError, UnauthenticatedError
 from kvcore.http.browsers import PageGuard, is_from_browser, may_be_cross_origin
 from kvcore.http.problems import ProgramUnauthenticatedError
 from kvcore.http.routing import RouteTable
-from kvcore.node.auth.authentication import is_open_by_default
+from kvcore.http.scope import TOKEN_NAME
+from kvcore.node.auth.authentication import is_open_by_default, report_authenticator_bug
 from kvcore.node.runtime import Instance, Node
 from kvcore.system.environment import is_loopback
 from kvcore.wire.validation.errors import InvalidRequestError
@@ -28,6 +28,7 @@ __all__ = (
     "OpenSetting",
     "RequestAuthorizer",
     "build_authorizer",
+    "extract_token",
     "get_grant",
     "get_request_key",
     "set_request_key",
@@ -94,20 +95,19 @@ class RequestAuthorizer:
             return ANONYMOUS
 
         try:
-            grant = await authenticator.authenticate(_extract_token(scope))
+            grant = await authenticator.authenticate(extract_token(scope))
         except UnauthenticatedError as error:
             raise _build_refusal(scope, str(error)) from None
         except KvcoreError:
             raise
         except Exception as error:  # noqa: BLE001 - a plugin can raise anything
-            # The message of the error is not logged, because it may contain the token.
-            stack = "".join(traceback.format_tb(error.__traceback__))
-            logger.error("the authenticator failed with %s\n%s", type(error).__name__, stack)  # noqa: TRY400 - as above
-            raise UnavailableError("tokens cannot be checked now", outcome="not-applied") from None
+            raise report_authenticator_bug(error) from None
 
         if grant is None:
             hint = "send it as `Authorization: Bearer …`, or as the password of Basic authentication"
             raise _build_refusal(scope, f"this needs a valid token: {hint}")
+
+        scope[TOKEN_NAME] = grant.name  # type: ignore[typeddict-unknown-key]  # applications may add keys
 
         # The empty prefix stands for all keys. With the rule "token", the handler checks each key itself.
         if rule == "admin":
@@ -192,7 +192,7 @@ def _build_refusal(scope: HTTPScope, message: str) -> UnauthenticatedError:
     return UnauthenticatedError(message) if is_browser else ProgramUnauthenticatedError(message)
 
 
-def _extract_token(scope: HTTPScope) -> str:
+def extract_token(scope: HTTPScope) -> str:
     """Return the token of a request, or "" if there is none, or more than one.
 
     Raises:

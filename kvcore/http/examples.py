@@ -27,6 +27,7 @@ EXAMPLE_PARAMETERS: Final[Mapping[str, Mapping[str, str]]] = {
     "deleteKeys": {"prefix": "example/"},
     "getVersion": _RESTORED_VERSION,
     "getDeletion": {"id": EXAMPLE_VERSION},
+    "revokeToken": {"name": "example"},
     "getDeadLetter": {"id": _DEAD_LETTER_ID},
 }
 EXAMPLE_BODIES: Final[Mapping[str, Any]] = {
@@ -41,6 +42,8 @@ EXAMPLE_BODIES: Final[Mapping[str, Any]] = {
     "restoreEntries": {"entries": [{**_RESTORED_VERSION, "value": "Hello again"}]},
     "revertKey": _RESTORED_VERSION,
     "undoDeletion": {"id": EXAMPLE_VERSION},
+    "createToken": {"name": "example", "scopes": ["read"], "prefixes": ["example/"]},
+    "resetTokens": {},
     "clearCache": {},
     "purgeStore": {},
     "replayDeadLetters": {"ids": [_DEAD_LETTER_ID]},

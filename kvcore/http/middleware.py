@@ -30,12 +30,12 @@ from kvcore.http.auth import RequestAuthorizer, get_request_key
 from kvcore.http.cleanup import free_request
 from kvcore.http.cors import Cors
 from kvcore.http.metering import meter_receive, meter_send
-from kvcore.http.monitor import RequestMonitor
+from kvcore.http.monitor import REFUSALS, RequestMonitor
 from kvcore.http.problems import internal_error, problem_response, shutdown_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.responses import Response, asgi_headers, build_common_headers
 from kvcore.http.routing import WAITS_FOR_EVENTS, RouteTable, hide_key
-from kvcore.http.scope import DEPENDENCIES, IS_HEAD, LONG_LIVED, REQUESTER, SAMPLED
+from kvcore.http.scope import DEPENDENCIES, IS_HEAD, LONG_LIVED, REQUESTER, SAMPLED, TOKEN_NAME
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
@@ -68,6 +68,7 @@ class Middleware:
         self._routes = routes
         self._dependencies = dependencies
         self._memory = instance.memory
+        self._token_usage = instance.token_usage
         self._tracer = instance.tracer
 
     async def __call__(self, server_scope: Any, receive: Receive, send: Send) -> None:
@@ -220,7 +221,12 @@ class Middleware:
 
         self.monitor.durations(operation, status).observe(seconds - waited_s)
         if self.monitor.logs_requests:
-            self.monitor.log(scope, get_request_key(scope), operation, status, seconds)
+            self.monitor.log(scope, get_request_key(scope), operation, status, seconds, scope.get(TOKEN_NAME, ""))
+
+        if TOKEN_NAME in scope:
+            self._token_usage.count_requests(scope[TOKEN_NAME])
+            if status in REFUSALS:
+                self._token_usage.count_refusal(scope[TOKEN_NAME], REFUSALS[status])
 
         if span is not None:
             failure = str(status) if status >= 500 else ""

@@ -14,10 +14,12 @@ from litestar.types import HTTPScope
 from kvcore.node.logs import log_fields
 from kvcore.node.runtime import Instance
 
-__all__ = ("RequestMonitor",)
+__all__ = ("REFUSALS", "RequestMonitor")
 
 logger = logging.getLogger(__name__)
 
+REFUSALS: Final = {403: "forbidden", 429: "rate-limited"}
+"""The statuses that count as refusals of a token, with their problems."""
 _REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}").fullmatch
 
 
@@ -53,9 +55,11 @@ class RequestMonitor:
         """Return the `X-Request-Id` that the client has sent if it is valid, or else a new id."""
         return header if header and _REQUEST_ID(header) else next(self._ids)
 
-    def log(self, scope: HTTPScope, key: str, operation: str, status: int, seconds: float) -> None:
-        """Write a line of the access log."""
+    def log(self, scope: HTTPScope, key: str, operation: str, status: int, seconds: float, token_name: str) -> None:
+        """Write a line of the access log. `token_name` is empty if the request has no valid token."""
         client = self._get_caller(scope)
         duration_ms = round(seconds * 1000, 3)
-        extra = log_fields(key=key, operation=operation, status=status, duration_ms=duration_ms, client=client)
+        extra = log_fields(
+            key=key, operation=operation, status=status, duration_ms=duration_ms, client=client, token=token_name
+        )
         logger.info("%s returned %d", operation, status, extra=extra)

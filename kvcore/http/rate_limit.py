@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
@@ -12,82 +11,35 @@ from typing import Final
 
 from litestar.types import HTTPScope
 
-from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Grant
+from kvcore.backends.authenticator import UNRESTRICTED, Grant
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError, RateLimitedError
 from kvcore.http.turns import Turns
+from kvcore.node.auth.rate_limit import optional_rate_limit
+from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.metrics.families import Metrics
 
-__all__ = ("ClientAddressResolver", "Limiter", "RateLimit")
+__all__ = ("ClientAddressResolver", "Limiter")
 
 _EXEMPT_PATHS: Final = frozenset(("/health/live", "/health/ready"))
 """Load balancers ask these paths. If a busy node refused them, it would be taken out of service."""
-_MAX_CALLERS: Final = 65_536
-_EPSILON_S: Final = 1e-9
 _IPV6_PREFIX: Final = 64
 """A provider gives each customer at least such a network, so its addresses count as one caller."""
 _MAX_HOPS: Final = 16
 
 
-class RateLimit:
-    """A token bucket for each caller: `rate_per_s` calls per second, and `burst` at once after a pause.
-
-    The state of a bucket is the time at which it will be full again (GCRA, the generic cell rate algorithm). A full
-    bucket is forgotten. If there are too many buckets, the least recently used bucket is forgotten too.
-    """
-
-    def __init__(
-        self, rate_per_s: float, burst: int | None = None, *, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._interval_s = 1 / rate_per_s
-        burst_calls = burst or max(1, int(rate_per_s))
-        self._burst_tolerance_s = self._interval_s * (burst_calls - 1)
-        self._clock = clock
-        self._full_at: OrderedDict[str, float] = OrderedDict()
-
-    def take(self, caller: str) -> float:
-        """Take one call from the bucket of a caller. Return 0, or the seconds until the caller may call again."""
-        now = self._clock()
-        if caller not in self._full_at:
-            self._evict_buckets(now)
-
-        # Each call moves `full_at` one interval further. The bucket is empty if `full_at` is further ahead than a burst
-        # allows. With 10 calls per second and a burst of 3, three calls move it 0.3 s ahead. The tolerance is 0.2 s, so
-        # the fourth call must wait 0.1 s.
-        full_at = max(now, self._full_at.get(caller, now))
-        wait_s = full_at - now - self._burst_tolerance_s
-        if wait_s > _EPSILON_S:
-            return wait_s
-
-        self._full_at[caller] = full_at + self._interval_s
-        self._full_at.move_to_end(caller)
-        return 0.0
-
-    def _evict_buckets(self, now: float) -> None:
-        """Forget up to two buckets for each new one, so that their number falls again after a peak."""
-        for _ in range(2):
-            oldest = next(iter(self._full_at), None)
-            if oldest is None:
-                return
-
-            is_refilling = self._full_at[oldest] > now
-            if is_refilling and len(self._full_at) < _MAX_CALLERS:
-                return
-            del self._full_at[oldest]
-
-
 class Limiter:
     """The limits on requests in `[limits]`. Each refusal is counted in the metrics."""
 
-    def __init__(self, settings: Settings, metrics: Metrics) -> None:
+    def __init__(self, settings: Settings, metrics: Metrics, usage: TokenUsage) -> None:
         limits = settings.limits
         self._count_rejection = metrics.http.count_limit_hit
         self._max_concurrent = limits.concurrent_requests
 
         self.caller = ClientAddressResolver(settings.http.trusted_proxies).caller
-        self._by_address = _rate_limit(limits.address_rate_per_s, limits.address_burst)
-        self._by_token = _rate_limit(limits.token_rate_per_s, limits.token_burst)
-        self.limits_tokens = self._by_token is not None
+        self._by_address = optional_rate_limit(limits.address_rate_per_s, limits.address_burst)
+        self.check_token = usage.check_rate
+        self.limits_tokens = usage.has_rate_limit
 
         self.turns = Turns(limits, metrics)
         self._limits = limits
@@ -133,21 +85,6 @@ class Limiter:
             if wait_s:
                 self._count_rejection("address-rate")
                 raise RateLimitedError("this address sends too many requests", retry_after_s=wait_s)
-
-    def check_token(self, grant: Grant) -> None:
-        """Raise RateLimitedError if a token is used for too many requests.
-
-        Requests without a token have no such limit.
-        """
-        if self._by_token is not None and grant is not UNRESTRICTED and grant is not ANONYMOUS:
-            wait_s = self._by_token.take(grant.name)
-            if wait_s:
-                self._count_rejection("token-rate")
-                raise RateLimitedError("this token sends too many requests", retry_after_s=wait_s)
-
-
-def _rate_limit(rate_per_s: float | None, burst: int | None) -> RateLimit | None:
-    return None if rate_per_s is None else RateLimit(rate_per_s, burst)
 
 
 class ClientAddressResolver:

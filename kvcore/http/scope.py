@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("ABORT", "DEPENDENCIES", "ERROR", "IS_HEAD", "LONG_LIVED", "REQUESTER", "SAMPLED")
+__all__ = ("ABORT", "DEPENDENCIES", "ERROR", "IS_HEAD", "LONG_LIVED", "REQUESTER", "SAMPLED", "TOKEN_NAME")
 
 ABORT: Final = "kvcore.abort"
 """Set by the server: a function that closes the connection at once."""
@@ -21,5 +21,7 @@ DEPENDENCIES: Final = "kvcore.dependencies"
 
 They travel with each request, so a Litestar application holds no node, and many nodes can share one application.
 """
+TOKEN_NAME: Final = "kvcore.token_name"  # noqa: S105 - not a secret
+"""Set by the authorizer if the request has a valid token, even if that token does not allow the request."""
 ERROR: Final = "kvcore.error"
 """The exception that Litestar has caught, until the request has ended."""

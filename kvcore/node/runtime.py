@@ -23,6 +23,9 @@ from kvcore.model import Limits
 from kvcore.node.admin.migrations import Migration
 from kvcore.node.admin.operations import Administration
 from kvcore.node.auth.authentication import check_exposure, open_authenticator
+from kvcore.node.auth.token_store import TokenStore
+from kvcore.node.auth.tokens import TokenAuthenticator
+from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.background import BackgroundTasks
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.no_cache import NoCache
@@ -73,6 +76,7 @@ class Components(NamedTuple):
     migration: Migration
     cache: CacheCoordinator
     identity: IdentityTracker
+    token_store: TokenStore | None
 
 
 class Instance:
@@ -83,6 +87,7 @@ class Instance:
     Attributes:
         phase: "starting" until the process serves and has reached its store, and "draining" once it is told to stop.
         start_problem: Why the process has not reached its store yet. Once empty, it stays empty.
+        token_store: The stored tokens, or None if the process does not use kvcore's own tokens.
     """
 
     role: ClassVar[Literal["node", "worker"]]
@@ -96,6 +101,8 @@ class Instance:
         self.invalidator = components.cache.invalidator
         self.metrics = components.metrics
         self.authenticator = components.authenticator
+        self.token_store = components.token_store
+        self.token_usage = TokenUsage(self.settings.limits, self.metrics)
         self.tracer = components.tracer
         self.tasks = components.tasks
         self._migration = components.migration
@@ -114,6 +121,7 @@ class Instance:
             self.role,
             tiers=self.tiers,
             metrics=self.metrics,
+            token_usage=self.token_usage,
             check_health=self.health,
             get_phase=lambda: self.phase,
         )
@@ -184,12 +192,16 @@ class Instance:
 
         # A store that is up can still have a problem, such as a full disk. If it is down, a migration may say why.
         store_problem = components["store"].detail if "store" in up else self._migration.problem
-        # The start is complete once the store is up and the queue does not object to it. The text is then empty.
+        token_problem = await self._check_stored_tokens() if "store" in up else ""
+
+        # The start is complete once the store is up, the queue does not object to it, and the stored tokens were read.
         if self.start_problem:
             failure = f"cannot use the store: {store_problem or components['store'].detail}"
             self.start_problem = redact(self._identity.objection if "store" in up else failure)
+            if self.token_store is not None and self.token_store.awaits_first_read:
+                self.start_problem = self.start_problem or redact(token_problem)
 
-        problems = [self.detail, store_problem, self.tasks.problem, self.invalidator.problem]
+        problems = [self.detail, store_problem, token_problem, self.tasks.problem, self.invalidator.problem]
         detail = "; ".join(filter(None, problems + [lifespan.problem for lifespan in self.lifespans]))
         is_operational = self.is_operational(up) and not self.tasks.is_crash_looping
         is_healthy = not detail and all(
@@ -208,6 +220,15 @@ class Instance:
             detail=redact(detail),
             info={name: read() for lifespan in self.lifespans for name, read in lifespan.context.info.items()},
         )
+
+    async def _check_stored_tokens(self) -> str:
+        """Return the problem of the stored tokens, or "". The store has responded, so retry a failed read first."""
+        if self.token_store is None:
+            return ""
+
+        if self.token_store.awaits_first_read or self.token_store.read_error:
+            await self.token_store.refresh()
+        return self.token_store.problem
 
 
 class Node(Instance):
@@ -445,6 +466,12 @@ async def _open_components(
 
     tracker = IdentityTracker()
     tiers = await _open_tiers(stack, resolved, plugins, metrics, tracer, tuning, tracker)
+
+    token_store = None
+    if isinstance(authenticator, TokenAuthenticator):
+        token_store = TokenStore(settings, tiers["store"], authenticator)
+        tasks.start("tokens", token_store.run)
+
     cache_tier = tiers.get("cache") or Tier[Any]("cache", NoCache(), settings.cache)
     cache = CacheCoordinator(settings, cache_tier, tiers["store"], metrics, clock.tag, tuning)
     if "cache" in tiers:
@@ -455,7 +482,9 @@ async def _open_components(
         async with asyncio.timeout(_INVALIDATOR_START_TIMEOUT_S):
             await cache.invalidator.started.wait()  # so that the first requests can use the cache
 
-    return Components(resolved, clock, tuning, tiers, metrics, authenticator, tracer, tasks, migration, cache, tracker)
+    return Components(
+        resolved, clock, tuning, tiers, metrics, authenticator, tracer, tasks, migration, cache, tracker, token_store
+    )
 
 
 async def _open_tiers(

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta
 
 __all__ = (
+    "MAX_BUSIEST_TOKENS",
     "PROCESS_STATUSES",
     "ROLES",
     "SERVER_STATUSES",
@@ -18,9 +19,11 @@ __all__ = (
     "ClusterServer",
     "ClusterTier",
     "ProcessMetrics",
+    "TokenTraffic",
     "quantile",
 )
 
+MAX_BUSIEST_TOKENS: Final = 20
 ROLES: Final = ("node", "worker")
 PROCESS_STATUSES: Final = ("healthy", "degraded", "unhealthy", "starting", "draining", "stopped", "gone", "unknown")
 SERVER_STATUSES: Final = ("up", "degraded", "down")
@@ -172,12 +175,23 @@ class ClusterTier(msgspec.Struct, frozen=True, kw_only=True):
     servers: list[ClusterServer]
 
 
+class TokenTraffic(msgspec.Struct, frozen=True, kw_only=True):
+    """The requests of one token on all nodes in the last ten seconds. A batch is one request.
+
+    `requests_per_s` includes the refusals, which are the requests that got 403 or 429.
+    """
+
+    name: str
+    requests_per_s: float
+    refusals_per_s: float
+
+
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """All nodes and workers, and the servers of `cache`, `queue` and `store`.
 
     `degraded`: there are `problems`. `unhealthy`: no node can write. `node` is the id of the node that responds.
     `queue_waiting` is the number of messages with writes that wait for a worker, or null if it is unknown or there is
-    no queue.
+    no queue. `tokens` has the 20 busiest tokens, the busiest first.
     """
 
     status: Annotated[str, _enum("healthy", "degraded", "unhealthy")]
@@ -187,3 +201,4 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     queue_waiting: int | None
     processes: list[ClusterProcess]
     tiers: dict[str, ClusterTier]
+    tokens: list[TokenTraffic] = []

@@ -129,6 +129,7 @@ _TYPES: Final = (
         "No such dead letter",
         "The dead letter does not exist, or is not among the first 1,000 of the queue.",
     ),
+    ProblemType("no-such-token", 404, "No such token", "No token has this name. `GET /admin/tokens` lists the tokens."),
     ProblemType("no-such-resource", 404, "No such resource", "This path does not exist."),
     ProblemType("method-not-allowed", 405, "Method not allowed", "`Allow` lists the methods of this path."),
     ProblemType(
@@ -165,6 +166,13 @@ _TYPES: Final = (
         " `reason` says which. If `outcome` is `unknown`, the deletion had begun. To delete the keys for good, send it"
         " with `undo=false`.",
         HistoryFullError,
+    ),
+    ProblemType(
+        "token-conflict",
+        409,
+        "Token conflict",
+        "The tokens were not changed, because the name is in use, the token is in a file, there is no space for more"
+        " tokens, or a reset has found no damage. `detail` says what to do.",
     ),
     ProblemType(
         "idempotency-key-reused",
@@ -343,6 +351,8 @@ ProblemName = Literal[
     "invalid-json",
     "key-not-found",
     "no-such-dead-letter",
+    "no-such-token",
+    "token-conflict",
     "no-such-resource",
     "method-not-allowed",
     "not-json",

@@ -26,7 +26,8 @@ from playwright.sync_api import Browser, expect
 from deploy.local.topology import Topology
 from deploy.servers.nodes import running_node
 from kvcore.client import Client, Put
-from kvcore.node.auth.tokens import hash_token, new_token
+from kvcore.node.auth.tokens import hash_token
+from kvcore.wire.tokens import new_token
 from tests.browser.console import Console
 from tests.support.chromium import TIMEOUT_MS, running_chromium
 from tests.support.poison_node import poison_node

@@ -29,6 +29,7 @@ from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.http.turns import Turns
 from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
+from kvcore.node.logs import log_fields
 from kvcore.node.runtime import Node
 from kvcore.node.service import KeyValueService, RestoreStatus
 from kvcore.registry import PluginRegistry
@@ -41,7 +42,15 @@ from kvcore.wire.validation.entries import parse_embedded_value
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
 
-__all__ = ("ClusterController", "DeadLetterController", "MaintenanceController", "NodeController", "QueueController")
+__all__ = (
+    "AdminController",
+    "ClusterController",
+    "DeadLetterController",
+    "MaintenanceController",
+    "NodeController",
+    "QueueController",
+    "audit_log",
+)
 
 logger = logging.getLogger("kvcore.admin")
 
@@ -61,12 +70,14 @@ def _describe_settings(plugins: PluginRegistry) -> dict[str, tuple[str, str]]:
     return {setting.path: (setting.description, setting.agreement) for setting in describe(plugins)}
 
 
-class _AdminController(Controller):
+class AdminController(Controller):
+    """What all routes below `/admin/` have in common."""
+
     tags = ("administration",)
     guards = (_check_headers,)
 
 
-class NodeController(_AdminController):
+class NodeController(AdminController):
     """The settings and plugins of the node."""
 
     @endpoint("GET", "/admin/config", operation_id="getConfig", access="admin")
@@ -89,7 +100,7 @@ class NodeController(_AdminController):
         return wire.Plugins(plugins.listing(), plugins.broken)
 
 
-class ClusterController(_AdminController):
+class ClusterController(AdminController):
     """The state of the whole cluster."""
 
     @endpoint("GET", "/admin/cluster", operation_id="getCluster", access="admin")
@@ -101,13 +112,13 @@ class ClusterController(_AdminController):
         return Data(await node.cluster.read())
 
 
-class MaintenanceController(_AdminController):
+class MaintenanceController(AdminController):
     """Maintenance of the cache and the store."""
 
     @endpoint("POST", "/admin/cache/clear", operation_id="clearCache", access="admin")
     async def clear_cache(self, data: wire.Nothing, administration: Administration, grant: Grant) -> wire.Cleared:
         """Clear the cache for all nodes that share it."""
-        with _audit_log(grant, "clear the cache"):
+        with audit_log(grant, "clear the cache"):
             await administration.clear_cache()
         return wire.Cleared()
 
@@ -118,7 +129,7 @@ class MaintenanceController(_AdminController):
         Nodes do this automatically. A deleted or expired key leaves a tombstone, which is kept for up to
         `store.retention_s`. Each request removes a limited number: continue while there are `more`.
         """
-        with _audit_log(grant, "purge the store") as audit:
+        with audit_log(grant, "purge the store") as audit:
             purged = await node.retention.purge()
             audit.result = f"{purged.removed} removed"
         return Data(wire.Purged(purged.removed, purged.more))
@@ -137,7 +148,7 @@ class MaintenanceController(_AdminController):
         # The cursor has a digest of these parameters, so it cannot continue the erasure of another key or prefix.
         options = msgspec.json.encode((query.key, query.prefix))
         async with turns.deletion():
-            with _audit_log(grant, "erase history") as audit:
+            with audit_log(grant, "erase history") as audit:
                 erased, after = await service.eraser.erase(
                     query.key or query.prefix or "",
                     is_prefix=query.key is None,
@@ -157,14 +168,14 @@ class MaintenanceController(_AdminController):
         The store keeps what is newer. Repeating the request is safe.
         """
         async with body.parse_many(_parse_entries) as entries:
-            with _audit_log(grant, "restore entries") as audit:
+            with audit_log(grant, "restore entries") as audit:
                 statuses = await service.restore(entries, caller=grant.name)
                 results = list(map(_restore_result, entries, statuses))
                 audit.result = _summarize(results)
         return wire.RestoreResults(results)
 
 
-class QueueController(_AdminController):
+class QueueController(AdminController):
     """The state of the queue."""
 
     @endpoint("GET", "/admin/queue", operation_id="getQueueStats", access="admin")
@@ -182,7 +193,7 @@ class QueueController(_AdminController):
         return Data(wire.Lag(round(await administration.lag_s(), 6)))
 
 
-class DeadLetterController(_AdminController):
+class DeadLetterController(AdminController):
     """The writes that the store rejected."""
 
     @endpoint("GET", "/admin/dead-letters", operation_id="listDeadLetters", access="admin")
@@ -211,7 +222,7 @@ class DeadLetterController(_AdminController):
 
         They do not replace newer writes.
         """
-        with _audit_log(grant, "replay dead letters") as audit:
+        with audit_log(grant, "replay dead letters") as audit:
             count = await administration.replay(data.ids, caller=grant.name)
             audit.result = f"{count} of {len(data.ids)}"
         return Data(wire.Replayed(count))
@@ -221,7 +232,7 @@ class DeadLetterController(_AdminController):
         self, data: wire.DeadLetterSelection, administration: Administration, grant: Grant
     ) -> Data[wire.Discarded]:
         """Delete dead letters."""
-        with _audit_log(grant, "discard dead letters") as audit:
+        with audit_log(grant, "discard dead letters") as audit:
             count = await administration.discard(data.ids)
             audit.result = f"{count} of {len(data.ids)}"
         return Data(wire.Discarded(count))
@@ -237,7 +248,7 @@ class _AuditRecord:
 
 
 @contextmanager
-def _audit_log(grant: Grant, action: str) -> Iterator[_AuditRecord]:
+def audit_log(grant: Grant, action: str) -> Iterator[_AuditRecord]:
     """Log who asked for a change, and its result or error."""
     audit = _AuditRecord()
     try:
@@ -247,7 +258,7 @@ def _audit_log(grant: Grant, action: str) -> Iterator[_AuditRecord]:
         audit.result = f"{name}: {error}" if isinstance(error, KvcoreError) else name
         raise
     finally:
-        logger.info("%r has asked to %s: %s", grant.name, action, audit.result)
+        logger.info("%r has asked to %s: %s", grant.name, action, audit.result, extra=log_fields(token=grant.name))
 
 
 # --- converting responses ---------------------------------------------------------------------------------------------

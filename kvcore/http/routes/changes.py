@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -15,7 +15,7 @@ from kvcore.backends import ScanPage
 from kvcore.backends.authenticator import Grant
 from kvcore.backends.wrapper import find_unreadable, strip_labels
 from kvcore.errors import KvcoreError, UnsupportedError, copy_error
-from kvcore.http.auth import RequestAuthorizer, get_grant
+from kvcore.http.auth import RequestAuthorizer, extract_token, get_grant
 from kvcore.http.endpoint import endpoint
 from kvcore.http.problems import internal_error, problem, problem_response
 from kvcore.http.rate_limit import Limiter
@@ -151,6 +151,7 @@ class _WatchResponse:
         self._authorizer = authorizer
         self._limiter = limiter
         self._scope = scope
+        self._token = "" if node.token_store is None else extract_token(scope)
         self._query = query
         self._fan_out = fan_out
 
@@ -253,7 +254,12 @@ class _WatchResponse:
         Raises:
             NoMemoryError: not even the first block fits.
         """
-        page = await (self._next_listing_page() if self._is_listing else self._next_change_page(wait_s))
+        token_store = self._node.token_store
+        if token_store is None:
+            page = await self._next_page(wait_s)
+        else:
+            async with token_store.authenticator.while_valid(self._token):
+                page = await self._next_page(wait_s)
 
         fitting_count = self._claim.share(data for _, data in page.blocks)
         if fitting_count < len(page.blocks):
@@ -264,13 +270,16 @@ class _WatchResponse:
             self._seek(cursor)
             page = _Page(page.blocks[:fitting_count], cursor, more=True)
 
-        # A watcher can outlast its token, which may expire or be revoked.
+        # `while_valid` notices neither that a plugin's token has expired, nor that a token now allows less.
         now_s = asyncio.get_running_loop().time()
         if now_s - self._authorized_at >= _REAUTHORIZE_INTERVAL_S:
             grant = await self._authorizer.authorize(self._scope)
             grant.check("read", self._query.prefix)
             self._authorized_at = now_s
         return page
+
+    def _next_page(self, wait_s: float) -> Awaitable[_Page]:
+        return self._next_listing_page() if self._is_listing else self._next_change_page(wait_s)
 
     async def _next_change_page(self, wait_s: float) -> _Page:
         """Return the next page of the change log, encoded for this watcher. Wait up to `wait_s` for a change."""

@@ -11,10 +11,10 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from kvcore.errors import UnavailableError
 from kvcore.http.endpoint import endpoint
 from kvcore.http.problems import problem
-from kvcore.http.rate_limit import RateLimit
 from kvcore.http.responses import NO_STORE, Response, json_response, make_response
 from kvcore.node.admin.cache_stats import get_read_counts
 from kvcore.node.admin.operations import Administration
+from kvcore.node.auth.rate_limit import RateLimit
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Instance, Node
 from kvcore.wire.cluster import ClusterMetrics

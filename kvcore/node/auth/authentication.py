@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import traceback
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -9,12 +11,21 @@ from pathlib import Path
 from kvcore.backends.authenticator import Authenticator
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS
-from kvcore.errors import SettingsError
+from kvcore.errors import SettingsError, UnavailableError
 from kvcore.node.auth.tokens import TokenAuthenticator
 from kvcore.registry import PluginRegistry
 from kvcore.system.environment import is_loopback
 
-__all__ = ("build_token_authenticator", "check_exposure", "is_open_by_default", "open_authenticator")
+__all__ = (
+    "build_token_authenticator",
+    "check_exposure",
+    "explain_missing_tokens",
+    "is_open_by_default",
+    "open_authenticator",
+    "report_authenticator_bug",
+)
+
+logger = logging.getLogger(__name__)
 
 
 @asynccontextmanager
@@ -63,6 +74,26 @@ def build_token_authenticator(
     if auth.mode is None and restricted:
         raise SettingsError(f"auth.{restricted[0]} = false needs a token; create one with kvctl token create")
     return None
+
+
+def report_authenticator_bug(error: Exception) -> UnavailableError:
+    """Log an exception that the contract of authenticators does not allow, and return the error for the client."""
+    # The message of the error is not logged, because it may contain the token.
+    stack = "".join(traceback.format_tb(error.__traceback__))
+    logger.error("the authenticator failed with %s\n%s", type(error).__name__, stack)
+    return UnavailableError("tokens cannot be checked now", outcome="not-applied")
+
+
+def explain_missing_tokens(mode: str | None) -> str:
+    """Return why a node with this `auth.mode` manages no tokens, and the remedy."""
+    if mode not in (None, AUTH_NONE):
+        return f"this node has auth.mode = {mode!r}, so create and revoke tokens at the provider that issues them"
+
+    mode_step = f' remove auth.mode = "{AUTH_NONE}",' if mode else ""
+    return (
+        "this node asks for no tokens. Create the first token with `kvctl token create operator --scope read --scope"
+        f' write --scope admin --file tokens.toml`, set auth.file = "tokens.toml",{mode_step} and restart the node'
+    )
 
 
 def is_open_by_default(resolved: ResolvedSettings) -> bool:

@@ -1,35 +1,33 @@
-"""The tokens of `kvctl token`. The configuration and the token file only have their digests."""
+"""The tokens of `kvctl token`. The configuration, the token file and the store only have their digests."""
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import hmac
+import logging
 import math
-import secrets
 import time
 import tomllib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import msgspec
 
 from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import Token
-from kvcore.errors import SettingsError
+from kvcore.errors import SettingsError, UnauthenticatedError, UnavailableError
+from kvcore.model import to_unix_ms
+from kvcore.node.auth.token_row import MAX_TIME_MS, TokenRecord
 from kvcore.system.environment import decode_text
 from kvcore.system.reloading import ReloadedFile
 from kvcore.system.secret import as_secret, format_without_value
 from kvcore.wire.decoding import convert
 
-__all__ = ("TokenAuthenticator", "check_unique", "hash_token", "new_token", "parse_tokens")
+__all__ = ("TokenAuthenticator", "check_unique", "hash_token", "parse_tokens")
 
-_PREFIX: Final = "kvc_"
-"""The prefix of every token, so that secret scanners recognise it."""
-
-
-def new_token() -> str:
-    """Return a new token with 32 random bytes."""
-    return _PREFIX + secrets.token_urlsafe(32)
+logger = logging.getLogger(__name__)
 
 
 def hash_token(token: str) -> bytes:
@@ -37,20 +35,23 @@ def hash_token(token: str) -> bytes:
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
-class _TokenRecord(msgspec.Struct, frozen=True, gc=False):
+class _Credential(msgspec.Struct, frozen=True, gc=False):
     digest: bytes
     expires_at: float
     grant: Grant | None
 
 
-_Table = Mapping[bytes, _TokenRecord]
-_UNKNOWN: Final = _TokenRecord(bytes(32), -math.inf, None)
+_UNKNOWN: Final = _Credential(bytes(32), -math.inf, None)
 
 
 class TokenAuthenticator:
-    """Authenticates requests with the tokens of the configuration and the token file.
+    """Authenticates requests with the tokens of the configuration, the token file and the store.
 
     It takes the same steps for valid, expired and unknown tokens, so the time that it takes reveals nothing about them.
+
+    Attributes:
+        configured_names: The names of the tokens in the configuration.
+        stored: The tokens of the store, or None if they are not known.
     """
 
     def __init__(
@@ -69,22 +70,108 @@ class TokenAuthenticator:
         static_tokens = tuple(configured)
         self._clock = clock
         self._file = None if file is None else ReloadedFile(file, _make_parser(static_tokens, file), on_error=on_error)
-        self._table: _Table = _index_by_digest(static_tokens)
+        self.configured_names = frozenset(token.name for token in static_tokens)
+        self.stored: tuple[TokenRecord, ...] | None = ()
 
-        table = self._table if self._file is None else self._file.content()
-        if not table:
+        self._local = _to_records(static_tokens) if self._file is None else self._file.content()
+        if not self._local:
             raise SettingsError("auth: there are no tokens; create one with kvctl token create")
 
-    async def authenticate(self, token: str) -> Grant | None:
-        """Return what a token allows, or None if the token is unknown or has expired."""
-        table = self._table if self._file is None else self._file.content()
-        digest = hash_token(token)
-        record = table.get(digest, _UNKNOWN)
+        self._shadowed_names: set[str] = set()
+        self._open_blocks: dict[asyncio.Timeout, bytes] = {}  # the blocks of `while_valid`, with their digests
+        self._build_table()
 
-        matches = hmac.compare_digest(digest, record.digest)
-        is_unexpired = self._clock() < record.expires_at
+    async def authenticate(self, token: str) -> Grant | None:
+        """Return what a token allows, or None if the token is unknown or has expired.
+
+        Raises:
+            UnavailableError: the token may be one of the stored tokens, which are not known.
+        """
+        if self._file is not None and self._file.content() is not self._local:
+            self._follow_file()
+        digest = hash_token(token)
+        credential = self._table.get(digest, _UNKNOWN)
+
+        matches = hmac.compare_digest(digest, credential.digest)
+        is_unexpired = self._clock() < credential.expires_at
         # Unlike `and`, `&` takes the same steps whether or not the token matches.
-        return record.grant if matches & is_unexpired else None
+        grant = credential.grant if matches & is_unexpired else None
+        if self.stored is None and grant is None and token:
+            raise self._build_refusal()
+        return grant
+
+    def local_tokens(self) -> tuple[TokenRecord, ...]:
+        """Return the tokens of the configuration and the token file."""
+        self._follow_file()
+        return self._local
+
+    def set_stored(self, tokens: tuple[TokenRecord, ...] | None) -> None:
+        """Replace the tokens of the store. None: they are not known."""
+        self.stored = tokens
+        self._build_table()
+        self.interrupt_invalid()
+
+    @asynccontextmanager
+    async def while_valid(self, token: str) -> AsyncIterator[None]:
+        """Run a block that may wait for a long time, and cancel it if the token is revoked or expires.
+
+        Raises:
+            UnauthenticatedError: the token is no longer valid.
+            UnavailableError: the stored tokens are no longer known.
+        """
+        digest = hash_token(token)
+        if not self._is_valid(digest):
+            raise self._build_refusal()
+
+        block = asyncio.timeout(None)
+        try:
+            async with block:
+                self._open_blocks[block] = digest
+                yield
+        except TimeoutError:
+            if block.expired():
+                raise self._build_refusal() from None
+            raise
+        finally:
+            self._open_blocks.pop(block, None)
+
+    def interrupt_invalid(self) -> None:
+        """Cancel the blocks of `while_valid` whose tokens are no longer valid."""
+        self._follow_file()
+        invalid = {digest for digest in set(self._open_blocks.values()) if not self._is_valid(digest)}
+        for block in [block for block, digest in self._open_blocks.items() if digest in invalid]:
+            del self._open_blocks[block]
+            block.reschedule(0)
+
+    def _is_valid(self, digest: bytes) -> bool:
+        return self._clock() < self._table.get(digest, _UNKNOWN).expires_at
+
+    def _build_refusal(self) -> UnauthenticatedError | UnavailableError:
+        if self.stored is None:
+            message = "the token cannot be checked, because this node could not read the stored tokens: see GET /health"
+            return UnavailableError(message, outcome="not-applied")
+        return UnauthenticatedError("this needs a valid token, but the token has expired or was revoked")
+
+    def _follow_file(self) -> None:
+        tokens = self._local if self._file is None else self._file.content()
+        if tokens is not self._local:
+            self._local = tokens
+            self._build_table()
+
+    def _build_table(self) -> None:
+        """Index all tokens by digest. A local token wins over a stored token with the same name or digest."""
+        stored = self.stored or ()
+        shadowed_names = {token.name for token in stored} & {token.name for token in self._local}
+        for name in sorted(shadowed_names - self._shadowed_names):
+            logger.warning(
+                "the stored token %r is ignored while the token file or the configuration has a token with the same"
+                " name: revoke one of the two",
+                name,
+            )
+        self._shadowed_names = shadowed_names
+
+        usable = [token for token in stored if token.name not in shadowed_names]
+        self._table = {token.digest: _to_credential(token) for token in (*usable, *self._local)}
 
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -123,16 +210,22 @@ def check_unique(tokens: Iterable[Token]) -> None:
         digests.add(token.digest)
 
 
-def _make_parser(static_tokens: tuple[Token, ...], file: str) -> Callable[[bytes], _Table]:
-    return lambda content: _index_by_digest((*static_tokens, *parse_tokens(content, file)))
+def _make_parser(static_tokens: tuple[Token, ...], file: str) -> Callable[[bytes], tuple[TokenRecord, ...]]:
+    return lambda content: _to_records((*static_tokens, *parse_tokens(content, file)))
 
 
-def _index_by_digest(tokens: tuple[Token, ...]) -> _Table:
-    """Return tokens by digest."""
+def _to_records(tokens: tuple[Token, ...]) -> tuple[TokenRecord, ...]:
     check_unique(tokens)
-    return {
-        token.digest: _TokenRecord(
-            token.digest, math.inf if token.expires is None else token.expires.timestamp(), token.grant
-        )
-        for token in tokens
-    }
+
+    records = []
+    for token in tokens:
+        expires_at_ms = to_unix_ms(token.expires)
+        if expires_at_ms is not None:  # the end of 9999 in a western time zone cannot be shown in UTC
+            expires_at_ms = max(0, min(expires_at_ms, MAX_TIME_MS))
+        records.append(TokenRecord(token.name, token.digest, token.scopes, token.prefixes, expires_at_ms))
+    return tuple(records)
+
+
+def _to_credential(token: TokenRecord) -> _Credential:
+    expires_at = math.inf if token.expires_at_ms is None else token.expires_at_ms / 1000
+    return _Credential(token.digest, expires_at, Grant(token.name, frozenset(token.scopes), token.prefixes))

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from kvcore.node.auth.usage import TokenCounts
 from kvcore.node.metrics.families import Metrics
 from kvcore.wire.cluster import ProcessMetrics
 
@@ -59,6 +60,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     has_queue: bool = False
     scheme: str = "http"
     store_wrappers: dict[str, str] = {}
+    tokens: dict[str, TokenCounts] = {}
 
 
 def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]) -> ProcessMetrics:

@@ -17,6 +17,7 @@ from kvcore import __version__
 from kvcore.backends import Capability, Kind, Reports, require
 from kvcore.backends.wrapper import iter_wrappers
 from kvcore.errors import UnavailableError
+from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.cluster.report import Report, read_metrics
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.circuit_breaker import BreakerState
@@ -63,6 +64,7 @@ class Reporter:
         role: "node" or "worker".
         tiers: All tiers. Reports go to the tiers with the capability REPORTS, which `report_tiers` lists.
         metrics: The source of the rates.
+        token_usage: The source of the rates of each token.
         check_health: Pings all tiers.
         get_phase: Returns "starting", "ready" or "draining".
     """
@@ -74,6 +76,7 @@ class Reporter:
         *,
         tiers: Mapping[Kind, Tier[Any]],
         metrics: Metrics,
+        token_usage: TokenUsage,
         check_health: Callable[[], Awaitable[Health]],
         get_phase: Callable[[], str],
     ) -> None:
@@ -85,6 +88,7 @@ class Reporter:
         self._role = role
         self._tiers = tiers
         self._metrics = metrics
+        self._token_usage = token_usage
         self._get_phase = get_phase
 
         self._host = self._address = socket.gethostname()
@@ -128,6 +132,7 @@ class Reporter:
             while True:
                 await asyncio.sleep(_INTERVAL_S)
                 self._samples.append(self._read_metrics())
+                self._token_usage.begin_interval(keep=_WINDOW_SAMPLES - 1)
 
     async def aclose(self) -> None:
         """Report that this process has stopped, after `run` was cancelled."""
@@ -196,6 +201,7 @@ class Reporter:
             # Just after the start, a few events would make a very high rate.
             metrics=msgspec.structs.replace(recent, duration_s=max(_INTERVAL_S, recent.duration_s)),
             cache_staleness_s=round(self._metrics.invalidation.lag.value, 3) if serves_cache else None,
+            tokens=self._token_usage.busiest(),
             has_queue="queue" in self._tiers,
             store_wrappers={
                 wrapper.name: wrapper.describe() for wrapper in iter_wrappers(self._tiers["store"].backend)

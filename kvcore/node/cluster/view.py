@@ -6,6 +6,7 @@ The view calls backends only while clients ask for it, and all their requests sh
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -20,12 +21,14 @@ from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.system.secret import redact
 from kvcore.wire.cluster import (
+    MAX_BUSIEST_TOKENS,
     Cluster,
     ClusterMetrics,
     ClusterProcess,
     ClusterServer,
     ClusterTier,
     ProcessMetrics,
+    TokenTraffic,
     quantile,
 )
 from kvcore.wire.decoding import json_decoder
@@ -127,6 +130,7 @@ class ClusterView:
             queue_waiting=None if queue_stats is None else queue_stats.waiting.get("writes"),
             processes=list(map(_describe_process, processes)),
             tiers=tiers,
+            tokens=_find_busiest_tokens(processes),
         )
 
     async def _read_processes(self) -> tuple[list[_Process], str]:
@@ -276,6 +280,23 @@ def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
         memory_bytes=sum(report.metrics.memory_bytes or 0 for report in reports) or None,
         detail=gap,
     )
+
+
+def _find_busiest_tokens(processes: Sequence[_Process]) -> list[TokenTraffic]:
+    """Add up the busiest tokens of each running process, and return the busiest of all."""
+    requests: defaultdict[str, float] = defaultdict(float)
+    refusals: defaultdict[str, float] = defaultdict(float)
+    for report, _, status in processes:
+        if status not in _NOT_RUNNING:
+            for name, counts in report.tokens.items():
+                requests[name] += report.metrics.per_second(counts.requests)
+                refusals[name] += report.metrics.per_second(counts.refusals)
+
+    names = sorted(requests, key=lambda name: (-requests[name], name))
+    return [
+        TokenTraffic(name=name, requests_per_s=round(requests[name], 3), refusals_per_s=round(refusals[name], 3))
+        for name in names[:MAX_BUSIEST_TOKENS]
+    ]
 
 
 def _describe_process(process: _Process) -> ClusterProcess:

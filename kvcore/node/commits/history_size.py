@@ -25,7 +25,7 @@ from typing import Final
 from kvcore.backends import KeyRange, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import DamagedStoreError, HistoryFullError, UnavailableError
-from kvcore.model import RESERVED_PREFIX
+from kvcore.model import RESERVED_PREFIX, TOKENS_ROW
 from kvcore.node.commits.history_rows import CommitBuilder, row_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.scanner import Scanner
@@ -166,7 +166,7 @@ class HistorySize:
         added_before_bytes = self._added_bytes
         total_bytes = 0
         try:
-            async for page in self._scanner.pages(KeyRange(RESERVED_PREFIX)):
+            async for page in self._scanner.pages(KeyRange(RESERVED_PREFIX, TOKENS_ROW)):
                 total_bytes += sum(row_bytes(row.key, row.size_bytes) for row in page.items)
         except DamagedStoreError:
             # The store reports the damage. Go on with the estimate, so that healthy keys can still be deleted.

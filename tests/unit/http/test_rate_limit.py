@@ -9,8 +9,10 @@ import pytest
 from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Grant
 from kvcore.config import resolve
 from kvcore.errors import OverloadedError, RateLimitedError, SettingsError
-from kvcore.http import rate_limit
-from kvcore.http.rate_limit import ClientAddressResolver, Limiter, RateLimit
+from kvcore.http.rate_limit import ClientAddressResolver, Limiter
+from kvcore.node.auth import rate_limit
+from kvcore.node.auth.rate_limit import RateLimit
+from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.metrics.families import Metrics
 from kvcore.registry import load_plugins
 from tests.unit.http.protocol_harness import limit_hit_once
@@ -29,7 +31,8 @@ def limiter(**limits: Any) -> tuple[Limiter, Metrics]:
     """Return a limiter with some limits set, and its metrics."""
     flags = {"profile": "memory"} | {f"limits.{name}": str(value) for name, value in limits.items()}
     metrics = Metrics()
-    return Limiter(resolve(load_plugins(), environment={}, flags=flags).settings, metrics), metrics
+    settings = resolve(load_plugins(), environment={}, flags=flags).settings
+    return Limiter(settings, metrics, TokenUsage(settings.limits, metrics)), metrics
 
 
 def scope(path: str = "/kv", client: str = "192.0.2.1", *forwarded: bytes) -> Any:

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import Capability, Kind, SavedReport, ServerState, Status
+from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
 from kvcore.node.metrics.families import Metrics
@@ -53,12 +54,19 @@ class Process:
 
     def __init__(self, name: str, port: int, servers: dict[Kind, Server]) -> None:
         self.metrics = Metrics()
+        self.usage = TokenUsage(make_settings().limits, self.metrics)
         self.problem = ""
         self.tiers: dict[Kind, Tier[Any]] = {
             kind: Tier(kind, server, getattr(make_settings(), kind)) for kind, server in servers.items()
         }
         self.reporter = Reporter(
-            name, "node", tiers=self.tiers, metrics=self.metrics, check_health=self._health, get_phase=lambda: "ready"
+            name,
+            "node",
+            tiers=self.tiers,
+            metrics=self.metrics,
+            token_usage=self.usage,
+            check_health=self._health,
+            get_phase=lambda: "ready",
         )
         self.reporter.set_address("10.0.0.1", port)
         self.view = ClusterView(self.reporter, self.tiers)
@@ -104,6 +112,28 @@ async def running(servers: dict[Kind, Server], names: str = "ab") -> AsyncIterat
     finally:
         for process in processes:
             await process.crash()
+
+
+async def test_the_view_adds_up_the_busiest_tokens_of_all_nodes() -> None:
+    """A busy token stays visible among any number of other names, and leaves the view when it falls silent."""
+    async with running({"store": Server()}) as processes:
+        for process in processes:
+            process.usage.count_requests("importer", 110)
+            for _ in range(55):
+                process.usage.count_refusal("importer", "rate-limited")
+            for number in range(5000):
+                process.usage.count_requests(f"{number}\ud800" + "x" * 1000)
+        await asyncio.sleep(3)
+
+        tokens = (await processes[0].view.read()).tokens
+        assert len(tokens) == 20
+        assert tokens[0].name == "importer"
+        assert tokens[0].requests_per_s == pytest.approx(20, rel=0.15)
+        assert tokens[0].refusals_per_s == pytest.approx(10, rel=0.15)
+        assert len(tokens[1].name) == 200
+
+        await asyncio.sleep(15)
+        assert (await processes[0].view.read()).tokens == []
 
 
 async def test_the_metrics_of_a_node_show_the_work_of_the_others() -> None:

@@ -12,9 +12,11 @@ from kvcore.backends.authenticator import Grant
 from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext
 from kvcore.errors import KvcoreError
 from kvcore.http.middleware import Middleware
+from kvcore.http.monitor import REFUSALS
 from kvcore.http.problems import internal_error, problem_response, shutdown_response
 from kvcore.http.requests import decode_query_component, percent_decode
 from kvcore.http.responses import Response, build_common_headers
+from kvcore.http.scope import TOKEN_NAME
 from kvcore.http.server.fast_path.matching import FastRequest
 from kvcore.http.turns import Turns
 from kvcore.node.memory import SMALL_BYTES, MemoryClaim
@@ -173,6 +175,11 @@ class RequestGroup:
         for request, parts in payloads:
             request.connection.send_response(request, parts)
 
+        token_name = ""
+        if TOKEN_NAME in self.scope:
+            token_name = self.scope[TOKEN_NAME]
+            self.node.token_usage.count_requests(token_name, len(responses))
+
         now_s = time.perf_counter()
         status = 0
         durations = None  # the histogram for `status`, which most responses of a group share
@@ -181,9 +188,13 @@ class RequestGroup:
                 status = response.status
                 durations = monitor.durations(self.operation, status)
             durations.observe(now_s - request.started_at)
+            if token_name and status in REFUSALS:
+                self.node.token_usage.count_refusal(token_name, REFUSALS[status])
             if monitor.logs_requests:
                 with request_context(request):
-                    monitor.log(request.scope(), request.key, self.operation, status, now_s - request.started_at)
+                    monitor.log(
+                        request.scope(), request.key, self.operation, status, now_s - request.started_at, token_name
+                    )
 
 
 @contextmanager

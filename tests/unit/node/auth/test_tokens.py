@@ -12,8 +12,9 @@ import pytest
 from kvcore.backends.authenticator import Authenticator, Grant, Scope
 from kvcore.config.settings import Token
 from kvcore.errors import ForbiddenError, SettingsError
-from kvcore.node.auth.tokens import TokenAuthenticator, hash_token, new_token, parse_tokens
+from kvcore.node.auth.tokens import TokenAuthenticator, hash_token, parse_tokens
 from kvcore.testing import AuthenticatorConformance
+from kvcore.wire.tokens import new_token
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 

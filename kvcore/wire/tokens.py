@@ -1,0 +1,107 @@
+"""The tokens of clients: `/admin/tokens`."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from kvcore.wire.kv import Timestamp
+
+__all__ = ("CreatedToken", "TokenInfo", "TokenList", "TokenQuery", "TokenRequest", "check_token_name", "new_token")
+
+_NAME: Final = "[A-Za-z0-9][A-Za-z0-9._@-]{0,99}"
+_PREFIX: Final = "kvc_"
+"""The prefix of every token, so that secret scanners recognise it."""
+_TOKEN: Final = _PREFIX + "[A-Za-z0-9_-]{43}"
+
+_Name = Annotated[
+    str,
+    Meta(
+        description="The name of the token: up to 100 of A-Z a-z 0-9 . _ @ -",
+        extra_json_schema={"pattern": f"^{_NAME}$"},
+    ),
+]
+
+
+def new_token() -> str:
+    """Return a new token with 32 random bytes."""
+    return _PREFIX + secrets.token_urlsafe(32)
+
+
+def check_token_name(name: str) -> None:
+    """Raise `ValueError` if a token cannot have this name."""
+    if not re.fullmatch(_NAME, name):
+        raise ValueError(
+            "the name of a token must have 1 to 100 of A-Z a-z 0-9 . _ @ - and begin with a letter or a digit"
+        )
+
+
+class TokenRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A token to create. The prefix "" allows all keys. Without `expires_at`, the token never expires.
+
+    Usually the node generates the token. To make the request safe to repeat, generate `token` yourself: `kvc_` and 32
+    random bytes in base64url, without padding.
+    """
+
+    name: _Name
+    scopes: Annotated[tuple[Literal["read", "write", "admin"], ...], Meta(min_length=1)]
+    prefixes: Annotated[tuple[str, ...], Meta(min_length=1, max_length=100)] = ("",)
+    expires_at: Timestamp | None = None
+    token: Annotated[str, Meta(extra_json_schema={"pattern": f"^{_TOKEN}$"})] | None = None
+
+    def __post_init__(self) -> None:
+        """Check the name and the token."""
+        check_token_name(self.name)
+        if self.token is not None and not re.fullmatch(_TOKEN, self.token):
+            raise ValueError("token must be kvc_ and 32 random bytes in base64url; leave it out to get a new token")
+
+
+class TokenQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query of `DELETE /admin/tokens`."""
+
+    name: _Name
+
+    def __post_init__(self) -> None:
+        """Check the name."""
+        check_token_name(self.name)
+
+
+class TokenInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """What a token allows. The prefix "" allows all keys.
+
+    `source` is the `store`, or the token `file` or the `configuration` of the responding node. Only a stored token
+    has `created_at` and `created_by`, and can be revoked through the API. `shadowed`: the node ignores this stored
+    token, because its file or configuration has a token with the same name.
+    """
+
+    name: str
+    scopes: list[str]
+    prefixes: list[str]
+    expires_at: Timestamp | None
+    expired: bool
+    source: Annotated[str, Meta(extra_json_schema={"enum": ["store", "file", "configuration"]})]
+    shadowed: bool = False
+    created_at: Timestamp | None = None
+    created_by: str | None = None
+
+
+class CreatedToken(TokenInfo, frozen=True, kw_only=True):
+    """A new token. No later response has `token`, because the store keeps only its digest."""
+
+    token: str
+
+
+class TokenList(msgspec.Struct, frozen=True, kw_only=True):
+    """The tokens that a node knows, sorted by name.
+
+    `detail` is empty, or says why stored tokens may be missing or outdated. `damaged`: the stored tokens are
+    unreadable, and `POST /admin/tokens/reset` would remove them.
+    """
+
+    data: list[TokenInfo]
+    detail: str = ""
+    damaged: bool = False
