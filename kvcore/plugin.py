@@ -98,6 +98,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.model import (
     JSON,
     RESERVED_PREFIX,
+    TOKENS_ROW,
     ZERO,
     ApplyResult,
     ApplyStatus,
@@ -135,6 +136,7 @@ __all__ = (
     "RESULT_TTL_S",
     "SHOULD_AGREE",
     "STORE_UNKNOWN",
+    "TOKENS_ROW",
     "ZERO",
     "AcceptedWrites",
     "ApplyResult",

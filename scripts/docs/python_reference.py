@@ -58,7 +58,7 @@ _PLUGIN_TASKS: Final = {
     "Write a queue": """Queue Channel Message Delivery QueueAdministration QueueStats DeadLetter oldest_write_ms
         read_oldest_version""",
     "Write a store": """Store ApplyResult ApplyStatus evaluate_mutation Transaction Snapshot Commit SavedResult
-        PurgeResult MAX_KEY_BYTES RESERVED_PREFIX may_use_schema""",
+        PurgeResult MAX_KEY_BYTES RESERVED_PREFIX TOKENS_ROW may_use_schema""",
     "List the keys of a store": "Listing KeyRange ScanPage KeyMetadata PrefixFences",
     "Log the changes of a store": "ChangeLog ChangeRecord ChangeRecordHeader RecordId HighWatermarks build_change_record",
 }

@@ -23,6 +23,7 @@ from kvcore.testing.store.fixtures import commit_entries
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.api.calls import make_client
+from tests.support.tokens import bearer, new_token, write_token_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
@@ -202,3 +203,19 @@ def test_expired_values_do_not_make_the_database_grow(tmp_path: Path) -> None:
                 lambda: not reader.execute("SELECT count(size) FROM kvcore_entries").get, timeout_s=30, what="the purge"
             )
         assert reader.pragma("page_count") * reader.pragma("page_size") < 30 * len(VALUE)
+
+
+def test_the_token_that_has_filled_the_disk_can_be_revoked(path: Path) -> None:
+    """The change of the tokens may use the space that is kept for deletes."""
+    operator = new_token()
+    settings = {"store.sqlite.path": str(path), "auth.file": str(write_token_file(path.parent, operator=operator))}
+    with running_node(settings) as node, make_client(node) as client:
+        client.headers.update(bearer(operator))
+        for name in ("importer", "shop"):
+            token = {"name": name, "scopes": ["write"], "prefixes": ["x" * 20_000]}
+            client.post("/admin/tokens", json=token).raise_for_status()
+        fill_node(client, "large", VALUE)
+        take_free_space(path)
+        fill_node(client, "small", bytes(1000))
+
+        client.delete("/admin/tokens?name=importer").raise_for_status()
