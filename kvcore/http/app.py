@@ -84,6 +84,7 @@ def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) 
         "plugins": plugins,
         "limits": node.settings.limits,
         "metrics": node.metrics,
+        "token_usage": node.token_usage,
         "parser": BodyParser(),
         "fan_out": FanOut(),
     }

@@ -222,11 +222,11 @@ class Instance:
         )
 
     async def _check_stored_tokens(self) -> str:
-        """Return the problem of the stored tokens, or "". The store has responded, so retry a failed read first."""
+        """Return the problem of the stored tokens, or "". If they were never read, try that first."""
         if self.token_store is None:
             return ""
 
-        if self.token_store.awaits_first_read or self.token_store.read_error:
+        if self.token_store.awaits_first_read:
             await self.token_store.refresh()
         return self.token_store.problem
 
@@ -470,6 +470,7 @@ async def _open_components(
     token_store = None
     if isinstance(authenticator, TokenAuthenticator):
         token_store = TokenStore(settings, tiers["store"], authenticator)
+        stack.push_async_callback(token_store.shared_refresh.aclose)
         tasks.start("tokens", token_store.run)
 
     cache_tier = tiers.get("cache") or Tier[Any]("cache", NoCache(), settings.cache)

@@ -178,7 +178,7 @@ class ClusterTier(msgspec.Struct, frozen=True, kw_only=True):
 class TokenTraffic(msgspec.Struct, frozen=True, kw_only=True):
     """The requests of one token on all nodes in the last ten seconds. A batch is one request.
 
-    `requests_per_s` includes the refusals, which are the requests that got 403 or 429.
+    `requests_per_s` includes the refusals: the requests that got 403 or 429, and batches with a forbidden operation.
     """
 
     name: str

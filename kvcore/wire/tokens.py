@@ -94,6 +94,10 @@ class CreatedToken(TokenInfo, frozen=True, kw_only=True):
 
     token: str
 
+    def __repr__(self) -> str:
+        """Leave out the token, so that it does not end up in a log."""
+        return f"CreatedToken(name={self.name!r}, ...)"
+
 
 class TokenList(msgspec.Struct, frozen=True, kw_only=True):
     """The tokens that a node knows, sorted by name.

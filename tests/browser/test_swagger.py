@@ -20,6 +20,8 @@ UNKNOWN_IDS: Final = {
     "getDeadLetter": "/problems/no-such-dead-letter",
 }
 """These operations need an id that the node has chosen, so their valid examples find nothing."""
+NEED_TOKENS = dict.fromkeys(("listTokens", "createToken", "revokeToken", "resetTokens"), "/problems/unsupported")
+"""A node without tokens refuses these operations."""
 
 
 @pytest.fixture
@@ -77,6 +79,6 @@ def test_every_example_works_and_does_no_damage(page: Page) -> None:
                 problems[operation_id] = response.json()["type"]
             elif operation_id == "runBatch":
                 assert all(result["status"] < 300 for result in response.json()["data"])
-        assert problems == UNKNOWN_IDS
+        assert problems == UNKNOWN_IDS | NEED_TOKENS
         assert [httpx.get(f"{node.url}/history?key={key}").json() for key in keys] == before
         assert tuple(item.key for item in client.page("").items) == keys

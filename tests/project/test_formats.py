@@ -9,6 +9,7 @@ from kvcore.backends import HighWatermarks, StoreIdentity, derive_store_id
 from kvcore.backends.operations import Check, Get, Patch, Write
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Mutation, Version
+from kvcore.node.auth.token_row import TokenRecord, decode_row
 from kvcore.node.changes.log import Position, _checksum
 from kvcore.node.cluster.report import Report
 from kvcore.node.commits import history_rows
@@ -96,3 +97,10 @@ def test_reads_reports() -> None:
     sample = b"""{"id": "1a2b3c4d", "role": "node", "host": "a", "address": "a:8000", "version": "0.1.0",
         "status": "healthy", "uptime_s": 1.5, "metrics": {"duration_s": 2.0, "later": 1}, "later": 1}"""
     assert msgspec.json.decode(sample, type=Report).metrics.duration_s == 2.0
+
+
+def test_reads_the_stored_tokens() -> None:
+    """This is the row of 0.2, with a field of a later release."""
+    row = b"\x91\x98\xa4shop\xc4\x20%b\x91\xa4read\x91\xa5shop/\x09\x07\xa3ada\xc0" % bytes(32)
+    token = TokenRecord("shop", bytes(32), ("read",), ("shop/",), expires_at_ms=9, created_at_ms=7, created_by="ada")
+    assert decode_row(Entry(ENTRY.version, row)).tokens == (token,)

@@ -23,6 +23,7 @@ from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
 from kvcore.http.writes import convert_patch, embed_entry, require_stored, write_status
 from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version, to_unix_ms
+from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.memory import NoMemoryError
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import (
@@ -86,6 +87,7 @@ class BatchController(Controller):
         grant: Grant,
         limits: LimitSettings,
         metrics: Metrics,
+        token_usage: TokenUsage,
     ) -> Response:
         """Do many operations.
 
@@ -93,7 +95,7 @@ class BatchController(Controller):
         response is 412 and lists them. Without `atomic`, each operation succeeds or fails alone, and they have no
         order. So only increments can share a key.
         """
-        runner = BatchRunner(service, limits, metrics, grant, query.ack)
+        runner = BatchRunner(service, limits, metrics, token_usage, grant, query.ack)
         headers = request.scope["headers"]
         idempotency_key = runner.check_head(headers)
         async with body.parse_many(parse_batch, idempotency_key) as (operations, is_atomic):
@@ -106,6 +108,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
     service: KeyValueService
     limits: LimitSettings
     metrics: Metrics
+    token_usage: TokenUsage
     grant: Grant
     ack: Ack | None
 
@@ -220,8 +223,13 @@ class BatchRunner(msgspec.Struct, frozen=True):
             labels = (name, result.status)
             counts[labels] = counts.get(labels, 0) + 1
 
+        has_forbidden = False
         for (name, status), count in counts.items():
             self.metrics.http.batch_operations.labels(name, str(status)).inc(count)
+            has_forbidden = has_forbidden or status == 403
+
+        if has_forbidden:  # the status of the whole batch does not show this
+            self.token_usage.count_refusal(self.grant.name, "forbidden")
         return json_response(BatchResults(results), NO_CACHE)
 
 

@@ -39,7 +39,7 @@ class TokenAdministration:
 
     async def list(self) -> TokenList:
         """Return all tokens. If the store cannot be read, return the tokens that this node knows, and say so."""
-        await self._store.refresh()
+        await self._store.shared_refresh.fresh()
 
         tokens = [self._describe(token, self._local_source(token.name)) for token in self._local]
         tokens += [self._describe(token, "store") for token in self._store.authenticator.stored or ()]

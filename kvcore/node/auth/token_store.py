@@ -7,6 +7,7 @@ nor the queue is involved, and checking a token never waits for the store.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import sys
 from collections.abc import Callable
@@ -27,6 +28,7 @@ from kvcore.node.auth.token_row import MAX_ROW_BYTES, TokenRecord, TokenRow, dec
 from kvcore.node.auth.tokens import TokenAuthenticator
 from kvcore.node.clock import HybridClock
 from kvcore.node.requester import check_requester, get_requester
+from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 
 __all__ = ("TokenStore", "describe_damage")
@@ -34,6 +36,8 @@ __all__ = ("TokenStore", "describe_damage")
 logger = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S: Final = 1.0
+_POLLS_PER_FULL_READ: Final = 60
+"""Damage does not change the version. An operator should learn of damage before a restart makes the tokens fail."""
 _READ_TIMEOUT_S: Final = 2.0
 _ANY_SIZE: Final = 1 << 40
 
@@ -45,6 +49,7 @@ class TokenStore:
         authenticator: Gets each new version of the tokens.
         row: The row as this process has last seen it, or None before the first read.
         read_error: Why the last read has failed, or None if it has succeeded.
+        shared_refresh: Lets concurrent requests share one `refresh`, and so one copy of the row.
     """
 
     def __init__(self, settings: Settings, store: Tier[Store], authenticator: TokenAuthenticator) -> None:
@@ -71,6 +76,7 @@ class TokenStore:
             max_bytes=_ANY_SIZE,
             deadline_s=settings.store.deadline_s,
         )
+        self.shared_refresh = SharedCall(self.refresh)
         self._turn = asyncio.Lock()
 
     @property
@@ -98,9 +104,9 @@ class TokenStore:
     async def run(self) -> None:
         """Follow the changes that other nodes make, until cancelled."""
         loop = asyncio.get_running_loop()
-        while True:
+        for number in itertools.count():
             next_poll_at = loop.time() + _POLL_INTERVAL_S
-            await self.refresh(only_if_changed=True)
+            await self.refresh(only_if_changed=number % _POLLS_PER_FULL_READ > 0)
             self.authenticator.interrupt_invalid()  # tokens also expire, or leave the file
             await asyncio.sleep(max(0, next_poll_at - loop.time()))
 

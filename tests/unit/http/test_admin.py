@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -17,6 +18,7 @@ from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.node.runtime import Node
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS
+from tests.support.tokens import bearer, new_token, write_token_file
 from tests.unit.http.nodes import serve_node
 
 OLD = version_at(EPOCH_MS - 86_400_000)
@@ -31,9 +33,12 @@ class MemoryQueuePlugin(FakePlugin):
 
 
 @asynccontextmanager
-async def serve_with_worker() -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
+async def serve_with_worker(**settings: Any) -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
     """Yield a node with a worker, a queue in memory and a fake store, and a client."""
-    async with serve_node(MemoryQueuePlugin(), queue__backend="memory", worker__in_node="true") as (node, client):
+    async with serve_node(MemoryQueuePlugin(), queue__backend="memory", worker__in_node="true", **settings) as (
+        node,
+        client,
+    ):
         yield node, client
 
 
@@ -80,19 +85,24 @@ async def test_every_post_is_read_strictly() -> None:
                 assert status_and_type(response) == (400, "/problems/invalid-request"), path
 
 
-async def test_every_administration_request_is_checked_and_not_cached(caplog: pytest.LogCaptureFixture) -> None:
+async def test_every_administration_request_is_checked_and_not_cached(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Each change is logged once, with who has asked for it."""
     caplog.set_level(logging.INFO, logger="kvcore.admin")
-    async with serve_with_worker() as (_, client):
+    token = new_token()
+    async with serve_with_worker(auth__file=str(write_token_file(tmp_path, operator=token))) as (_, client):
+        client.headers.update(bearer(token))
         for method in ("get", "post"):
-            for path, example in await list_documented_requests(client, method):
+            # In this order, the reset of the tokens comes before there is a token that it would refuse to remove.
+            for path, example in sorted(await list_documented_requests(client, method), reverse=True):
                 if not path.startswith("/admin/"):
                     continue
                 caplog.clear()
                 response = await client.request(method, path, json=example)
                 assert (response.status_code, response.headers["cache-control"]) == (200, "no-store"), path
                 lines = [record.getMessage() for record in caplog.records if record.name == "kvcore.admin"]
-                assert ["anybody" in line for line in lines] == [True] * (method == "post"), path
+                assert ["operator" in line for line in lines] == [True] * (method == "post"), path
                 response = await client.request(method, path, json=example, headers={"if-match": "*"})
                 assert status_and_type(response) == (400, "/problems/invalid-request"), path
 

@@ -82,6 +82,9 @@ WRITE_NO_KEYS = {
     "POST /admin/purge",
     "POST /admin/dead-letters/discard",
     "DELETE /admin/history",
+    "POST /admin/tokens",
+    "DELETE /admin/tokens",
+    "POST /admin/tokens/reset",
 }
 SKIPS_REFUSED_KEYS = {"POST /undo"}
 METHODS_THAT_DO_NOT_WRITE = {"aclose", "read", "scan", "scan_folder"}

@@ -79,8 +79,8 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
     """Pass all atomic batches to the service in one call. Other batches get a task each, if there are several."""
     node = group.node
     limits = node.settings.limits
-    runner = BatchRunner(node.service, limits, node.metrics, grant, group.key.ack)
     items = []
+    runner = BatchRunner(node.service, limits, node.metrics, node.token_usage, grant, group.key.ack)
 
     with group.claim_for(requests) as claim:
         for request in requests:

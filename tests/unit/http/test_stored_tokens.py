@@ -1,0 +1,325 @@
+"""Tokens in the store: who may change them, when a change counts, and what happens during faults."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import httpx
+import pytest
+
+from kvcore.backends import Capability
+from kvcore.errors import DamagedStoreError
+from kvcore.model import TOKENS_ROW, Entry, Limits, version_at
+from kvcore.node.auth import token_admin
+from kvcore.node.auth.authentication import explain_missing_tokens
+from kvcore.node.runtime import Node
+from kvcore.system.reloading import reload_all
+from tests.support.fake_plugins import FakePlugin, FakeStore
+from tests.support.tokens import bearer, new_token, write_token_file
+from tests.unit.http.nodes import serve_node
+
+OPERATOR = new_token()
+EXPIRY = "2100-01-01T00:00:00Z"
+
+
+class Api(NamedTuple):
+    """A node, and a client with the operator's token."""
+
+    node: Node
+    http: httpx.AsyncClient
+
+    async def post(self, name: str, *, caller: str = OPERATOR, **members: Any) -> httpx.Response:
+        body = {"name": name, "scopes": ["read"], **members}
+        return await self.http.post("/admin/tokens", json=body, headers=bearer(caller))
+
+    async def create(self, name: str, **members: Any) -> str:
+        return str((await self.post(name, **members)).raise_for_status().json()["data"]["token"])
+
+    async def revoke(self, name: str) -> httpx.Response:
+        return await self.http.delete("/admin/tokens", params={"name": name})
+
+    async def status(self, token: str) -> int:
+        return (await self.http.get("/whoami", headers=bearer(token))).status_code
+
+    async def listing(self) -> Any:
+        return (await self.http.get("/admin/tokens")).raise_for_status().json()
+
+
+@asynccontextmanager
+async def serve(file: Path, store: FakeStore, **settings: str) -> AsyncIterator[Api]:
+    """Yield a node without a cache, on a store that other nodes can share."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(FakeStore, "__init__", lambda self: setattr(self, "__dict__", vars(store)))
+        settings |= {"auth__file": str(file), "cache__backend": "none"}
+        async with serve_node(FakePlugin(), **settings) as (node, http):  # type: ignore[arg-type]  # no tuning
+            http.headers.update(bearer(OPERATOR))
+            await node.health()
+            node.become_ready()
+            yield Api(node, http)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    """Return the token file of the operator."""
+    return write_token_file(tmp_path, operator=OPERATOR)
+
+
+@pytest.fixture
+def store() -> FakeStore:
+    """Return an empty store."""
+    return FakeStore()
+
+
+@pytest.fixture
+async def api(file: Path, store: FakeStore) -> AsyncIterator[Api]:
+    """Provide a node with that file and that store."""
+    async with serve(file, store) as api:
+        yield api
+
+
+async def test_a_change_counts_at_once_here_and_soon_elsewhere(api: Api, file: Path, store: FakeStore) -> None:
+    """That includes streams on which nothing happens."""
+    async with serve(file, store) as other:
+        token = await api.create("shop")
+        assert await api.status(token) == 200
+        assert token.encode() not in (store.entries[TOKENS_ROW].value or b"")
+        await asyncio.sleep(1.1)
+        assert await other.status(token) == 200
+
+        headers = bearer(token) | {"Accept": "text/event-stream"}
+        here, there = (asyncio.create_task(each.http.get("/changes", headers=headers)) for each in (api, other))
+        await asyncio.sleep(3)
+        await api.revoke("shop")
+
+        assert await api.status(token) == 401
+        assert "/problems/unauthenticated" in (await asyncio.wait_for(here, 0.01)).text
+        assert "/problems/unauthenticated" in (await asyncio.wait_for(there, 1.1)).text
+        assert await other.status(token) == 401
+
+
+async def test_a_caller_grants_no_more_than_it_has(api: Api) -> None:
+    """It also needs the scope admin for all keys."""
+    lead = await api.create("lead", scopes=["read", "admin"], expires_at=EXPIRY)
+    narrow = await api.create("narrow", scopes=["read", "admin"], prefixes=["a/"])
+
+    assert (await api.post("a", caller=narrow, prefixes=["a/"])).status_code == 403
+    assert (await api.post("a", caller=lead, scopes=["write"], expires_at=EXPIRY)).status_code == 403
+    assert (await api.post("a", caller=lead)).status_code == 403
+    assert (await api.post("a", caller=lead, expires_at="2100-01-01T00:00:01Z")).status_code == 403
+    assert (await api.post("a", caller=lead, expires_at=EXPIRY)).json()["data"]["created_by"] == "lead"
+
+
+async def test_a_revoked_administrator_cannot_use_a_node_that_is_behind(api: Api, file: Path, store: FakeStore) -> None:
+    """It could otherwise keep its access with a new token."""
+    lead = await api.create("lead", scopes=["read", "admin"])
+    async with serve(file, store) as other:
+        await api.revoke("lead")
+        assert await other.status(lead) == 200
+        assert (await other.post("backdoor", caller=lead)).status_code == 401
+
+
+async def test_invalid_and_conflicting_changes_are_refused(api: Api) -> None:
+    """The tokens stay as they are."""
+    token = await api.create("shop")
+    before = await api.listing()
+
+    for name in ("", "a\n", "a b", "x" * 101):
+        assert (await api.post(name)).status_code == 400
+    for expiry in ("2020-01-01T00:00:00Z", "9999-12-31T23:59:59-12:00"):
+        assert (await api.post("a", expires_at=expiry)).status_code == 400
+    assert (await api.post("a", token=token[:20])).status_code == 400
+    assert (await api.post("a", prefixes=[])).status_code == 400
+    assert (await api.post("shop")).status_code == 409
+    assert (await api.post("shop", token=token, scopes=["write"])).status_code == 409
+    assert (await api.post("operator")).status_code == 409
+    assert (await api.post("a", token=OPERATOR)).status_code == 409
+    assert (await api.revoke("shpo")).status_code == 404
+    assert "--file" in (await api.revoke("operator")).text
+    assert (await api.http.post("/admin/tokens/reset", json={})).status_code == 409
+    assert await api.listing() == before
+
+
+async def test_a_full_row_drops_only_expired_tokens(
+    api: Api, store: FakeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The limit is lower if the store takes only small values."""
+    store.limits = Limits(max_key_bytes=100, max_value_bytes=1000)
+    await api.create("old", prefixes=["x" * 600], expires_at=EXPIRY)
+    assert "1000 bytes" in (await api.post("new", prefixes=["x" * 600])).text
+
+    monkeypatch.setattr(token_admin, "now_ms", lambda: 5 * 10**12)
+    await api.create("new", prefixes=["x" * 600])
+    assert [token["name"] for token in (await api.listing())["data"]] == ["new", "operator"]
+
+
+async def test_the_file_wins_a_name(api: Api, file: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The log and the list say that the stored token is ignored."""
+    stored, local = await api.create("shop"), new_token()
+    write_token_file(file.parent, operator=OPERATOR, shop=local)
+    reload_all()
+
+    assert await api.status(stored) == 401
+    assert await api.status(local) == 200
+    assert "'shop' is ignored" in caplog.text
+    assert [token["source"] for token in (await api.listing())["data"] if token["shadowed"]] == ["store"]
+
+
+async def test_an_outage_keeps_known_tokens_and_leaves_others_undecided(api: Api, file: Path, store: FakeStore) -> None:
+    """A node that has never read the tokens is not ready."""
+    token = await api.create("shop")
+    store.faults.always = "hang"
+    async with serve(file, store) as late:
+        await asyncio.sleep(10)
+        assert await asyncio.wait_for(api.status(token), 0.01) == 200
+        assert await api.status(new_token()) == 401
+        assert "cannot read" in (await api.listing())["detail"]
+        assert await late.status(token) == 503
+        assert await late.status("") == 401
+        assert await late.status(OPERATOR) == 200
+
+        store.skipped_keys = {TOKENS_ROW}
+        store.faults.heal()
+        await asyncio.sleep(2)
+        assert "stored tokens" in (await late.http.get("/health/ready")).text
+
+        store.skipped_keys = set()
+        await asyncio.sleep(2)
+        assert late.node.phase == "ready"
+        assert await late.status(token) == 200
+
+
+@pytest.mark.parametrize(("value", "media_type"), [(b"\xc1", "a/b"), (b"\x90", "@damaged:0 a/b")])
+async def test_a_damaged_row_can_be_reset(
+    api: Api, file: Path, store: FakeStore, value: bytes, media_type: str
+) -> None:
+    """Until then the file works, and nothing overwrites the row. Its unknown content may revoke any token."""
+    token = await api.create("shop")
+    store.entries[TOKENS_ROW] = Entry(version_at(2**48 - 1), value, media_type)
+    await asyncio.sleep(1.1)
+    assert await api.status(token) == 503
+
+    async with serve(file, store) as late:
+        assert late.node.phase == "ready"
+        assert "kvctl token reset" in (await late.node.health()).detail
+        assert (await late.listing())["damaged"]
+        assert (await late.post("a")).json()["type"] == "/problems/unreadable-value"
+
+        (await late.http.post("/admin/tokens/reset", json={})).raise_for_status()
+        assert (await late.node.health()).status == "healthy"
+
+    await asyncio.sleep(1.1)
+    assert await api.status(token) == 401
+
+
+async def test_a_running_node_reports_damage_and_keeps_its_intact_copy(api: Api, store: FakeStore) -> None:
+    """The version is the same, so no token was revoked."""
+    token = await api.create("shop")
+    store.entries[TOKENS_ROW] = Entry(store.entries[TOKENS_ROW].version, b"\xc1")
+    await asyncio.sleep(61)
+
+    assert "damaged" in (await api.node.health()).detail
+    assert await api.status(token) == 200
+
+
+async def test_a_damaged_page_does_not_stop_the_start(
+    file: Path, store: FakeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The health has the remedy of the store."""
+
+    async def get(_: Sequence[str]) -> None:
+        raise DamagedStoreError("repair it")
+
+    monkeypatch.setattr(store, "get", get)
+    async with serve(file, store) as api:
+        assert api.node.phase == "ready"
+        assert "repair it" in (await api.node.health()).detail
+
+
+async def test_a_node_follows_a_restored_store(api: Api, store: FakeStore) -> None:
+    """The row can go back to an older version, or disappear."""
+    old = await api.create("old")
+    backup = store.entries[TOKENS_ROW]
+    await api.revoke("old")
+    new = await api.create("new")
+
+    store.entries[TOKENS_ROW] = backup
+    await asyncio.sleep(1.1)
+    assert await api.status(old) == 200
+    assert await api.status(new) == 401
+
+    del store.entries[TOKENS_ROW]
+    await asyncio.sleep(1.1)
+    assert await api.status(old) == 401
+
+
+async def test_a_slow_read_does_not_undo_a_revocation(
+    file: Path, store: FakeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its result is older than the change that this node has made meanwhile."""
+
+    async def get(keys: Sequence[str]) -> list[Entry | None]:
+        entries = [store.entries.get(key) for key in keys]
+        await asyncio.sleep(0.2)
+        return entries
+
+    monkeypatch.setattr(store, "get", get)
+    async with serve(file, store) as api:
+        token = await api.create("shop")
+        slow_read = asyncio.create_task(api.listing())
+        await asyncio.sleep(0.1)
+        await api.revoke("shop")
+        await slow_read
+        assert await api.status(token) == 401
+
+
+async def test_no_operation_on_keys_touches_the_row(api: Api, store: FakeStore) -> None:
+    """The row does not count as history either."""
+    http = api.http
+    cursor = (await http.get("/changes")).json()["cursor"]
+    await api.create("shop")
+    row = store.entries[TOKENS_ROW]
+    await asyncio.sleep(1)
+
+    for target in ("/keys", "/keys?reverse=true", "/keys?delimiter=t", "/changes?after=beginning", "/deletions"):
+        assert (await http.get(target)).json()["data"] == []
+    assert (await http.get("/keys", params={"prefix": TOKENS_ROW[:3]})).json()["data"] == []
+    assert (await http.get("/changes", params={"after": cursor})).json()["data"] == []
+    await api.node.service.history_size.measure()
+    assert api.node.service.history_size.free_bytes == api.node.settings.history.max_bytes
+
+    for method in ("GET", "PUT", "DELETE"):
+        assert (await http.request(method, "/raw", params={"key": TOKENS_ROW})).status_code == 400
+    entry = {"key": TOKENS_ROW, "version": row.version, "value": 1}
+    assert "invalid-key" in (await http.post("/admin/restore", json={"entries": [entry]})).text
+
+    for target in (f"/keys?prefix={TOKENS_ROW[:3]}", "/keys?prefix=", "/admin/history?prefix="):
+        response = await http.delete(target)
+        assert response.is_success, response.text
+    assert store.entries[TOKENS_ROW] == row
+    assert await api.status(await api.create("after-the-fences")) == 200
+
+
+async def test_a_store_needs_no_capability_but_keys_of_17_bytes(file: Path, store: FakeStore) -> None:
+    """With shorter keys, only the file works."""
+    vars(store)["capabilities"] = frozenset[Capability]()
+    store.limits = Limits(max_key_bytes=16, max_value_bytes=1000)
+    async with serve(file, store) as api:
+        assert await api.status(new_token()) == 401
+        assert (await api.post("shop")).status_code == 501
+
+        store.limits = Limits(max_key_bytes=17, max_value_bytes=1000)
+        assert await api.status(await api.create("shop")) == 200
+
+
+async def test_a_node_without_these_tokens_names_the_remedy() -> None:
+    """Anybody could otherwise store a token for the day when the node asks for tokens."""
+    async with serve_node() as (node, http):
+        response = await Api(node, http).post("shop")
+
+    assert response.status_code == 501
+    assert "auth.file" in response.text
+    assert "provider" in explain_missing_tokens("jwt")
