@@ -40,8 +40,8 @@ def status(
 ) -> None:
     """Show the whole cluster: its traffic, and every node, worker and server. If no node can write, the exit code is 1.
 
-    Ask any node, also behind a load balancer. The figures are those of the last ten seconds. The token needs the
-    scope admin.
+    Ask any node, also behind a load balancer. The figures are those of the last ten seconds. The last table
+    has the busiest tokens. Your token needs the scope admin.
 
     \b
     kvctl status
@@ -73,7 +73,19 @@ def _wait_for_view(client: Client) -> Cluster:
 def _format_cluster(cluster: Cluster) -> str:
     remarks = dict.fromkeys(filter(None, [*cluster.problems, cluster.metrics.detail]))
     heading = "\n".join(map(escape_line, [f"the cluster is {cluster.status}", *(f"* {text}" for text in remarks)]))
-    return f"{heading}\n\n{_format_figures(cluster)}\n\n{_format_members(cluster)}"
+    sections = [heading, _format_figures(cluster), _format_members(cluster)]
+    if cluster.tokens:
+        sections.append(_format_tokens(cluster))
+    return "\n\n".join(sections)
+
+
+def _format_tokens(cluster: Cluster) -> str:
+    rows = [("TOKEN", "REQUESTS", "REFUSED")]
+    rows += [
+        (token.name, format_number(token.requests_per_s, "/s"), format_number(token.refusals_per_s, "/s"))
+        for token in cluster.tokens
+    ]
+    return format_table(rows)
 
 
 def _format_figures(cluster: Cluster) -> str:

@@ -1,20 +1,24 @@
-"""The `token` commands: create, list and revoke tokens."""
+"""The `token` commands: create, list and revoke tokens, through a node or in the token file."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import os
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 
 import typer
 
-from kvcore.cli._options import parse_duration
-from kvcore.cli._output import AsJson, format_table, print_message, show
+from kvcore.cli._connection import Connection, connected
+from kvcore.cli._options import Yes, confirm, parse_duration
+from kvcore.cli._output import AsJson, ExitCode, format_table, print_message, show
 from kvcore.cli.settings import ConfigFile, Overrides, Profile, load_settings
-from kvcore.errors import SettingsError
+from kvcore.errors import PluginError, SettingsError
+from kvcore.system.environment import URL_VARIABLE, complete_url, decode_text
 from kvcore.wire.decoding import convert
 
 if TYPE_CHECKING:
@@ -25,6 +29,15 @@ __all__ = ("app",)
 TokensFile = Annotated[
     Path | None, typer.Option("--file", metavar="FILE", help="The token file. Default: the setting auth.file.")
 ]
+NodeUrl = Annotated[
+    str | None,
+    typer.Option(
+        "--url",
+        help=f"Use the store, through the node with this URL or HOST:PORT. Default without a token file: {URL_VARIABLE}.",
+    ),
+]
+
+_COLUMNS: Final[tuple[str, ...]] = ("NAME", "SCOPES", "PREFIXES", "EXPIRES", "SOURCE")
 
 app = typer.Typer(
     name="token", help="Create, list and revoke the tokens of clients.", no_args_is_help=True, rich_markup_mode=None
@@ -32,7 +45,9 @@ app = typer.Typer(
 
 
 @app.command()
+@connected
 def create(
+    connection: Connection,
     name: Annotated[str, typer.Argument(help="Who uses the token: up to 100 of A-Z a-z 0-9 . _ @ -")],
     scopes: Annotated[list[str], typer.Option("--scope", help="read, write or admin. Can be repeated.")],
     prefixes: Annotated[
@@ -43,6 +58,7 @@ def create(
         str | None,
         typer.Option(help="When the token expires: 90d, 12h, 30m, 45s, or a time such as 2030-01-31T00:00:00Z."),
     ] = None,
+    url: NodeUrl = None,
     file: TokensFile = None,
     profile: Profile = None,
     config: ConfigFile = None,
@@ -51,29 +67,50 @@ def create(
 ) -> None:
     """Create a token and print it. It cannot be shown again, because only its hash is stored.
 
-    The hash is added to the token file. Nodes accept the token within a second. Without a token file, the entry for the
-    configuration file is printed on stderr.
+    With --url, the hash goes to the store, and all nodes accept the token within 2 seconds. Your own token needs the
+    scope admin and every scope that it grants. Otherwise the hash is added to the token file, which nodes read within a
+    second. If there is neither, the entry for the configuration file is printed on stderr.
 
     \b
-    TOKEN=$(kvctl token create reports --scope read --prefix reports/ --expires 90d --file tokens.toml)
-    kvctl token create backup --scope read --scope write --scope admin
+    kvctl token create operator --scope read --scope write --scope admin --file tokens.toml
+    TOKEN=$(kvctl token create reports --scope read --prefix reports/ --expires 90d --url localhost:8000)
     """
     if "" in (prefixes or ()):  # such as a shell variable that is not set
         raise typer.BadParameter("it is empty; leave the option out to allow all keys", param_hint="--prefix")
 
-    # This comes before the imports, because it says what to install if the server is missing.
-    path, configured = _load_token_sources(file, profile, config, overrides)
+    _check_scopes(scopes)
+    entry: dict[str, Any] = {"name": name, "scopes": scopes, "prefixes": prefixes or [""]}
+    if expires is not None:
+        entry["expires"] = _parse_expiry(expires)
 
+    url = _choose_node(url, file, profile, config, overrides)
+    if url is None:
+        path, configured = _load_token_sources(file, profile, config, overrides)
+        _create_in_file(path, configured, entry, as_json=as_json)
+    else:
+        _create_in_store(replace(connection, url=url), entry, as_json=as_json)
+
+
+def _create_in_store(connection: Connection, entry: dict[str, Any], *, as_json: bool) -> None:
+    name = entry["name"]
+    with connection.open(unknown_outcome_hint=f"revoke {name}, and create it again") as client:
+        created = client.admin.create_token(
+            name, scopes=entry["scopes"], prefixes=entry["prefixes"], expires_at=entry.get("expires")
+        )
+
+    show({"name": name, "token": created.token}, created.token, as_json=as_json)
+    print_message(f"added {name} to the store. The token cannot be shown again")
+
+
+def _create_in_file(path: Path | None, configured: tuple[Token, ...], entry: dict[str, Any], *, as_json: bool) -> None:
     import tomlkit
 
     from kvcore.node.auth.tokens import check_unique, hash_token
     from kvcore.wire.tokens import new_token
 
     secret = new_token()
-    entry: dict[str, Any] = {"name": name, "sha256": hash_token(secret).hex(), "scopes": scopes}
-    entry["prefixes"] = prefixes or [""]
-    if expires is not None:
-        entry["expires"] = _parse_expiry(expires)
+    name = entry["name"]
+    entry = {"name": name, "sha256": hash_token(secret).hex(), **entry}
     token = _parse_token(entry)
 
     if path is None:
@@ -96,59 +133,150 @@ def create(
 
 
 @app.command("list")
+@connected
 def list_tokens(
+    connection: Connection,
+    url: NodeUrl = None,
     file: TokensFile = None,
     profile: Profile = None,
     config: ConfigFile = None,
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
-    """List the tokens and what they allow."""
+    """List the tokens and what they allow. Only a node (--url) can list the tokens in the store."""
+    url = _choose_node(url, file, profile, config, overrides)
+    if url is not None:
+        _list_through_node(replace(connection, url=url), as_json=as_json)
+        return
+
     path, configured = _load_token_sources(file, profile, config, overrides)
     sources = [(token, "the configuration") for token in configured]
     sources += [(token, str(path)) for token in (_read_tokens(path) if path else ())]
 
-    rows = [("NAME", "SCOPES", "PREFIXES", "EXPIRES", "SOURCE")]
+    rows = [_COLUMNS]
     result = []
     for token, source in sources:
         is_expired = token.expires is not None and token.expires <= datetime.now(UTC)
         members = {"name": token.name, "scopes": token.scopes, "prefixes": token.prefixes, "expires": token.expires}
         result.append(members | {"expired": is_expired, "source": source})
-
-        prefixes = "all keys" if "" in token.prefixes else ", ".join(map(repr, token.prefixes))
-        expires = token.expires.isoformat() if token.expires else "never"
-        if is_expired:
-            expires += " (expired)"
-        rows.append((token.name, ", ".join(token.scopes), prefixes, expires, source))
+        grant = _format_grant(token.scopes, token.prefixes, token.expires, is_expired=is_expired)
+        rows.append((token.name, *grant, source))
 
     show(result, format_table(rows), as_json=as_json)
     if path is None and not result:
-        print_message("the configuration has no tokens and no token file. Choose one with --file, or set auth.file")
+        print_message(
+            "the configuration has no tokens and no token file. Choose a file with --file, or a node with --url"
+        )
+
+
+def _list_through_node(connection: Connection, *, as_json: bool) -> None:
+    from msgspec.structs import asdict
+
+    with connection.open() as client:
+        tokens = client.admin.tokens()
+
+    rows = [(*_COLUMNS, "CREATED BY")]
+    for token in tokens.data:
+        grant = _format_grant(token.scopes, token.prefixes, token.expires_at, is_expired=token.expired)
+        source = "store (ignored, because the name is used twice)" if token.shadowed else token.source
+        rows.append((token.name, *grant, source, token.created_by or "-"))
+
+    result = [asdict(token) for token in tokens.data]
+    for members in result:
+        members["expires"] = members.pop("expires_at")  # as in the list of a token file
+
+    show(result, format_table(rows), as_json=as_json)
+    if tokens.detail:
+        print_message(f"the list may be incomplete: {tokens.detail}")
+        raise typer.Exit(ExitCode.FAILED)
+
+
+def _format_grant(
+    scopes: Sequence[str], prefixes: Sequence[str], expires_at: datetime | None, *, is_expired: bool
+) -> tuple[str, str, str]:
+    keys = "all keys" if "" in prefixes else ", ".join(map(repr, prefixes))
+    expiry = expires_at.isoformat() if expires_at else "never"
+    return ", ".join(scopes), keys, f"{expiry} (expired)" if is_expired else expiry
 
 
 @app.command()
+@connected
 def revoke(
+    connection: Connection,
     name: Annotated[str, typer.Argument(help="The name of the token.")],
+    url: NodeUrl = None,
     file: TokensFile = None,
     profile: Profile = None,
     config: ConfigFile = None,
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
-    """Revoke a token: remove it from the token file. Nodes refuse it within a second."""
+    """Revoke a token: remove it from the store (--url) or the token file. Nodes refuse it within 2 seconds."""
+    url = _choose_node(url, file, profile, config, overrides)
+    if url is not None:
+        _revoke_in_store(replace(connection, url=url), name, as_json=as_json)
+        return
+
     path, configured = _load_token_sources(file, profile, config, overrides)
     if any(token.name == name for token in configured):
         raise SettingsError(f"the token {name!r} is in the configuration file. Remove it there, and restart the nodes")
     if path is None:
-        raise SettingsError("there is no token file. Choose one with --file, or set auth.file")
+        raise SettingsError("there is no token file. Choose a file with --file, or a node with --url")
 
     with _edit_token_file(path) as (document, tokens):
         names = [token.name for token in tokens]
         if name not in names:
-            raise SettingsError(f"{path} has no token {name!r}. `kvctl token list` shows all tokens")
+            raise SettingsError(f"{path} has no token {name!r}. If the token is in the store, name a node with --url")
         _remove_token(document, names.index(name))
 
     show({"name": name, "file": str(path), "remaining": len(names) - 1}, f"revoked {name}", as_json=as_json)
+
+
+def _revoke_in_store(connection: Connection, name: str, *, as_json: bool) -> None:
+    with connection.open() as client:
+        revoked = client.admin.revoke_token(name)
+
+    show({"name": name}, f"revoked {name}", as_json=as_json)
+    if revoked is not None and revoked.shadowed:
+        print_message(f"the node's token file or configuration has another token {name}, which still works")
+
+
+@app.command()
+@connected
+def reset(connection: Connection, yes: Yes = False, as_json: AsJson = False) -> None:
+    """Remove all tokens from the store if they are damaged. The tokens of the token file stay.
+
+    Use this if `kvctl health` reports damaged tokens. The node refuses to reset tokens that it can read.
+    """
+    confirm(f"Remove all stored tokens at {connection.url}? Their clients will need new tokens.", yes=yes)
+    with connection.open() as client:
+        client.admin.reset_tokens()
+
+    show({"reset": True}, "the store has no tokens now", as_json=as_json)
+
+
+def _choose_node(
+    url: str | None, file: Path | None, profile: str | None, config: Path | None, overrides: list[str] | None
+) -> str | None:
+    """Return the URL of the node to ask, or None to use the token file or the configuration."""
+    from kvcore.system.extras import require_server
+
+    if url is not None:
+        if file is not None:
+            raise typer.BadParameter("use either --url for the store, or --file for a token file", param_hint="--url")
+        return complete_url(url)
+
+    default_url = os.environ.get(URL_VARIABLE)
+    if not default_url or any((file, profile, config, overrides)):
+        return None
+
+    try:
+        require_server()
+    except PluginError:  # only the client is installed
+        return complete_url(default_url)
+
+    resolved, _ = load_settings(None, None, None)
+    return None if resolved.settings.auth.file else complete_url(default_url)
 
 
 def _load_token_sources(
@@ -169,17 +297,20 @@ def _load_token_sources(
     return None if auth.file is None else Path(auth.file), auth.tokens
 
 
-def _parse_token(entry: dict[str, Any]) -> Token:
-    import msgspec
-
+def _check_scopes(scopes: list[str]) -> None:
     from kvcore.backends.authenticator import Scope
-    from kvcore.config.settings import Token
-    from kvcore.system.secret import as_secret
 
-    for scope in entry["scopes"]:
+    for scope in scopes:
         if scope not in get_args(Scope):
             message = f"{scope!r} is not a scope: use {', '.join(get_args(Scope))}"
             raise typer.BadParameter(message, param_hint="--scope")
+
+
+def _parse_token(entry: dict[str, Any]) -> Token:
+    import msgspec
+
+    from kvcore.config.settings import Token
+    from kvcore.system.secret import as_secret
 
     try:
         return convert(entry, Token, dec_hook=as_secret)
@@ -220,12 +351,10 @@ def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
     Other processes that want to change the file wait.
     """
     import fcntl
-    import os
 
     import tomlkit
 
     from kvcore.cli.files import is_stream, replace_file, translate_write_errors
-    from kvcore.system.environment import decode_text
 
     if is_stream(path):
         raise SettingsError(f"cannot change {path}: the token file must be a regular file")

@@ -36,13 +36,22 @@ from kvcore.model import Ack, Limits
 from kvcore.wire.admin import Backend, BrokenPlugin, Channel, DeadLetter, Plugin, Plugins, QueueStats, Setting
 from kvcore.wire.caller import Caller
 from kvcore.wire.changes import Change, ChangePage
-from kvcore.wire.cluster import Cluster, ClusterMetrics, ClusterProcess, ClusterServer, ClusterTier, ProcessMetrics
+from kvcore.wire.cluster import (
+    Cluster,
+    ClusterMetrics,
+    ClusterProcess,
+    ClusterServer,
+    ClusterTier,
+    ProcessMetrics,
+    TokenTraffic,
+)
 from kvcore.wire.health import CacheStats, Health, NodeCacheStats
 from kvcore.wire.health import ComponentHealth as Tier
 from kvcore.wire.history import Deletion, KeptVersion, KeyHistory, SkippedKey, UndoCounts
 from kvcore.wire.keys import DeletedCount, ListedKey
 from kvcore.wire.keys import KeyPage as Page
 from kvcore.wire.kv import Value
+from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList
 
 __all__ = (
     "Ack",
@@ -64,6 +73,7 @@ __all__ = (
     "ClusterProcess",
     "ClusterServer",
     "ClusterTier",
+    "CreatedToken",
     "DeadLetter",
     "Delete",
     "DeletedCount",
@@ -96,6 +106,9 @@ __all__ = (
     "SkippedKey",
     "Tier",
     "TlsContext",
+    "TokenInfo",
+    "TokenList",
+    "TokenTraffic",
     "UndoCounts",
     "Value",
     "Written",

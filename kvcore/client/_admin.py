@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvcore.client._arguments import build_embedded_value, build_query, to_int, to_str
+from kvcore.client._arguments import build_embedded_value, build_query, to_expiry, to_int, to_str
 from kvcore.client._batch_operations import Put
 from kvcore.client._responses import (
     ReceivedResponse,
@@ -32,6 +32,7 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.history import ErasedPage
 from kvcore.wire.kv import Data
 from kvcore.wire.problems import Problem
+from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, new_token
 
 __all__ = ("Admin", "AdminOperations", "AsyncAdmin", "EntryToRestore", "RestoreOutcome")
 
@@ -82,6 +83,63 @@ class AdminOperations:
     def plugins(self) -> Steps[Plugins]:
         """Return the plugins that are installed on the node."""
         return self._retrier.run(Call(method="GET", target="/admin/plugins", parse=json_parser(Plugins)))
+
+    def tokens(self) -> Steps[TokenList]:
+        """Return the stored tokens, and those in the node's file and configuration, without their secrets.
+
+        Raises:
+            UnsupportedError: the node asks for no tokens, or has another authenticator.
+        """
+        return self._retrier.run(Call(method="GET", target="/admin/tokens", parse=json_parser(TokenList)))
+
+    def create_token(
+        self, name: str, *, scopes: Iterable[str], prefixes: Iterable[str] = ("",), expires_at: datetime | None = None
+    ) -> Steps[CreatedToken]:
+        """Create a token. Save the result's `token`, because the store keeps only its digest.
+
+        The scopes are "read", "write" and "admin". By default, the token is for all keys and never expires. It works on
+        all nodes within 2 seconds. If a response is lost, the client's retry gets the same token.
+
+        Raises:
+            ForbiddenError: the token would have more scopes than the client's own token, or would outlast it.
+            RequestError: an argument is invalid, the name is in use, or there is no space for more tokens.
+            UnavailableError: if `outcome` is "unknown", revoke the name before you use it again.
+        """
+        body = {
+            "name": to_str("name", name),
+            "scopes": _to_strings("scopes", scopes),
+            "prefixes": _to_strings("prefixes", prefixes),
+            "expires_at": to_expiry(expires_at),
+            "token": new_token(),  # the node recognises a retry by this
+        }
+        return (yield from self._retrier.run(_build_post("/tokens", body, json_parser(Data[CreatedToken])))).data
+
+    def revoke_token(self, name: str) -> Steps[TokenInfo | None]:
+        """Revoke a stored token, and return what it allowed. It fails on all nodes within 2 seconds.
+
+        The result is None if a response was lost, and the client's retry has found the token gone.
+
+        Raises:
+            RequestError: there is no such token, or it is in the node's file or configuration.
+        """
+
+        def parse(response: ReceivedResponse) -> TokenInfo | None:
+            if attempts.may_have_applied and has_problem(response, "no-such-token"):
+                return None
+            return json_parser(Data[TokenInfo])(response).data
+
+        target = f"/admin/tokens{build_query(name=to_str('name', name))}"
+        call = Call(method="DELETE", target=target, is_write=True, parse=parse)
+        attempts = self._retrier.begin(call)
+        return (yield from self._retrier.run(call, attempts))
+
+    def reset_tokens(self) -> Steps[None]:
+        """Remove all stored tokens if they are damaged.
+
+        Raises:
+            RequestError: the stored tokens are intact.
+        """
+        return self._retrier.run(_build_post("/tokens/reset", {}, raise_for_status))
 
     def clear_cache(self) -> Steps[None]:
         """Clear the cache for all nodes that share it. Until it is full again, more reads go to the store."""
@@ -275,6 +333,10 @@ class Admin:
     cluster = sync_method(AdminOperations.cluster)
     config = sync_method(AdminOperations.config)
     plugins = sync_method(AdminOperations.plugins)
+    tokens = sync_method(AdminOperations.tokens)
+    create_token = sync_method(AdminOperations.create_token)
+    revoke_token = sync_method(AdminOperations.revoke_token)
+    reset_tokens = sync_method(AdminOperations.reset_tokens)
     clear_cache = sync_method(AdminOperations.clear_cache)
     queue = sync_method(AdminOperations.queue)
     lag = sync_method(AdminOperations.lag)
@@ -298,6 +360,10 @@ class AsyncAdmin:
     cluster = async_method(AdminOperations.cluster)
     config = async_method(AdminOperations.config)
     plugins = async_method(AdminOperations.plugins)
+    tokens = async_method(AdminOperations.tokens)
+    create_token = async_method(AdminOperations.create_token)
+    revoke_token = async_method(AdminOperations.revoke_token)
+    reset_tokens = async_method(AdminOperations.reset_tokens)
     clear_cache = async_method(AdminOperations.clear_cache)
     queue = async_method(AdminOperations.queue)
     lag = async_method(AdminOperations.lag)
@@ -322,6 +388,12 @@ def _build_post(path: str, body: Any, parse: Callable[[ReceivedResponse], T]) ->
         wait_s=_SLOW_OPERATION_TIMEOUT_S,
         parse=parse,
     )
+
+
+def _to_strings(name: str, argument: Iterable[str]) -> list[str]:
+    if isinstance(argument, str):  # "shop/" would allow all keys that begin with s, h, o, p or /
+        raise TypeError(f"{name} must be a list of strings, such as [{argument!r}]")
+    return [to_str(name, item) for item in argument]
 
 
 def _parse_restore_result(item: wire.RestoreResult, response: ReceivedResponse) -> RestoreOutcome | KvcoreError:

@@ -30,11 +30,12 @@ def test_addresses_need_the_scope_admin_and_figures_do_not(tmp_path: Path) -> No
     assert result.exit_code == 0
     rows = [line.split() for line in result.stdout.splitlines()]
     assert rows[0][-1] == "healthy"
-    assert [row[:3] for row in rows[-3:]] == [
+    assert [row[:3] for row in rows[-6:-3]] == [
         ["kvcore", "node", node.address],
         ["cache", "embedded", "-"],
         ["store", "embedded", "-"],
     ]
+    assert [row[0] for row in rows[-2:]] == ["TOKEN", "read"]
 
 
 def test_the_view_shows_the_wrappers_of_the_store(embedded: NodeProcess, pytestconfig: pytest.Config) -> None:

@@ -197,7 +197,7 @@ def test_tls_and_its_renewal(stack: Stack, tmp_path: Path) -> None:
 def test_backup_and_restore(stack: Stack) -> None:
     """A private backup brings keys and tokens back: into the running stack, and after all volumes are lost."""
     token = stack.check(
-        "docker compose run --rm setup kvctl token create shop --scope read --file /secrets/kvcore/tokens.toml"
+        "docker compose run --rm setup kvctl token create shop --scope read --url api-1:8000 --token-file api_token"
     )
 
     def write(key: str, value: str) -> None:

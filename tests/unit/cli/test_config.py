@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from kvcore.cli._config import format_toml
+from kvcore.cli._connection import Connection
 from kvcore.cli._token import create
 from kvcore.config import describe
 from kvcore.config.settings import Token
@@ -198,7 +199,8 @@ def test_comments_in_the_file_are_kept() -> None:
 def test_tokens_that_are_created_at_once_are_all_kept() -> None:
     """Each process waits until the file is free."""
     expected = [f"t{number}" for number in range(16)]
-    threads = [threading.Thread(target=create, args=(name, ["read"]), kwargs={"file": FILE}) for name in expected]
+    options = {"scopes": ["read"], "file": FILE, **vars(Connection()), "url": None}
+    threads = [threading.Thread(target=create, kwargs={"name": name, **options}) for name in expected]
     for thread in threads:
         thread.start()
     for thread in threads:
