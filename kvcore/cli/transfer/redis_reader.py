@@ -13,7 +13,6 @@ import re
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -23,8 +22,7 @@ from kvcore.cli.transfer.importer import Batch, Result
 from kvcore.cli.transfer.redis_connection import RedisConnection, ReplyError
 from kvcore.errors import RequestError, SettingsError, unwrap
 from kvcore.model import JSON, to_datetime
-from kvcore.wire.validation.entries import check_expiry
-from kvcore.wire.validation.strict_json import check_json
+from kvcore.wire.validation.entries import check_expiry, detect_media_type
 
 __all__ = ("RedisReader",)
 
@@ -35,8 +33,6 @@ _MAX_READS: Final = 3
 _READ_COMMANDS: Final = {b"string": "GET", b"hash": "HGETALL"}
 _NO_EXPIRY: Final = -1
 _NO_KEY: Final = -2
-_MAY_BE_JSON: Final = re.compile(rb'\s*(?:[-0-9"\[{]|true|false|null)')
-"""Spares most text the full check, which is slow when it has to explain an error."""
 
 
 class RedisReader:
@@ -239,15 +235,14 @@ class RedisReader:
 
     def _convert_string(self, value: bytes) -> tuple[bytes, str]:
         """Return the value to store and its media type. JSON is never encoded again, so numbers keep all digits."""
+        media_type = detect_media_type(value)
+        if media_type == JSON:
+            return value, media_type
+
         try:
             text = value.decode()
         except UnicodeDecodeError:
             return value, OCTET_STREAM
-
-        if _MAY_BE_JSON.match(value):
-            with suppress(RequestError):
-                check_json(value)  # the node's own rules, which also refuse 1e999 and repeated members
-                return value, JSON
 
         quoted = msgspec.json.encode(text)
         if len(quoted) > self._max_value_bytes:  # escapes can make text six times as long

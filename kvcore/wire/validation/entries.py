@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final, Protocol
 
@@ -15,7 +16,7 @@ from kvcore.wire.kv import EmbeddedValue
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
 
-__all__ = ("EntryValidator", "check_expiry", "parse_embedded_value", "parse_media_type")
+__all__ = ("EntryValidator", "check_expiry", "detect_media_type", "parse_embedded_value", "parse_media_type")
 
 _TOKEN: Final = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+"
 # As in RFC 9110. Possessive quantifiers (`*+`) keep the time linear.
@@ -27,6 +28,8 @@ _JSON_TYPE: Final = re.compile(
     rb"(?:application|text)/json[ \t]*+(?:;(?!.*charset=[\"']?+(?!utf-?8|us-ascii|iso-8859-1)).*)?", re.IGNORECASE
 )
 """The media types that clients send with JSON in UTF-8. Many name a charset that they do not use."""
+_MAY_BE_JSON: Final = re.compile(rb'\s*+(?:[-0-9"\[{]|true|false|null)')
+"""Spares most other values the full check, which is slow when it has to explain an error."""
 
 
 class _Store(Protocol):
@@ -159,6 +162,19 @@ def check_expiry(expires_at_ms: int | None, now_ms: int) -> None:
     """
     if expires_at_ms is not None and expires_at_ms > now_ms + 1000 * MAX_TTL_S:
         raise RequestError(f"the entry expires more than {MAX_TTL_S} seconds from now")
+
+
+def detect_media_type(value: bytes) -> str:
+    """Return the media type for bytes that come without one, such as a string of Redis.
+
+    The result is `application/json` if a node accepts the bytes as JSON, and otherwise `application/octet-stream`. For
+    example, a node accepts `41`, but not `007`, `1e999` or an object with a repeated member.
+    """
+    if _MAY_BE_JSON.match(value):
+        with suppress(RequestError):
+            check_json(value)
+            return JSON
+    return "application/octet-stream"
 
 
 @lru_cache(maxsize=256)
