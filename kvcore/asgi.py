@@ -16,6 +16,7 @@ from kvcore.errors import ForbiddenError
 from kvcore.http.app import build_app
 from kvcore.http.mounting import serve_mounted
 from kvcore.http.problems import problem_response
+from kvcore.http.server.gateway import NodeGateway
 from kvcore.node.auth.authentication import is_open_by_default
 from kvcore.node.runtime import open_node, run_plugins
 from kvcore.registry import PluginRegistry, load_plugins
@@ -66,7 +67,8 @@ class Application:
 
         async with open_node(self._resolved, self._plugins) as node:
             app = build_app(node, self._plugins, is_mounted=True)
-            async with run_plugins(node, self._plugins):
+            gateway = NodeGateway(node, app, is_mounted=True)
+            async with run_plugins(node, self._plugins, gateway):
                 await node.health()
                 self._app = app
                 node.become_ready()
@@ -79,6 +81,7 @@ class Application:
                     if node.feed is not None:
                         node.feed.drain()
 
+                    await gateway.drain()
                     if self._requests:
                         await asyncio.wait(self._requests, timeout=node.settings.http.shutdown_s)
 

@@ -66,8 +66,23 @@ from kvcore.backends import (
 )
 from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
+from kvcore.backends.gateway import Claim, Gateway, RequestKind
 from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
-from kvcore.backends.operations import ABSENT, Check, Condition, Get, Patch, ReadResult, Write, WriteResult
+from kvcore.backends.operations import (
+    ABSENT,
+    Check,
+    Condition,
+    DeletionPosition,
+    DeletionResult,
+    Draft,
+    Get,
+    Patch,
+    ReadResult,
+    Requester,
+    TransactionRequest,
+    Write,
+    WriteResult,
+)
 from kvcore.backends.service import Service
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.tracer import Span, SpanKind, Tracer, TracerFactory
@@ -87,7 +102,9 @@ from kvcore.errors import (
     RefusedByPluginError,
     RejectedByStoreError,
     RequestError,
+    ResponseTooLargeError,
     SettingsError,
+    UnauthenticatedError,
     UnavailableError,
     UnreadableValueError,
     UnsupportedError,
@@ -118,6 +135,7 @@ from kvcore.system.secret import Secret
 from kvcore.system.urls import parse_url_query
 from kvcore.wire.decoding import json_decoder, msgpack_decoder
 from kvcore.wire.idempotency import RESULT_TTL_S
+from kvcore.wire.validation.entries import detect_media_type
 from kvcore.wire.validation.strict_json import check_json
 
 if TYPE_CHECKING:
@@ -154,6 +172,7 @@ __all__ = (
     "ChangeRecordHeader",
     "Channel",
     "Check",
+    "Claim",
     "ClockSkewError",
     "Commit",
     "Condition",
@@ -162,13 +181,17 @@ __all__ = (
     "Connection",
     "DamagedStoreError",
     "DeadLetter",
+    "DeletionPosition",
+    "DeletionResult",
     "Delivery",
     "Diagnosis",
     "DiskFullError",
+    "Draft",
     "Entry",
     "FailureOutcome",
     "Finding",
     "ForbiddenError",
+    "Gateway",
     "Get",
     "Grant",
     "HighWatermarks",
@@ -204,8 +227,11 @@ __all__ = (
     "ReloadedFiles",
     "Reports",
     "RequestError",
+    "RequestKind",
+    "Requester",
     "Reservation",
     "ReserveRequest",
+    "ResponseTooLargeError",
     "SavedReport",
     "SavedResult",
     "ScanPage",
@@ -226,6 +252,8 @@ __all__ = (
     "Tracer",
     "TracerFactory",
     "Transaction",
+    "TransactionRequest",
+    "UnauthenticatedError",
     "UnavailableError",
     "UnreadableEntry",
     "UnreadableValueError",
@@ -238,6 +266,7 @@ __all__ = (
     "check_json",
     "connected",
     "derive_store_id",
+    "detect_media_type",
     "evaluate_mutation",
     "exponential_delays",
     "format_table",

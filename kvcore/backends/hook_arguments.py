@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal, Protocol, Self, runtime_checkable
 
 import msgspec
 
+from kvcore.backends.gateway import Gateway
 from kvcore.backends.service import Service
 from kvcore.backends.store import Store
 from kvcore.model import JSON, Entry
@@ -30,6 +31,7 @@ class PluginContext(Protocol):
         problem: Set it to say what is wrong, and `/health` is degraded. Set it to "" when all is well again.
         info: Functions that return a number or None, by name. `/health` calls them, and shows their results.
         store: The open store without its wrappers, if this plugin provides the store. Other plugins get None.
+        gateway: For serving clients on a port of your own. In a worker, it is None.
     """
 
     role: Literal["node", "worker"]
@@ -39,6 +41,7 @@ class PluginContext(Protocol):
     problem: str
     info: dict[str, Callable[[], float | None]]
     store: Store | None
+    gateway: Gateway | None
 
     def start_task(self, job: Callable[[], Awaitable[None]]) -> None:
         """Run an async function in the background, until it returns or the process stops.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from collections.abc import Callable, Sequence
+from typing import Final, Literal, NamedTuple, Protocol
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -15,10 +16,14 @@ __all__ = (
     "CacheStatus",
     "Check",
     "Condition",
+    "DeletionPosition",
+    "DeletionResult",
+    "Draft",
     "Get",
     "Patch",
     "ReadResult",
     "Requester",
+    "TransactionRequest",
     "Write",
     "WriteResult",
 )
@@ -95,9 +100,10 @@ class WriteResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class Get(msgspec.Struct, frozen=True, gc=False):
-    """A read of a key."""
+    """A read of a key. Without `needs_value`, the value is not loaded: use only the version and the expiry."""
 
     key: str
+    needs_value: bool = True
 
 
 class Check(msgspec.Struct, frozen=True, gc=False):
@@ -131,6 +137,69 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
     idempotency_key: bytes = b""
     is_merge_checked: bool = False
     requester: Requester | None = None
+
+
+class Draft(Protocol):
+    """The keys of a transaction, for `TransactionRequest.compute`.
+
+    Attributes:
+        now_ms: The time of the transaction, in milliseconds since 1970.
+    """
+
+    now_ms: int
+
+    def get(self, key: str) -> Entry | None:
+        """Return the entry of a key after the writes so far, or None if the key does not exist."""
+
+    def write(self, *writes: Write) -> None:
+        """Add puts and deletes without conditions to the transaction.
+
+        Raises:
+            RequestError: one of the writes is not valid, or a plugin refuses it. None of them was added.
+        """
+
+
+class TransactionRequest(msgspec.Struct, frozen=True):
+    """Operations that succeed or fail together.
+
+    Attributes:
+        idempotency_key: If the same `caller` sends the same request with this key again, any node returns the first
+            result. A different request with this key gets `IdempotencyKeyReusedError`. `kvcore.wire.idempotency` says
+            how long results are kept.
+        caller: The name of the token.
+        requester: As in `Write`.
+        compute: Decides what to write. It gets a `Draft` with the keys of the operations, which must all be `Get`. No
+            other transaction changes these keys meanwhile, so concurrent requests need no retries. If it raises
+            `RequestError`, nothing is written. It must be fast and do no I/O, because it may run in any thread, while
+            the store holds locks, and several times; the last run counts. It cannot have an `idempotency_key`.
+    """
+
+    operations: Sequence[Get | Check | Write | Patch]
+    idempotency_key: bytes = b""
+    caller: str = ""
+    requester: Requester | None = None
+    compute: Callable[[Draft], None] | None = None
+
+
+class DeletionPosition(NamedTuple):
+    """A deletion by prefix continues after `key`. `deletion_id` is None if the deletion cannot be undone."""
+
+    key: str
+    deletion_id: Version | None
+
+
+class DeletionResult(NamedTuple):
+    """The result of one request of a deletion by prefix.
+
+    Attributes:
+        keys: The keys that the request has deleted.
+        deletion_id: The id for an undo. None: the values are not kept.
+        after: Where the deletion continues. None: this was the last page.
+    """
+
+    keys: Sequence[str]
+    deletion_id: Version | None
+    after: DeletionPosition | None
 
 
 CacheStatus = Literal["hit", "miss", "stale", "bypass", "unconfirmed"]

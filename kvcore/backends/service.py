@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Literal, Protocol, runtime_checkable
 
 from kvcore.backends import KeyRange, ScanPage
-from kvcore.backends.operations import Check, Get, Patch, ReadResult, Write, WriteResult
+from kvcore.backends.operations import (
+    Check,
+    DeletionPosition,
+    DeletionResult,
+    Get,
+    Patch,
+    ReadResult,
+    TransactionRequest,
+    Write,
+    WriteResult,
+)
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry
 
@@ -21,10 +32,19 @@ class Service(Protocol):
     of plugins see this name, and each caller has its own idempotency keys.
     """
 
-    async def read(self, keys: Sequence[str], *, from_store: bool = False) -> list[ReadResult | KvcoreError]:
+    async def read(
+        self, keys: Sequence[str], *, from_store: bool = False, max_bytes: float = math.inf
+    ) -> list[ReadResult | KvcoreError]:
         """Return a result or an error for each key, in the same order. `from_store` bypasses the cache.
 
-        A key gets `RequestError` if it is not valid, and `UnavailableError` if no tier can provide it now.
+        A key gets `RequestError` if it is not valid, and `UnavailableError` if no tier can provide it now. Once the
+        values exceed `max_bytes`, the other keys get `ResponseTooLargeError`.
+        """
+
+    async def read_cached(self, keys: Sequence[str]) -> list[ReadResult | None]:
+        """Return the results that the cache alone can give, and None for each key that needs `read`.
+
+        If you read for many clients at once, this lets you respond to most of them without waiting for the store.
         """
 
     async def write(
@@ -52,6 +72,9 @@ class Service(Protocol):
             UnavailableError: `outcome` says whether the transaction may have been committed.
         """
 
+    async def transact_many(self, requests: Sequence[TransactionRequest]) -> list[list[Entry | None] | KvcoreError]:
+        """Run independent transactions, in any order. Return for each what `transact` would return or raise."""
+
     async def scan(
         self, prefix: str, *, key_range: KeyRange | None = None, after: str | None = None, limit: int
     ) -> ScanPage:
@@ -63,4 +86,24 @@ class Service(Protocol):
             RequestError: the prefix is not a valid beginning of a key.
             UnsupportedError: the store cannot list keys.
             UnavailableError: the store does not respond.
+        """
+
+    async def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        after: DeletionPosition | None = None,
+        limit: int,
+        ack: Literal["accepted", "stored"] | None = None,
+        caller: str = "",
+        undo: bool = True,
+    ) -> DeletionResult:
+        """Delete up to `limit` keys that begin with a prefix. To go on, pass the previous page's `after`.
+
+        Together, the pages cover every write that was acknowledged before the first page began. With `undo`, the store
+        keeps the values for `history.undo_s`. An error has the outcome "unknown" if keys may have been deleted.
+
+        Raises:
+            RequestError: the prefix is not valid, the store cannot list keys, or the history has no space.
+            UnavailableError: a tier does not respond.
         """

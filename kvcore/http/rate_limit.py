@@ -36,7 +36,9 @@ class Limiter:
         self._count_rejection = metrics.http.count_limit_hit
         self._max_concurrent = limits.concurrent_requests
 
-        self.caller = ClientAddressResolver(settings.http.trusted_proxies).caller
+        resolver = ClientAddressResolver(settings.http.trusted_proxies)
+        self.caller = resolver.caller
+        self.is_trusted_proxy = resolver.is_trusted_proxy
         self._by_address = optional_rate_limit(limits.address_rate_per_s, limits.address_burst)
         self.check_token = usage.check_rate
         self.limits_tokens = usage.has_rate_limit
@@ -115,6 +117,11 @@ class ClientAddressResolver:
                 if not is_trusted:
                     break
         return caller
+
+    def is_trusted_proxy(self, address: str) -> bool:
+        """Return True if an IP address is in `http.trusted_proxies`."""
+        _, is_trusted = self._classify_cached(address)
+        return is_trusted
 
     def _classify(self, text: str) -> tuple[str, bool]:
         """Return the caller that an address belongs to, and True if the address is a trusted proxy."""

@@ -135,6 +135,13 @@ class Turns:
 
         # Reads do not wait behind writes. `"value` matches both `"value"` and `"value_base64"`.
         has_writes = any(word in body for word in (b'"value', b'"delete"', b'"patch"'))
+        return self.keys(keys, has_writes=has_writes)
+
+    def keys(self, keys: int, *, has_writes: bool) -> _Turn:
+        """Return the turn for reading or writing this many keys."""
+        if keys <= FEW_KEYS:
+            return nullcontext()
+
         is_short = keys <= _SHORT_KEYS
         return self._take(self._batches[is_short, has_writes], keys, _WAIT_S if is_short else _LONG_WAIT_S)
 

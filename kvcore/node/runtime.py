@@ -14,6 +14,7 @@ import msgspec
 from kvcore import __version__
 from kvcore.backends import Capability, IdentityTracker, Kind, Store
 from kvcore.backends.authenticator import Authenticator
+from kvcore.backends.gateway import Gateway
 from kvcore.backends.tracer import Tracer
 from kvcore.backends.wrapper import StoreWrapper
 from kvcore.config import ResolvedSettings
@@ -349,7 +350,9 @@ async def open_worker(
 
 
 @asynccontextmanager
-async def run_plugins(instance: Node | WorkerInstance, plugins: PluginRegistry) -> AsyncIterator[None]:
+async def run_plugins(
+    instance: Node | WorkerInstance, plugins: PluginRegistry, gateway: Gateway | None = None
+) -> AsyncIterator[None]:
     """Run the lifespans of plugins inside the context.
 
     Build the HTTP application first. Building it blocks the event loop, for seconds on a busy machine, so a plugin's
@@ -373,6 +376,7 @@ async def run_plugins(instance: Node | WorkerInstance, plugins: PluginRegistry) 
             service=instance.service,
             feed=instance.feed,
             store=own_store,
+            gateway=gateway,
             metrics=instance.metrics,
         )
 

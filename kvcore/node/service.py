@@ -34,14 +34,20 @@ from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.history.erasure import Eraser
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.history.versions import Versions
-from kvcore.node.items import PatchItem, TransactionItem, WriteItem
+from kvcore.node.items import PatchItem, ReadItem, TransactionItem, WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.prefixes.folders import FolderPage, FolderRequest
 from kvcore.node.prefixes.operations import DeletionPosition, DeletionResult, PrefixOperations
 from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.groups import TransactionPath
-from kvcore.node.transactions.operations import Operation, RefusedWrite, TransactionRequest, TransactionResult
+from kvcore.node.transactions.operations import (
+    Operation,
+    RefusedWrite,
+    RevertRequest,
+    TransactionRequest,
+    TransactionResult,
+)
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
@@ -203,6 +209,12 @@ class KeyValueService:
             keys, min_version=min_version, wait_s=wait_s, from_store=from_store, max_bytes=max_bytes
         )
 
+    async def read_cached(self, keys: Sequence[str]) -> list[ReadResult | None]:
+        """Return the results that the cache alone can give, and None for each key that needs `read`."""
+        items = list(map(ReadItem, keys))
+        await self.reads.serve_hits(items)
+        return [item.result if isinstance(item.result, ReadResult) else None for item in items]
+
     async def scan(
         self, prefix: str, *, key_range: KeyRange | None = None, after: str | None = None, limit: int
     ) -> ScanPage:
@@ -321,10 +333,9 @@ class KeyValueService:
             ttl_s = entry.expires_at_ms and max(1, round((entry.expires_at_ms - version_ms(entry.version)) / 1000))
             write = Write(key, entry.value, entry.media_type, ttl_s, condition)
 
-        # A retry is recognised by this description, because its write differs if the version is gone by then.
         described_condition = (condition.exists, condition.version) if condition else None
         description = ("revert", key, version, described_condition)
-        item = TransactionItem(TransactionRequest((write,), idempotency_key, caller, description=description))
+        item = TransactionItem(RevertRequest((write,), idempotency_key, caller, description=description))
         await self.transactions.run([item])
 
         if isinstance(item.result, KvcoreError):

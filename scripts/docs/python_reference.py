@@ -41,9 +41,11 @@ _PLUGIN_TASKS: Final = {
     "Declare hooks and settings": "hookimpl Settings Secret MUST_AGREE SHOULD_AGREE LazyImport",
     "Check writes": "ProposedWrite",
     "Run in the background": "PluginContext",
-    "Read and write keys": "Service ReadResult Write WriteResult Condition ABSENT Get Check Patch",
+    "Read and write keys": """Service ReadResult Write WriteResult Condition ABSENT Get Check Patch TransactionRequest
+        Draft DeletionResult DeletionPosition""",
+    "Serve your own port": "Gateway Claim Requester RequestKind",
     "Work with entries and versions": "Entry JSON Version ZERO version_at version_ms version_stamp",
-    "Decode data": "check_json json_decoder msgpack_decoder",
+    "Decode data": "check_json detect_media_type json_decoder msgpack_decoder",
     "Check tokens": "Grant Scope AuthenticatorFactory Authenticator",
     "Add commands": """connected Connection ConfigFile load_settings load_plugin_settings AsJson show format_table
         print_message progress_bar""",

@@ -24,6 +24,7 @@ from kvcore.errors import KvcoreError
 from kvcore.http.app import build_app, build_worker_app
 from kvcore.http.server.connections import ConnectionManager
 from kvcore.http.server.fast_path import FastPath
+from kvcore.http.server.gateway import NodeGateway
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.system import bind_socket, ignore_new_connections, notify_ready, use_one_heap
 from kvcore.http.server.tls import HttpsProtocol, load_tls
@@ -126,7 +127,7 @@ async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> No
         async with open_node(resolved, plugins) as node:
             set_node_name(node.tag)
             server = NodeServer(node, plugins, tls)
-            async with run_plugins(node, plugins):
+            async with run_plugins(node, plugins, server.gateway):
                 await server.serve([listener])
                 _ignore_sigterm()
 
@@ -223,6 +224,10 @@ class InstanceServer(UvicornServer):
         announce(f"{self.title} is stopping, process {os.getpid()}")
         self.connections.is_draining = True
         await self.drain(sockets or [])
+        await self.finish_requests(sockets)
+
+    async def finish_requests(self, sockets: list[socket.socket] | None) -> None:
+        """Close the port, and wait for the requests in progress."""
         await super().shutdown(sockets)
 
     async def drain(self, listeners: list[socket.socket]) -> None:
@@ -239,6 +244,11 @@ class NodeServer(InstanceServer):
         super().__init__(app, node, node.settings.http.shutdown_s, tls)
         self._feed = node.feed
         self.connections.fast_path = FastPath(app, node, self.connections.tasks)
+        self.gateway = NodeGateway(node, app)
+
+    async def finish_requests(self, sockets: list[socket.socket] | None) -> None:
+        """Let the plugins with a port of their own finish their requests at the same time."""
+        await asyncio.gather(super().finish_requests(sockets), self.gateway.drain())
 
     async def drain(self, listeners: list[socket.socket]) -> None:
         """Serve until load balancers have noticed, close the port, and let the last connections send a request."""

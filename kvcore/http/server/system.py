@@ -23,6 +23,7 @@ __all__ = (
     "limit_unsent_bytes",
     "notify_ready",
     "raise_file_limit",
+    "raise_file_limit_for_port",
     "return_free_memory",
     "use_one_heap",
 )
@@ -72,16 +73,7 @@ def raise_file_limit(max_connections: int) -> int:
 
     Half of the open files, at most 1,024, are kept for databases and connections to servers.
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    required_files = max_connections + _OTHER_FILES
-    if soft == resource.RLIM_INFINITY or soft >= required_files:
-        return max_connections
-
-    new_limit = required_files if hard == resource.RLIM_INFINITY else min(required_files, hard)
-    with suppress(ValueError, OSError):  # macOS has another limit, `kern.maxfilesperproc`, below the hard one
-        resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
-        soft = new_limit
-
+    soft = _allow_files(max_connections + _OTHER_FILES)
     reserved_files = min(_OTHER_FILES, soft // 2)
     allowed = min(max_connections, soft - reserved_files)
     if allowed < max_connections:
@@ -93,6 +85,29 @@ def raise_file_limit(max_connections: int) -> int:
             max_connections,
         )
     return allowed
+
+
+def raise_file_limit_for_port(max_connections: int) -> int:
+    """Raise the limit of open files for a second port. Return how many connections that port may have.
+
+    If the first port may take all files for clients, the second port gets half of the files that are kept for others.
+    """
+    soft = _allow_files(2 * max_connections + _OTHER_FILES)
+    reserved_files = min(_OTHER_FILES, soft // 2)
+    return min(max_connections, max(soft - reserved_files - max_connections, reserved_files // 2))
+
+
+def _allow_files(required_files: int) -> int:
+    """Raise the limit of open files as far as needed and possible. Return it, but at most `required_files`."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY or soft >= required_files:
+        return required_files
+
+    new_limit = required_files if hard == resource.RLIM_INFINITY else min(required_files, hard)
+    with suppress(ValueError, OSError):  # macOS has another limit, `kern.maxfilesperproc`, below the hard one
+        resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
+        return new_limit
+    return soft
 
 
 def use_one_heap() -> None:

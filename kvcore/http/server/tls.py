@@ -14,10 +14,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from kvcore.config.settings import HttpSettings
 from kvcore.errors import SettingsError
@@ -25,11 +25,12 @@ from kvcore.http.problems import problem
 from kvcore.http.responses import Response
 from kvcore.http.server.connections import WaitState
 from kvcore.http.server.protocol import SLICE_BYTES, HttpProtocol
+from kvcore.node.memory import MemoryBudget
 from kvcore.node.metrics.families import Limit
 from kvcore.system.certificates import load_authorities, load_certificate
 from kvcore.system.reloading import ReloadedFiles
 
-__all__ = ("HttpsProtocol", "load_tls")
+__all__ = ("HttpsProtocol", "TlsLayer", "load_tls")
 
 logger = logging.getLogger(__name__)
 
@@ -167,6 +168,83 @@ class HttpsProtocol(HttpProtocol):
             self.input_bytes = _HANDSHAKE_BYTES
 
 
+class TlsLayer(asyncio.Protocol):
+    """Adds TLS to the protocol of a plugin. `handshakes` has the connections that are in a handshake, oldest first."""
+
+    _tls: _TlsTransport
+
+    def __init__(
+        self,
+        build_protocol: Callable[[], asyncio.Protocol],
+        contexts: ReloadedFiles[ssl.SSLContext],
+        handshakes: dict[TlsLayer, None],
+        memory: MemoryBudget,
+    ) -> None:
+        self._inner = build_protocol()
+        self._contexts = contexts
+        self._handshakes = handshakes
+        self._memory = memory
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Give the plugin a transport that encrypts."""
+        self._tls = _TlsTransport(cast("asyncio.Transport", transport), self._contexts.content())
+        self._inner.connection_made(self._tls)
+
+    def data_received(self, data: bytes) -> None:
+        """Continue the handshake, or pass on the content of the records."""
+        if not self._tls.is_established and self not in self._handshakes:
+            self._begin_handshake()
+
+        try:
+            plain = self._tls.decrypt(data)
+        except ssl.SSLError as error:
+            logger.debug("TLS with %s has failed: %s", self._tls.get_extra_info("peername"), error)
+            self._tls.close()
+            return
+
+        if self._tls.is_established:
+            self._end_handshake()
+        if plain:
+            self._inner.data_received(plain)
+        if self._tls.has_eof and not self.eof_received():
+            self._tls.close()
+
+    def eof_received(self) -> bool | None:
+        """Tell the plugin."""
+        return self._inner.eof_received()
+
+    def pause_writing(self) -> None:
+        """Tell the plugin."""
+        self._inner.pause_writing()
+
+    def resume_writing(self) -> None:
+        """Tell the plugin."""
+        self._inner.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Free the memory of OpenSSL, and tell the plugin."""
+        self._abort()
+        self._inner.connection_lost(exc)
+
+    def _begin_handshake(self) -> None:
+        """If handshakes hold a quarter of the memory budget, close the oldest one."""
+        if len(self._handshakes) * _HANDSHAKE_BYTES > self._memory.max_bytes // 4:
+            self._memory.count_limit_hit()
+            next(iter(self._handshakes))._abort()  # noqa: SLF001 - it has the same class
+
+        self._handshakes[self] = None
+        self._memory.add(_HANDSHAKE_BYTES)
+
+    def _end_handshake(self) -> None:
+        if self in self._handshakes:
+            del self._handshakes[self]
+            self._memory.add(-_HANDSHAKE_BYTES)
+
+    def _abort(self) -> None:
+        self._end_handshake()
+        self._tls.abort()
+
+
 class _TlsTransport(asyncio.Transport):
     """Encrypts each write at once. So all unread bytes are in the socket's transport, where the limits see them."""
 
@@ -221,7 +299,7 @@ class _TlsTransport(asyncio.Transport):
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview[Any]]) -> None:
         """Encrypt the data, and pass all its records to the socket in one write."""
-        if self._ssl is None:
+        if self._ssl is None or not self.is_established:
             return
 
         records = []
@@ -256,6 +334,12 @@ class _TlsTransport(asyncio.Transport):
     def _flush(self) -> None:
         if self._outgoing.pending and not self._transport.is_closing():
             self._transport.write(self._outgoing.read())
+
+    def pause_reading(self) -> None:
+        self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._transport.resume_reading()
 
     def is_closing(self) -> bool:
         return self._transport.is_closing()

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, cast
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
+from kvcore.backends.gateway import Gateway
 from kvcore.backends.hook_arguments import PluginContext
 from kvcore.backends.service import Service
 from kvcore.backends.store import Store
@@ -50,6 +51,7 @@ class _Context(PluginContext):
         service: Service,
         feed: Feed | None,
         store: Store | None,
+        gateway: Gateway | None,
     ) -> None:
         self.role = role
         self.service = service
@@ -58,6 +60,7 @@ class _Context(PluginContext):
         self.problem = ""
         self.info = {}
         self.store = store
+        self.gateway = gateway
         self._lifespan = lifespan
         self._feed = feed
 
@@ -98,10 +101,11 @@ class Lifespan(Collector):
         service: Service,
         feed: Feed | None,
         store: Store | None,
+        gateway: Gateway | None,
         metrics: Metrics,
     ) -> None:
         self.plugin = plugin
-        self.context = _Context(self, role, service, feed, store)
+        self.context = _Context(self, role, service, feed, store, gateway)
         self.started: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self.followers: list[Follower] = []
         self._metrics = metrics

@@ -23,11 +23,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
 from kvcore.backends.hook_arguments import ProposedWrite
-from kvcore.backends.operations import Write, WriteResult
+from kvcore.backends.operations import DeletionPosition, DeletionResult, Write, WriteResult
 from kvcore.errors import KvcoreError, RequestError, UnavailableError, outcome_not_applied, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -53,27 +53,6 @@ _CHECKED_PAGES: Final = 100
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
 
 _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
-
-
-class DeletionPosition(NamedTuple):
-    """A deletion by prefix continues after `key`. `deletion_id` is None if the deletion cannot be undone."""
-
-    key: str
-    deletion_id: Version | None
-
-
-class DeletionResult(NamedTuple):
-    """The result of one request of a deletion by prefix.
-
-    Attributes:
-        keys: The keys that the request has deleted.
-        deletion_id: The id for an undo. None: the values are not kept.
-        after: Where the deletion continues. None: this was the last page.
-    """
-
-    keys: Sequence[str]
-    deletion_id: Version | None
-    after: DeletionPosition | None
 
 
 class PrefixOperations:

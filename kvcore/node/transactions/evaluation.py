@@ -7,8 +7,9 @@ no I/O and changes nothing that the node shares, except that it notes which clie
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from operator import attrgetter
+from types import SimpleNamespace
 from typing import Final
 
 import msgspec
@@ -16,7 +17,7 @@ from msgspec import UNSET
 
 from kvcore.backends import Transaction
 from kvcore.backends.hook_arguments import ProposedWrite
-from kvcore.backends.operations import Check, Get, Patch, Write
+from kvcore.backends.operations import Check, Draft, Get, Patch, Write
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
 from kvcore.errors import (
     ClockSkewError,
@@ -43,6 +44,7 @@ from kvcore.node.transactions.operations import (
 )
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
 from kvcore.node.writes.checks import WriteChecks
+from kvcore.node.writes.requests import check_write
 from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = (
@@ -173,7 +175,10 @@ class PendingTransaction:
                 self.write_keys.add(key)
                 self.value_keys.add(key)
             elif isinstance(operation, Get):
-                self.value_keys.add(key)
+                if operation.needs_value:
+                    self.value_keys.add(key)
+                if request.compute is not None:
+                    self.write_keys.add(key)
             elif operation.value is not None:  # a check that compares the value
                 content = operation.value
                 self.value_keys.add(key)
@@ -453,11 +458,50 @@ class Evaluation:
             return refusal
 
         overload = self._count_response(pending, results) if pending.value_keys else None
-        if overload:
-            return overload
+        compute = pending.request.compute
+        failure = overload or (None if compute is None else self._compute(compute, pending, own_writes))
+        if failure:
+            return failure
 
         self._keep_writes(pending, own_writes)
         return results
+
+    def _compute(
+        self, compute: Callable[[Draft], None], pending: PendingTransaction, own_writes: dict[str, Entry]
+    ) -> RequestError | None:
+        """Let the function of a request add its writes to `own_writes`. Return the error that it raises, if any."""
+        try:
+            compute(self._build_draft(pending, own_writes))
+        except RequestError as error:
+            return error.with_traceback(None)  # a traceback would keep the snapshot in a reference cycle
+
+        self._request_bytes += sum(map(_size_bytes, own_writes.values()))  # large values end the group
+        return None
+
+    def _build_draft(self, pending: PendingTransaction, own_writes: dict[str, Entry]) -> Draft:
+        """Return a draft that adds its writes to `own_writes`."""
+
+        def get(key: str) -> Entry | None:
+            if key not in pending.read_keys:
+                raise RequestError("compute can use only the keys that its transaction gets")
+            return self._live_or_none(own_writes.get(key) or self._current.get(key))
+
+        def build_entry(write: Write) -> Entry:
+            key = write.key
+            if key not in pending.write_keys or write.condition is not None:
+                raise RequestError("compute can write only the keys that its transaction gets, without conditions")
+            check_write(write, self._validator, self._clock)
+
+            version = own_writes[key].version if key in own_writes else self._new_version(key, was_read=True)
+            entry = write.build_entry(version, self._now_ms)
+            if self._checks is not None:
+                self._checks.check_all([ProposedWrite.from_entry(key, entry, pending.request.caller, self._now_ms)])
+            return entry
+
+        def write_all(*writes: Write) -> None:
+            own_writes.update({write.key: build_entry(write) for write in writes})
+
+        return SimpleNamespace(now_ms=self._now_ms, get=get, write=write_all)
 
     def _check(
         self, checks: WriteChecks, pending: PendingTransaction, own_writes: Mapping[str, Entry]
@@ -485,7 +529,8 @@ class Evaluation:
             self._last_writes[key] = Mutation(key, entry, traceparent=pending.traceparent)
 
         for key in pending.history_keys:
-            self._builder.versions.append((self._last_writes[key], pending.request.caller))
+            if key in own_writes:  # `compute` need not write all its keys
+                self._builder.versions.append((self._last_writes[key], pending.request.caller))
 
     def _live_or_none(self, entry: Entry | None) -> Entry | None:
         return entry if entry is not None and entry.is_live(self._now_ms) else None
@@ -508,6 +553,8 @@ class Evaluation:
     ) -> Entry | None:
         """Return the result of an operation whose condition holds. Add its write to `own_writes`."""
         if isinstance(operation, Get):
+            if not operation.needs_value:
+                return current and Entry(current.version, b"", expires_at_ms=current.expires_at_ms)
             self._count_bytes(_size_bytes(current))
             return None if current is None else _readable(operation.key, current)
         if isinstance(operation, Check):

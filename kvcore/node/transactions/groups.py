@@ -246,6 +246,8 @@ class TransactionPath:
     def _check_request(self, request: TransactionRequest, *, is_batch: bool) -> None:
         if len(request.operations) > self._limits.batch_operations:
             raise RequestError(f"a transaction may have at most {self._limits.batch_operations} operations")
+        if request.compute is not None and request.idempotency_key:
+            raise RequestError("a transaction with compute cannot have an idempotency key")
 
         for index, operation in enumerate(request.operations):
             try:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
-
-from kvcore.backends.operations import Check, Get, Patch, Requester, Write
+from kvcore.backends.operations import Check, Get, Patch, TransactionRequest, Write
 from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError, RequestError
 from kvcore.model import Entry
 
-__all__ = ("Operation", "RefusedWrite", "TransactionRequest", "TransactionResult", "conditions_error")
+__all__ = ("Operation", "RefusedWrite", "RevertRequest", "TransactionRequest", "TransactionResult", "conditions_error")
 
 
 Operation = Get | Check | Write | Patch
@@ -25,24 +23,10 @@ class RefusedWrite(Write, frozen=True, kw_only=True):
     error: RequestError
 
 
-class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
-    """Operations that succeed or fail together.
+class RevertRequest(TransactionRequest, frozen=True, kw_only=True):
+    """A revert. A retry is recognised by `description`, because its write differs if the version is gone by then."""
 
-    Attributes:
-        idempotency_key: If the same `caller` sends the same request with this key again, any node returns the first
-            result. A different request with this key gets `IdempotencyKeyReusedError`. `kvcore.wire.idempotency` says
-            how long results are kept.
-        caller: The name of the token.
-        requester: As in `Write`.
-        description: Identifies the request in place of its operations. A revert needs this: it builds its write from a
-            version that it reads first, and that version may be gone when the client retries.
-    """
-
-    operations: Sequence[Operation]
-    idempotency_key: bytes = b""
-    caller: str = ""
-    requester: Requester | None = None
-    description: tuple[object, ...] = ()
+    description: tuple[object, ...]
 
 
 TransactionResult = list[Entry | None] | KvcoreError

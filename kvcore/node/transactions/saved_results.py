@@ -37,7 +37,13 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, Entry, Version
-from kvcore.node.transactions.operations import Operation, TransactionRequest, TransactionResult, conditions_error
+from kvcore.node.transactions.operations import (
+    Operation,
+    RevertRequest,
+    TransactionRequest,
+    TransactionResult,
+    conditions_error,
+)
 from kvcore.wire.decoding import msgpack_decoder
 from kvcore.wire.idempotency import result_ttl_s
 
@@ -103,7 +109,10 @@ def key_digest(request: TransactionRequest) -> bytes:
 
 def request_fingerprint(request: TransactionRequest, *, is_batch: bool) -> bytes:
     """Return a hash of a request's content. It is the same on every node."""
-    content = request.description or (is_batch, list(map(_describe, request.operations)))
+    if type(request) is RevertRequest:
+        return _hash(request.description)[:_FINGERPRINT_BYTES]
+
+    content = is_batch, list(map(_describe, request.operations))
     return _hash(content)[:_FINGERPRINT_BYTES]
 
 
