@@ -61,6 +61,7 @@ nav:
       - docs/use/embedding.md
       - docs/use/typescript.md
       - docs/use/generated-clients.md
+      - docs/use/redis-clients.md
       - docs/use/opentofu.md
       - docs/use/programs.md
   - Understand:

@@ -1,0 +1,53 @@
+"""Serves the string commands of Redis over its protocol, RESP. See docs/use/redis-clients.md.
+
+A command passes through these modules:
+
+1. `connection` receives bytes, and `parser` splits them into commands.
+2. `rounds` collects the connections that have commands, and checks their token.
+3. `session` finds each command in the table of `commands`, and checks the grant.
+4. `strings` or `keys` turns the arguments into an `Operation`: the keys, and a function that does the work.
+5. `storage` runs operations on entries from the cache or in a transaction, and `replies` encodes the results.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+from msgspec import Meta
+
+from kvcore.plugin import SHOULD_AGREE, PluginContext, hookimpl
+
+if TYPE_CHECKING:
+    from kvcore.plugin import Settings
+
+__all__ = ("RespSettings", "kvcore_lifespan", "kvcore_settings")
+
+
+class RespSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The table `[plugins.resp]`. Without it, the plugin is off."""
+
+    port: Annotated[int, Meta(ge=1, le=65_535, description="Port for Redis clients, on the address `http.host`.")]
+    prefix: Annotated[
+        str, SHOULD_AGREE, Meta(description="The key `k` of the database `n` is stored as `<prefix>n/k`.")
+    ] = "redis/"
+
+
+@hookimpl
+def kvcore_settings() -> type[RespSettings]:
+    """Declare the settings."""
+    return RespSettings
+
+
+@hookimpl
+def kvcore_lifespan(
+    context: PluginContext, settings: Settings, plugin_settings: RespSettings
+) -> AbstractAsyncContextManager[None] | None:
+    """Listen on the port, unless this process is a worker."""
+    if context.gateway is None:
+        return None
+
+    from kvcore_resp.server import Server  # noqa: PLC0415 - only a node that listens needs the rest of the plugin
+
+    return Server(context, context.gateway, settings, plugin_settings.prefix).listen(plugin_settings.port)

@@ -1,0 +1,114 @@
+"""The table of all commands."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, Literal
+
+import msgspec
+
+from kvcore.plugin import RequestKind
+from kvcore_resp import handshake, keys, listings, strings, transactions
+from kvcore_resp.operations import Operation
+from kvcore_resp.replies import Reply
+from kvcore_resp.state import State
+from kvcore_resp.storage import Caller
+
+__all__ = ("COMMANDS", "KeyCommand", "SessionCommand")
+
+
+class KeyCommand(msgspec.Struct, frozen=True):
+    """A command on the keys that it names. It can be a part of a transaction.
+
+    Attributes:
+        arity: The number of words, with the name. As in Redis, -3 means at least 3.
+        kind: How the command counts in the node's metrics. Every kind but "read" writes.
+        build: Takes the `Database` and the arguments. It raises `RequestError` if an argument is not valid.
+    """
+
+    arity: int
+    kind: RequestKind
+    build: Callable[..., Operation]
+
+
+class SessionCommand(msgspec.Struct, frozen=True):
+    """Any other command.
+
+    Attributes:
+        arity: As in `KeyCommand`.
+        kind: As in `KeyCommand`. None: the command uses no keys, so it counts neither as a request nor for rate limits.
+        run: Takes the `State`, the `Caller` and the arguments.
+        in_multi: What happens after `MULTI`. With "queue", the command runs at once, and `EXEC` returns its reply.
+        is_open: The command needs no token.
+    """
+
+    arity: int
+    kind: RequestKind | None
+    run: Callable[..., Awaitable[Reply]]
+    in_multi: Literal["run", "queue", "refuse"] = "refuse"
+    is_open: bool = False
+
+
+async def _describe_commands(_state: State, _: Caller, *words: bytes) -> Reply:
+    """`COMMAND [COUNT | LIST]`. If `COMMAND DOCS` fails, `redis-cli` uses its own help."""
+    match [word.upper() for word in words]:
+        case []:
+            return []
+        case [b"COUNT"]:
+            return len(COMMANDS)
+        case [b"LIST"]:
+            return list(COMMANDS)
+    raise handshake.subcommand_error(words[0])
+
+
+COMMANDS: Final[dict[bytes, KeyCommand | SessionCommand]] = {
+    b"get": KeyCommand(2, "read", strings.get),
+    b"mget": KeyCommand(-2, "read", strings.mget),
+    b"strlen": KeyCommand(2, "read", strings.strlen),
+    b"set": KeyCommand(-3, "write", strings.set_),
+    b"setnx": KeyCommand(3, "write", strings.msetnx),
+    b"setex": KeyCommand(4, "write", partial(strings.setex, "setex", b"EX")),
+    b"psetex": KeyCommand(4, "write", partial(strings.setex, "psetex", b"PX")),
+    b"mset": KeyCommand(-3, "write", strings.mset),
+    b"msetnx": KeyCommand(-3, "write", strings.msetnx),
+    b"getset": KeyCommand(3, "write", strings.getset),
+    b"getdel": KeyCommand(2, "delete", strings.getdel),
+    b"getex": KeyCommand(-2, "write", strings.getex),
+    b"incr": KeyCommand(2, "write", strings.incrby),
+    b"decr": KeyCommand(2, "write", strings.decrby),
+    b"incrby": KeyCommand(3, "write", strings.incrby),
+    b"decrby": KeyCommand(3, "write", strings.decrby),
+    b"del": KeyCommand(-2, "delete", keys.delete),
+    b"unlink": KeyCommand(-2, "delete", keys.delete),
+    b"delex": KeyCommand(-2, "delete", keys.delex),
+    b"exists": KeyCommand(-2, "read", keys.exists),
+    b"type": KeyCommand(2, "read", keys.type_),
+    b"rename": KeyCommand(3, "write", keys.rename),
+    b"expire": KeyCommand(-3, "write", partial(keys.expire, "expire", b"EX")),
+    b"pexpire": KeyCommand(-3, "write", partial(keys.expire, "pexpire", b"PX")),
+    b"expireat": KeyCommand(-3, "write", partial(keys.expire, "expireat", b"EXAT")),
+    b"pexpireat": KeyCommand(-3, "write", partial(keys.expire, "pexpireat", b"PXAT")),
+    b"ttl": KeyCommand(2, "read", partial(keys.ttl, 1000)),
+    b"pttl": KeyCommand(2, "read", partial(keys.ttl, 1)),
+    b"persist": KeyCommand(2, "write", keys.persist),
+    b"keys": SessionCommand(2, "listing", listings.keys),
+    b"scan": SessionCommand(-2, "listing", listings.scan),
+    b"dbsize": SessionCommand(1, "listing", listings.dbsize),
+    b"flushdb": SessionCommand(-1, "delete", listings.flushdb),
+    b"multi": SessionCommand(1, None, transactions.multi, in_multi="run"),
+    b"exec": SessionCommand(1, "batch", transactions.exec_, in_multi="run"),
+    b"discard": SessionCommand(1, None, transactions.discard, in_multi="run"),
+    b"watch": SessionCommand(-2, "read", transactions.watch, in_multi="run"),
+    b"unwatch": SessionCommand(1, None, transactions.unwatch, in_multi="queue"),
+    b"auth": SessionCommand(-2, None, handshake.auth, is_open=True),
+    b"hello": SessionCommand(-1, None, handshake.hello, is_open=True),
+    b"quit": SessionCommand(-1, None, handshake.quit_, in_multi="run", is_open=True),
+    b"select": SessionCommand(2, None, handshake.select),
+    b"client": SessionCommand(-2, None, handshake.client),
+    b"config": SessionCommand(-2, None, handshake.config),
+    b"command": SessionCommand(-1, None, _describe_commands),
+    b"info": SessionCommand(-1, None, handshake.info, in_multi="queue"),
+    b"ping": SessionCommand(-1, None, handshake.ping, in_multi="queue"),
+    b"echo": SessionCommand(2, None, handshake.echo, in_multi="queue"),
+}

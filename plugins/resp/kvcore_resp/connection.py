@@ -1,0 +1,364 @@
+"""One client's connection: its input, its replies, its memory and its timeouts.
+
+A connection is *busy* from when it joins a round until that round calls `proceed`. It is in one round at a time, so its
+commands take effect in their order. It joins no round while its client has not read the earlier replies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Protocol, cast
+
+from kvcore.plugin import Claim, Grant, KvcoreError, OverloadedError, Requester
+from kvcore_resp.commands import COMMANDS
+from kvcore_resp.metrics import Metrics
+from kvcore_resp.parser import Parser, ProtocolError
+from kvcore_resp.replies import CommandError, Reply, encode
+from kvcore_resp.session import CALL_BYTES, NO_TOKEN, Call, Session
+from kvcore_resp.state import Multi
+from kvcore_resp.storage import Storage
+
+if TYPE_CHECKING:
+    from kvcore.plugin import Settings
+
+__all__ = ("SMALL_BYTES", "Connection")
+
+SMALL_BYTES: Final = 64 << 10
+"""The node's memory budget always has room for a request of this size."""
+_TINY_BYTES: Final = 8 << 10
+"""A connection may hold this much input, and this much output, without counting it."""
+_INPUT_COPIES: Final = 2
+"""Words are in memory twice: as they have arrived, and as keys or as what the store gets."""
+_MAX_BYTES_BEFORE_AUTH: Final = 10 << 10
+_MAX_COMMANDS_BEFORE_AUTH: Final = 64
+_LINGER_S: Final = 1.0
+
+
+class _Server(Protocol):
+    settings: Settings
+    storage: Storage
+    metrics: Metrics
+    schedule: Callable[[Connection], None]
+
+    def open_session(self, address: str) -> Session: ...
+    def add(self, connection: Connection) -> None: ...
+    def remove(self, connection: Connection) -> None: ...
+
+
+class Connection(asyncio.Protocol):
+    """The connection of one client.
+
+    Attributes:
+        calls: The commands that are parsed and have no reply yet.
+        is_busy: See the docstring of the module.
+        is_closing: The connection takes no more commands.
+        active_at: When the client last made progress, by `time.monotonic`. The timeouts count from this time.
+    """
+
+    session: Session
+    _transport: asyncio.Transport
+
+    def __init__(self, server: _Server) -> None:
+        self.requester = Requester()
+        self.calls: list[Call] = []
+        self.is_busy = False
+        self.is_closing = False
+        self.active_at = time.monotonic()
+
+        self._server = server
+        self._gateway = server.storage.gateway
+        self._parser = Parser()
+        self._needs_input = True  # the parser has no complete command
+        self._is_last_input = False
+        self._is_reading = True
+        self._is_blocked = False  # the client has not read its replies
+        self._commands_before_auth = 0
+
+        self._input = self._gateway.claim_memory()
+        self._upload = self._gateway.claim_memory()
+        self._output = self._gateway.claim_memory()
+        self._call_bytes = 0
+        self._received_bytes = 0  # since the last check of the timeouts
+        self._unread_bytes = 0
+
+    # --- events of the transport --------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Begin a session."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(0)
+        address, *_ = transport.get_extra_info("peername") or ("",)
+        self.session = self._server.open_session(address)
+
+        client_socket = transport.get_extra_info("socket")
+        self.requester.fileno = client_socket.fileno()
+        with suppress(OSError):  # the client may have gone already
+            client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._server.add(self)
+
+    def data_received(self, data: bytes) -> None:
+        """Keep the data for the next round."""
+        if self.is_closing or self._is_last_input:
+            return
+
+        buffer = self._parser.buffer
+        if not (buffer or self._parser.partial_bytes or self.is_busy or self._is_blocked):
+            self.active_at = time.monotonic()  # a command begins
+        buffer += data
+        self._received_bytes += len(data)
+        self._needs_input = len(buffer) < self._parser.awaited_bytes
+
+        if not self.is_busy:
+            self.proceed()
+        elif len(buffer) > _TINY_BYTES:
+            self._limit_input()
+
+    def eof_received(self) -> bool:
+        """Reply to the remaining commands. The node drops their writes, because the client may have given up."""
+        self.requester.is_gone = True
+        if self.is_closing:
+            return False
+        self.stop()
+        return True
+
+    def pause_writing(self) -> None:
+        """Run no more commands until the client has read its replies."""
+        self._is_blocked = True
+
+    def resume_writing(self) -> None:
+        """Go on, because the client has read everything."""
+        self._is_blocked = False
+        self._unread_bytes = 0
+        self._output.release()
+        self.active_at = time.monotonic()
+        if not self.is_busy:
+            self.proceed()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Free all that the connection holds. Commands in progress keep their memory until they end."""
+        self.is_closing = self.requester.is_gone = self.session.state.has_quit = True
+        self._output.release()
+        self._server.remove(self)
+        if not self.is_busy:
+            self._drop_input()
+
+    # --- steps of a round ---------------------------------------------------------------------------------------------
+
+    def read_calls(self, grant: Grant, max_calls: int) -> None:
+        """Parse further commands into `calls`. If the next command is malformed, close the connection."""
+        max_bytes = self._server.storage.max_command_bytes
+        if grant is NO_TOKEN:
+            self.session.state.token = ""  # it may have been revoked
+            max_bytes = _MAX_BYTES_BEFORE_AUTH
+            max_calls = 1  # if this is `AUTH`, the next command has other limits
+            if self._commands_before_auth >= _MAX_COMMANDS_BEFORE_AUTH:
+                self.close("no-token", CommandError("Authentication required.", "NOAUTH"))
+                return
+
+        parser = self._parser
+        calls = self.calls
+        try:
+            while not self._needs_input and len(calls) < max_calls and self._call_bytes < 1024 * max_calls:
+                command = parser.read(max_bytes)
+                self._needs_input = command is None or not parser.buffer
+                if command is not None:
+                    words, size_bytes = command
+                    name = words[0].lower()
+                    calls.append(Call(name, COMMANDS.get(name), words, size_bytes))
+                    self._call_bytes += CALL_BYTES + size_bytes
+        except ProtocolError as error:
+            if not calls:  # otherwise the error comes again after their replies
+                hint = "; before AUTH, only short commands are allowed" if grant is NO_TOKEN else ""
+                self.close("protocol", CommandError(f"Protocol error: {error}{hint}"))
+
+        if self._call_bytes > _TINY_BYTES:
+            self._limit_input()
+
+    @property
+    def needs_memory(self) -> bool:
+        """Whether a large value begins to arrive, so that `wait_for_memory` should be called."""
+        return self._parser.awaited_bytes > SMALL_BYTES and not self._upload.size_bytes
+
+    async def wait_for_memory(self) -> None:
+        """Wait until the value fits into the budget. Otherwise a burst of large values would all fail halfway."""
+        self._set_reading(False)
+        try:
+            await self._upload.wait_for(_INPUT_COPIES * self._parser.awaited_bytes + _TINY_BYTES)
+        except OverloadedError as error:
+            self.close("memory", error)
+
+    def reply(self, replies: Sequence[Reply], grant: Grant, started_at: float) -> None:
+        """Send the replies to the first calls, and count these calls."""
+        protocol = self.session.state.protocol
+        self._write(b"".join([encode(reply, protocol) for reply in replies]))
+
+        self.active_at = now = time.monotonic()
+        counts = self._server.metrics.commands
+        for call, reply in zip(self.calls, replies):  # noqa: B905 - a keyword makes this hot call slower
+            self._call_bytes -= CALL_BYTES + call.size_bytes
+            if call.command is None:
+                continue
+
+            counts[call.name] += 1
+            error = reply if isinstance(reply, KvcoreError) else None
+            kind = call.command.kind
+            if kind is not None and (call.is_admitted or error is not None):
+                self._gateway.count_request(kind, grant, self.session.address, now - started_at, error)
+
+        del self.calls[: len(replies)]
+        if grant is NO_TOKEN:
+            self._commands_before_auth += len(replies)
+        if self._upload.size_bytes:
+            self._upload.release()
+
+    def proceed(self) -> None:
+        """End the current step. Then join the next round, wait for the client, or close."""
+        self.is_busy = False
+        state = self.session.state
+        has_commands = bool(self.calls) or not self._needs_input
+        if self.is_closing or state.has_quit or (self._is_last_input and not has_commands):
+            self.close()
+            return
+
+        if has_commands and not self._is_blocked:
+            self.is_busy = True
+            self._server.schedule(self)
+
+        held_bytes = len(self._parser.buffer) + self._parser.partial_bytes + state.multi.size_bytes
+        if held_bytes > _TINY_BYTES or self._input.size_bytes or not self._is_reading:
+            self._limit_input()
+
+    # --- memory -------------------------------------------------------------------------------------------------------
+
+    def _limit_input(self) -> None:
+        """Count the input in the memory budget, and read more only if that is needed."""
+        if self.is_closing:
+            return
+
+        buffered_bytes = len(self._parser.buffer)
+        word_bytes = self._parser.partial_bytes + self._call_bytes + self.session.state.multi.size_bytes
+        size_bytes = buffered_bytes + _INPUT_COPIES * word_bytes - self._upload.size_bytes
+        try:
+            self._resize(self._input, size_bytes if size_bytes > _TINY_BYTES else 0)
+        except OverloadedError as error:
+            # While a command is in progress, the client would take the error for the reply to that command.
+            self.close("memory", None if self.is_busy and self.calls else error)
+            return
+
+        # Many clients send a whole pipeline before they read any reply. If the node stopped reading from such a client
+        # because of the unread replies, both would wait for each other.
+        max_bytes = self._server.settings.limits.buffered_bytes // 8 if self._is_blocked else _TINY_BYTES
+        is_starved = self._needs_input and not self.is_busy
+        self._set_reading(is_starved or buffered_bytes <= max_bytes)
+
+    def _resize(self, claim: Claim, size_bytes: int) -> None:
+        growth_bytes = size_bytes - claim.size_bytes
+        if growth_bytes <= 0:
+            claim.add(growth_bytes)
+        elif self._gateway.is_memory_exhausted:
+            raise OverloadedError("other requests use all the memory (limits.buffered_bytes)")
+        else:
+            claim.take(growth_bytes)
+
+    def _set_reading(self, is_reading: bool) -> None:
+        if is_reading != self._is_reading and not self._transport.is_closing():
+            self._is_reading = is_reading
+            if is_reading:
+                self._transport.resume_reading()
+            else:
+                self._transport.pause_reading()
+
+    def _write(self, data: bytes) -> None:
+        """Send data. If the kernel does not take it at once, all of it counts until the last byte is sent."""
+        if self.is_closing or self._transport.is_closing():
+            return
+
+        self._transport.write(data)
+        if len(data) > _TINY_BYTES and self._transport.get_write_buffer_size():
+            self._is_blocked = True
+            self._unread_bytes = self._transport.get_write_buffer_size()
+            if self._gateway.is_memory_exhausted:
+                self.abort("memory")
+            self._output.add(len(data))
+
+    def _drop_input(self) -> None:
+        self._parser = Parser()
+        self.calls = []
+        self.session.state.multi = Multi()
+        self._input.release()
+        self._upload.release()
+
+    # --- closing ------------------------------------------------------------------------------------------------------
+
+    @property
+    def owes_replies(self) -> bool:
+        """Whether a command is in progress, or a reply is not sent yet."""
+        return self.is_busy or self._transport.get_write_buffer_size() > 0
+
+    def stop(self) -> None:
+        """Close the connection after the replies to the commands that have arrived."""
+        self._is_last_input = True
+        if not self.is_busy:
+            self.proceed()
+
+    def close(self, reason: str = "", error: KvcoreError | None = None) -> None:
+        """Send an error, and close. `reason` is for the metrics."""
+        if not self.is_closing:
+            if reason:
+                self._server.metrics.closed[reason] += 1
+            if error is not None:
+                self._write(encode(error, self.session.state.protocol))
+            self.is_closing = True
+            self.active_at = time.monotonic()
+
+            if self.requester.is_gone or self._transport.is_closing():
+                self._transport.close()
+            else:
+                # Closing a socket with unread input resets the connection, and the client may lose the last replies.
+                # So discard the input until the client closes its side too.
+                with suppress(OSError):
+                    self._transport.write_eof()
+                self._set_reading(True)
+            self.requester.is_gone = True
+
+        self._parser = Parser()
+        if not self.is_busy:
+            self._drop_input()
+
+    def abort(self, reason: str = "") -> None:
+        """Close at once, and drop the replies that the client has not read."""
+        if reason and not self.is_closing:
+            self._server.metrics.closed[reason] += 1
+        self.is_closing = self.requester.is_gone = True
+        self._transport.abort()
+
+    def check_timeouts(self, now: float) -> None:
+        """Close the connection if the client has kept the node waiting for too long. The timeouts are those of HTTP."""
+        http = self._server.settings.http
+        has_token = bool(self.session.state.token) or not self._gateway.needs_token
+        unread_bytes = self._transport.get_write_buffer_size()
+
+        # A client gains time for the bytes that it has sent or read, but never more than a full timeout.
+        progress_bytes = self._received_bytes + max(0, self._unread_bytes - unread_bytes)
+        self.active_at = min(now, self.active_at + progress_bytes / http.min_bytes_per_s)
+        self._received_bytes = 0
+        self._unread_bytes = unread_bytes
+        waited_s = now - self.active_at
+
+        if self.is_busy:
+            self.active_at = now
+        elif unread_bytes:
+            if waited_s >= http.send_timeout_s:
+                self.abort("timeout")
+        elif self.is_closing:
+            if waited_s >= _LINGER_S:
+                self.abort()
+        elif self._parser.buffer or self._parser.partial_bytes:
+            if waited_s >= http.body_timeout_s:
+                self.close("timeout", CommandError("Protocol error: the rest of the command takes too long"))
+        elif not has_token and waited_s >= http.head_timeout_s:
+            self.close("no-token")

@@ -1,0 +1,166 @@
+"""The commands that clients and `redis-cli` send when they connect, and that use no keys."""
+
+from __future__ import annotations
+
+import re
+from importlib.metadata import version
+from typing import Final
+
+from kvcore.plugin import UnauthenticatedError
+from kvcore_resp.operations import arity_error, parse_integer
+from kvcore_resp.replies import OK, CommandError, Reply, quote
+from kvcore_resp.state import State
+from kvcore_resp.storage import Caller
+
+__all__ = ("auth", "client", "config", "echo", "hello", "info", "ping", "quit_", "select", "subcommand_error")
+
+_REDIS_VERSION: Final = "8.4.0"
+"""Clients choose their commands by this version. `IFEQ` and `DELEX` came with Redis 8.4."""
+_INFO: Final = {
+    "Server": {
+        "redis_version": _REDIS_VERSION,
+        "redis_mode": "standalone",
+        "server_name": "kvcore",
+        "kvcore_version": version("kvcore"),
+    },
+    "Persistence": {"loading": "0"},
+    "Replication": {"role": "master"},
+    "Cluster": {"cluster_enabled": "0"},
+}
+_DATABASES: Final = range(2**31)
+_is_token: Final = re.compile(rb"[!-~]{1,8192}").fullmatch
+_is_name: Final = re.compile(rb"[!-~]{0,1024}").fullmatch
+
+
+async def auth(state: State, _: Caller, *words: bytes) -> Reply:
+    """`AUTH [user] token`. The user does not matter."""
+    if len(words) > 2:
+        raise CommandError
+    if len(words) == 1 and not state.storage.gateway.needs_token:
+        raise CommandError(  # clients recognize this message of Redis
+            "AUTH <password> called without any password configured for the default user."
+            " Are you sure your configuration is correct?"
+        )
+
+    await _log_in(state, words[-1])
+    return OK
+
+
+async def _log_in(state: State, password: bytes) -> None:
+    gateway = state.storage.gateway
+    if not gateway.needs_token:
+        return
+
+    if not _is_token(password) or await gateway.authenticate(password.decode()) is None:
+        raise CommandError("invalid username-password pair or user is disabled.", "WRONGPASS")
+    state.token = password.decode()
+
+
+async def hello(state: State, _: Caller, *words: bytes) -> Reply:
+    """`HELLO [protocol [AUTH user token] [SETNAME name]]`."""
+    protocol = parse_integer(words[0]) if words else state.protocol
+    if protocol not in (2, 3):
+        raise CommandError("unsupported protocol version", "NOPROTO")
+
+    name = state.name
+    password = None
+    position = 1
+    while position < len(words):
+        option, *arguments = words[position : position + 3]
+        if option.upper() == b"AUTH" and len(arguments) == 2:
+            password = arguments[1]
+            position += 3
+        elif option.upper() == b"SETNAME" and arguments:
+            name = _parse_name(arguments[0])
+            position += 2
+        else:
+            raise CommandError(f"Syntax error in HELLO option {quote(option)}")
+
+    if password is not None:
+        await _log_in(state, password)
+    if state.storage.gateway.needs_token and not state.token:
+        raise UnauthenticatedError("HELLO needs a token: send AUTH first, or HELLO <proto> AUTH default <token>")
+
+    state.protocol = protocol
+    state.name = name
+    return {
+        b"server": b"redis",
+        b"version": _REDIS_VERSION.encode(),
+        b"proto": protocol,
+        b"id": state.id,
+        b"mode": b"standalone",
+        b"role": b"master",
+        b"modules": [],
+    }
+
+
+async def select(state: State, _: Caller, word: bytes) -> Reply:
+    """`SELECT database`."""
+    number = parse_integer(word)
+    if number not in _DATABASES:
+        raise CommandError("DB index is out of range")
+    state.database = state.storage.database(number)
+    return OK
+
+
+async def client(state: State, _: Caller, subcommand: bytes, *words: bytes) -> Reply:
+    """`CLIENT ID`, `GETNAME`, `SETNAME name` and `SETINFO attribute value`."""
+    match subcommand.upper(), words:
+        case b"ID", ():
+            return state.id
+        case b"GETNAME", ():
+            return state.name or None
+        case b"SETNAME", (name,):
+            state.name = _parse_name(name)
+            return OK
+        case b"SETINFO", (_, _):
+            return OK
+    raise subcommand_error(subcommand)
+
+
+async def config(_state: State, _: Caller, subcommand: bytes, *_patterns: bytes) -> Reply:
+    """`CONFIG GET pattern`. kvcore has none of the settings of Redis."""
+    if subcommand.upper() != b"GET":
+        raise subcommand_error(subcommand)
+    return {}
+
+
+async def info(_state: State, _: Caller, *words: bytes) -> Reply:
+    """`INFO [section …]`."""
+    wanted = {word.lower() for word in words}
+    wants_all = not wanted or wanted & {b"all", b"default", b"everything"}
+    sections = [
+        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
+        for title, fields in _INFO.items()
+        if wants_all or title.lower().encode() in wanted
+    ]
+    return "\r\n".join(sections).encode()
+
+
+async def ping(_state: State, _: Caller, *words: bytes) -> Reply:
+    """`PING [message]`."""
+    if len(words) > 1:
+        raise arity_error("ping")
+    return words[0] if words else "PONG"
+
+
+async def echo(_state: State, _: Caller, message: bytes) -> Reply:
+    """`ECHO message`."""
+    return message
+
+
+async def quit_(state: State, _: Caller, *_words: bytes) -> Reply:
+    """`QUIT`."""
+    state.has_quit = True
+    return OK
+
+
+def subcommand_error(subcommand: bytes) -> CommandError:
+    """Return the error for a subcommand that kvcore does not have."""
+    return CommandError(f"unknown subcommand {quote(subcommand)}, or wrong number of arguments")
+
+
+def _parse_name(name: bytes) -> bytes:
+    if not _is_name(name):
+        raise CommandError("Client names cannot contain spaces, newlines or special characters.")
+    return name

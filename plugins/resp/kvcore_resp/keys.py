@@ -1,0 +1,143 @@
+"""The commands that delete, rename and expire keys. https://redis.io/docs/latest/commands/ defines what each does."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from kvcore.plugin import Draft, Write
+from kvcore_resp.operations import Database, Operation, arity_error, parse_integer, put, resolve_expiry
+from kvcore_resp.replies import OK, CommandError, Reply, quote
+
+__all__ = ("delete", "delex", "exists", "expire", "persist", "rename", "ttl", "type_")
+
+
+def delete(database: Database, *names: bytes) -> Operation:
+    """`DEL key [key …]` and `UNLINK`."""
+    return _delete_all([database.key(name) for name in dict.fromkeys(names)])
+
+
+def _delete_all(keys: Sequence[str]) -> Operation:
+    def apply(draft: Draft) -> Reply:
+        deletes = [Write(key) for key in keys if draft.get(key) is not None]
+        draft.write(*deletes)
+        return len(deletes)
+
+    return Operation(keys, apply, for_part=_delete_all)
+
+
+def delex(database: Database, name: bytes, *condition: bytes) -> Operation:
+    """`DELEX key [IFEQ value]`."""
+    if not condition:
+        return delete(database, name)
+    if len(condition) != 2:
+        raise arity_error("delex")
+
+    key = database.key(name)
+    option, expected = condition
+    if option.upper() != b"IFEQ":
+        raise CommandError("Invalid condition. kvcore supports only IFEQ")
+
+    def apply(draft: Draft) -> Reply:
+        current = draft.get(key)
+        if current is None or current.value != expected:
+            return 0
+        draft.write(Write(key))
+        return 1
+
+    return Operation([key], apply, [key])
+
+
+def exists(database: Database, *names: bytes) -> Operation:
+    """`EXISTS key [key …]`."""
+    keys = list(map(database.key, names))
+    return Operation(keys, lambda draft: sum(draft.get(key) is not None for key in keys))
+
+
+def type_(database: Database, name: bytes) -> Operation:
+    """`TYPE key`."""
+    key = database.key(name)
+    return Operation([key], lambda draft: "none" if draft.get(key) is None else "string")
+
+
+def rename(database: Database, old_name: bytes, new_name: bytes) -> Operation:
+    """`RENAME key newkey`."""
+    source = database.key(old_name)
+    target = database.key(new_name)
+
+    def apply(draft: Draft) -> Reply:
+        current = draft.get(source)
+        if current is None:
+            raise CommandError("no such key")
+        if source != target:
+            draft.write(put(target, current, current.expires_at_ms, draft.now_ms), Write(source))
+        return OK
+
+    return Operation([source, target], apply, [source])
+
+
+def expire(command: str, unit: bytes, database: Database, name: bytes, time: bytes, *words: bytes) -> Operation:
+    """`EXPIRE key s [NX | XX | GT | LT]`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`."""
+    key = database.key(name)
+    options = _parse_expire_options(words)
+    amount = parse_integer(time)
+
+    def apply(draft: Draft) -> Reply:
+        new_ms = resolve_expiry(command, unit, amount, draft.now_ms)
+        current = draft.get(key)
+        if current is None:
+            return 0
+
+        old_ms = current.expires_at_ms or math.inf
+        holds = {b"NX": old_ms == math.inf, b"XX": old_ms < math.inf, b"GT": new_ms > old_ms, b"LT": new_ms < old_ms}
+        if not all(holds[option] for option in options):
+            return 0
+
+        draft.write(put(key, current, new_ms, draft.now_ms))
+        return 1
+
+    return Operation([key], apply, [key], hides_values=True)
+
+
+def _parse_expire_options(words: Sequence[bytes]) -> set[bytes]:
+    for word in words:
+        if word.upper() not in (b"NX", b"XX", b"GT", b"LT"):
+            raise CommandError(f"Unsupported option {quote(word)[1:-1]}")
+
+    options = {word.upper() for word in words}
+    if b"NX" in options and len(options) > 1:
+        raise CommandError("NX and XX, GT or LT options at the same time are not compatible")
+    if options >= {b"GT", b"LT"}:
+        raise CommandError("GT and LT options at the same time are not compatible")
+    return options
+
+
+def persist(database: Database, name: bytes) -> Operation:
+    """`PERSIST key`."""
+    key = database.key(name)
+
+    def apply(draft: Draft) -> Reply:
+        current = draft.get(key)
+        if current is None or current.expires_at_ms is None:
+            return 0
+        draft.write(put(key, current, None, draft.now_ms))
+        return 1
+
+    return Operation([key], apply, [key], hides_values=True)
+
+
+def ttl(unit_ms: int, database: Database, name: bytes) -> Operation:
+    """`TTL key` and `PTTL key`. The reply is -2 for a missing key, and -1 for a key that does not expire."""
+    key = database.key(name)
+
+    def apply(draft: Draft) -> Reply:
+        current = draft.get(key)
+        if current is None:
+            return -2
+        if current.expires_at_ms is None:
+            return -1
+
+        remaining_ms = max(0, current.expires_at_ms - draft.now_ms)
+        return (remaining_ms + unit_ms // 2) // unit_ms
+
+    return Operation([key], apply)

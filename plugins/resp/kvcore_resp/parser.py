@@ -1,0 +1,107 @@
+"""Splits the bytes of a connection into commands (https://redis.io/docs/latest/develop/reference/protocol-spec/).
+
+A command is an array of bulk strings, here called its *words*. Redis also accepts "inline" commands, which are lines of
+text. A web page can send such lines in the body of a request, so this parser accepts only two of them: `PING`, for
+health checks, and the empty line that `redis-cli --pipe` sends.
+
+`hiredis.Reader` is no alternative: it reserves 800 MB when it is given the header `*100000000`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+__all__ = ("WORD_BYTES", "Parser", "ProtocolError")
+
+WORD_BYTES: Final = 64
+"""What each word adds to the size of its command, besides its content. So the size also limits the number of words."""
+
+_match_array: Final = re.compile(rb"\*([1-9][0-9]{0,9})\r\n").match
+_match_bulk: Final = re.compile(rb"\$(0|[1-9][0-9]{0,9})\r\n").match
+_match_inline: Final = re.compile(rb"(PING)?\r?\n", re.IGNORECASE).match
+_is_partial_array: Final = re.compile(rb"(?:\*[0-9]{0,10}|P|PI|PIN|PING)?\r?", re.IGNORECASE).fullmatch
+_is_partial_bulk: Final = re.compile(rb"(?:\$[0-9]{0,10}\r?)?").fullmatch
+
+
+class ProtocolError(Exception):
+    """The input is malformed or too long, so the connection cannot continue."""
+
+
+class Parser:
+    """Add the bytes that arrive to `buffer`, and call `read`.
+
+    Attributes:
+        buffer: The bytes that are not parsed yet.
+        partial_bytes: The size of the incomplete command so far, without `buffer`.
+        awaited_bytes: The length of the word that is arriving, or 0.
+    """
+
+    def __init__(self) -> None:
+        self.buffer = bytearray()
+        self.partial_bytes = 0
+        self.awaited_bytes = 0
+        self._words: list[bytes] = []
+        self._missing_words = 0
+        self._follows_empty_line = False
+
+    def read(self, max_bytes: int) -> tuple[list[bytes], int] | None:
+        """Return the words and the size of the next command, or None if the command is not complete yet.
+
+        Raises:
+            ProtocolError: the input is malformed, or announces a command of more than `max_bytes`. Each further call
+                raises the error again.
+        """
+        buffer = self.buffer
+        position = 0
+        if not self._missing_words:
+            header = _match_array(buffer)
+            if header is None:
+                return self._read_inline(max_bytes)
+
+            self._missing_words = int(header[1])
+            self.partial_bytes = WORD_BYTES * self._missing_words
+            self._follows_empty_line = False
+            position = header.end()
+
+        try:
+            while self._missing_words:
+                header = _match_bulk(buffer, position)
+                length = self.awaited_bytes = int(header[1]) if header else 0
+                if self.partial_bytes + length > max_bytes:
+                    raise ProtocolError(f"the command is longer than {max_bytes} bytes")
+                if header is None:
+                    if not _is_partial_bulk(buffer, position):
+                        raise ProtocolError("expected '$' and the length of a bulk string")
+                    return None
+
+                end = header.end() + length
+                if len(buffer) < end + 2:
+                    return None
+                if not buffer.startswith(b"\r\n", end):
+                    raise ProtocolError("a bulk string is longer than its length")
+
+                self._words.append(bytes(buffer[end - length : end]))
+                self._missing_words -= 1
+                self.partial_bytes += length
+                position = end + 2
+        finally:
+            del buffer[:position]
+
+        command = self._words, self.partial_bytes
+        self._words = []
+        self.partial_bytes = self.awaited_bytes = 0
+        return command
+
+    def _read_inline(self, max_bytes: int) -> tuple[list[bytes], int] | None:
+        if _is_partial_array(self.buffer):
+            return None
+
+        line = _match_inline(self.buffer)
+        is_empty = line is not None and not line[1]
+        if line is None or (is_empty and self._follows_empty_line):  # endless empty lines would only waste CPU time
+            raise ProtocolError("expected '*' and the length of an array: this port of kvcore is for Redis clients")
+
+        del self.buffer[: line.end()]
+        self._follows_empty_line = is_empty
+        return self.read(max_bytes) if is_empty else ([b"PING"], WORD_BYTES)

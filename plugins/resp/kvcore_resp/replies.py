@@ -1,0 +1,81 @@
+"""Replies, and their encoding in RESP2 and RESP3."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final, TypeAlias
+
+from kvcore.plugin import ForbiddenError, KvcoreError, RequestError, UnauthenticatedError, UnavailableError
+
+__all__ = ("OK", "CommandError", "NullArray", "Reply", "encode", "quote", "reply_bytes")
+
+OK: Final = "OK"
+
+_HTTP_ADVICE: Final = re.compile(r"^operation \d+: |; without an Idempotency-Key.*")
+"""The parts of the service's messages that would mean nothing to a Redis client."""
+
+
+class CommandError(RequestError):
+    """An error of Redis. Clients choose their exception by its `prefix`."""
+
+    def __init__(self, message: str = "syntax error", prefix: str = "ERR") -> None:
+        super().__init__(message)
+        self.prefix = prefix
+
+
+class NullArray:
+    """The reply to an `EXEC` after a watched key has changed."""
+
+
+Reply: TypeAlias = "bytes | str | int | Sequence[Reply] | dict[bytes, Reply] | NullArray | KvcoreError | None"
+"""`bytes` is a bulk string, and `str` is a simple string such as "OK"."""
+
+
+def encode(reply: Reply, protocol: int) -> bytes:
+    """Return a reply in version 2 or 3 of the protocol."""
+    if isinstance(reply, bytes):
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if isinstance(reply, str):
+        return b"+%b\r\n" % reply.encode()
+    if isinstance(reply, int):
+        return b":%d\r\n" % reply
+    if reply is None:
+        return b"$-1\r\n" if protocol == 2 else b"_\r\n"
+    if isinstance(reply, NullArray):
+        return b"*-1\r\n" if protocol == 2 else b"_\r\n"
+    if isinstance(reply, KvcoreError):
+        line = " ".join(_describe(reply).splitlines())  # a line break would begin another reply
+        return b"-%b\r\n" % line.encode(errors="replace")
+
+    if isinstance(reply, dict):
+        header = b"*%d\r\n" % (2 * len(reply)) if protocol == 2 else b"%%%d\r\n" % len(reply)
+        return header + b"".join(encode(item, protocol) for pair in reply.items() for item in pair)
+    return b"".join([b"*%d\r\n" % len(reply), *(encode(item, protocol) for item in reply)])
+
+
+def reply_bytes(reply: Reply) -> int:
+    """Return the size of the values in a reply. A value counts as often as it appears."""
+    if isinstance(reply, bytes):
+        return len(reply)
+    return sum(map(reply_bytes, reply)) if isinstance(reply, list) else 0
+
+
+def quote(word: bytes) -> str:
+    """Return the beginning of a client's word in quotes, without control characters."""
+    return repr(word[:64]).removeprefix("b")
+
+
+def _describe(error: KvcoreError) -> str:
+    message = _HTTP_ADVICE.sub("", str(error))
+    if error.outcome == "unknown":
+        return f"ERR {message}; the write may have been applied"
+    if isinstance(error, CommandError):
+        return f"{error.prefix} {message}"
+    if isinstance(error, UnauthenticatedError):
+        return f"NOAUTH {message}"
+    if isinstance(error, ForbiddenError):
+        return f"NOPERM {message}"
+
+    prefix = "TRYAGAIN" if isinstance(error, UnavailableError) else "ERR"
+    return f"{prefix} {message}; nothing was changed"

@@ -1,0 +1,242 @@
+"""Serves the connections in rounds, so that commands which arrive together share their calls to the service.
+
+A *round* has the connections with one token that became ready in one iteration of the event loop. It checks the token
+once, so a revocation also applies to open connections. Then each connection takes one step, usually a *run*: its next
+commands on keys, as many as can go together.
+
+* All runs of reads share one call to the cache. A run with a miss goes on by itself, so no hit waits for the store.
+* All runs that are a single plain `SET` share one call of `write`.
+* Every other run is one transaction. The short transactions share one call of `transact_many`.
+
+A connection without a run, for example because its next command is `KEYS`, gets a task of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from kvcore.plugin import Grant, KvcoreError, OverloadedError, UnavailableError, Write
+from kvcore_resp.connection import SMALL_BYTES, Connection
+from kvcore_resp.operations import Operation
+from kvcore_resp.replies import OK, Reply, reply_bytes
+from kvcore_resp.session import NO_TOKEN
+from kvcore_resp.storage import Caller, ReadEntries, Storage, Transaction
+
+__all__ = ("Scheduler",)
+
+logger = logging.getLogger(__name__)
+
+_MAX_RUN_CALLS: Final = 256
+_MAX_ROUND_CALLS: Final = 2048
+"""The connections of a round share this many commands, so that long pipelines do not hold the event loop."""
+_MAX_PARSING_S: Final = 0.02
+"""After this time, the remaining connections go to the next round."""
+_FEW_KEYS: Final = 10
+"""A transaction with more keys waits for its turn, like a batch over HTTP."""
+
+
+class _Run(msgspec.Struct):
+    connection: Connection
+    operations: list[Operation]
+
+
+class Scheduler:
+    """Collects connections into rounds.
+
+    Attributes:
+        tasks: All work in progress.
+    """
+
+    def __init__(self, storage: Storage) -> None:
+        self.storage = storage
+        self.tasks: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[str, list[Connection]] = {}  # by token
+
+    def schedule(self, connection: Connection) -> None:
+        """Add a connection to the next round of its token."""
+        token = connection.session.state.token
+        connections = self._waiting.get(token)
+        if connections is None:
+            connections = self._waiting[token] = []
+            self.start(partial(self._serve_round, token), connections)
+        connections.append(connection)
+
+    def start(self, work: Callable[[], Awaitable[None]], connections: Sequence[Connection]) -> None:
+        """Run work in a new task. If it has a bug, close its connections, because they would wait for ever."""
+
+        async def run() -> None:
+            try:
+                await work()
+            except Exception:
+                logger.exception("serving Redis clients failed, so their connections are closed")
+                for connection in connections:
+                    connection.abort("bug")
+                    connection.proceed()
+            finally:
+                self.tasks.discard(task)  # a callback would need another iteration of the event loop
+
+        task = self._loop.create_task(run(), context=Context())  # the current context may belong to another client
+        self.tasks.add(task)
+
+    async def _serve_round(self, token: str) -> None:
+        connections = self._waiting.pop(token)
+        gateway = self.storage.gateway
+        try:
+            grant = await gateway.authenticate(token) if token or not gateway.needs_token else None
+        except KvcoreError as error:
+            # Refusing only the next command is not safe, because that could be the `SELECT` or `MULTI` of a pipeline.
+            for connection in connections:
+                connection.close("no-token", error.with_outcome("not-applied"))
+                connection.proceed()
+        else:
+            await _Round(self, grant or NO_TOKEN).serve(connections)
+
+
+class _Round:
+    def __init__(self, scheduler: Scheduler, grant: Grant) -> None:
+        self._start = scheduler.start
+        self._storage = scheduler.storage
+        self._grant = grant
+        self._started_at = time.monotonic()
+        self._reads: list[_Run] = []
+        self._writes: dict[Connection, Write] = {}
+        self._transactions: list[_Run] = []
+
+    async def serve(self, connections: Sequence[Connection]) -> None:
+        """Let each connection take one step. Each step ends with one call of `Connection.proceed`."""
+        max_calls = min(_MAX_RUN_CALLS, 1 + _MAX_ROUND_CALLS // len(connections))
+        deadline_at = self._started_at + _MAX_PARSING_S
+        is_late = False
+        for connection in connections:
+            if is_late or connection.is_closing:
+                connection.proceed()
+            else:
+                connection.read_calls(self._grant, max_calls)
+                self._choose_step(connection)
+                is_late = time.monotonic() > deadline_at
+
+        if self._writes:
+            self._start(self._write_together, list(self._writes))
+        if self._transactions:
+            self._start(self._transact_together, [run.connection for run in self._transactions])
+        if self._reads:
+            await self._read_together()
+
+    def _choose_step(self, connection: Connection) -> None:
+        if not connection.calls or connection.is_closing:
+            if connection.needs_memory:
+                self._start(partial(self._wait_for_memory, connection), [connection])
+            else:
+                connection.proceed()
+            return
+
+        operations, has_writes = connection.session.take_run(connection.calls, self._grant)
+        run = _Run(connection, operations)
+        if not operations:
+            self._start(partial(self._execute, connection), [connection])
+        elif not has_writes:
+            self._reads.append(run)
+        elif len(operations) == 1 and operations[0].blind_write is not None:
+            write = operations[0].blind_write
+            self._writes[connection] = msgspec.structs.replace(write, requester=connection.requester)
+        elif sum(len(operation.keys) for operation in operations) <= _FEW_KEYS:
+            self._transactions.append(run)
+        else:
+            self._start(partial(self._serve_run, run, self._storage.transact), [connection])
+
+    async def _read_together(self) -> None:
+        runs, self._reads = self._reads, []  # a slow step must not keep the others in memory
+        keys = [key for run in runs for operation in run.operations for key in operation.keys]
+        hits = await self._storage.service.read_cached(keys)
+        draft = ReadEntries({key: hit.entry for key, hit in zip(keys, hits, strict=True) if hit is not None})
+
+        for run in runs:
+            try:
+                replies = [operation.apply(draft) for operation in run.operations]
+            except KeyError:  # the cache does not have a key
+                replies = []
+
+            if replies and self._fits(reply_bytes(replies)):
+                self._finish(run.connection, replies)
+            else:
+                self._start(partial(self._serve_run, run, self._storage.read), [run.connection])
+
+    def _fits(self, size_bytes: int) -> bool:
+        """Return True if the memory budget has room for a reply, in case its client does not read it."""
+        if size_bytes <= SMALL_BYTES:
+            return True
+        return size_bytes <= self._storage.max_reply_bytes and self._storage.gateway.claim_memory().fits(size_bytes)
+
+    async def _write_together(self) -> None:
+        writes, self._writes = self._writes, {}
+        results = await self._storage.service.write(list(writes.values()), ack="stored", caller=self._grant.name)
+        for connection, result in zip(writes, results, strict=True):
+            self._finish(connection, [result if isinstance(result, KvcoreError) else OK])
+
+    async def _transact_together(self) -> None:
+        runs, self._transactions = self._transactions, []
+        transactions = [Transaction(run.operations, self._storage.max_reply_bytes) for run in runs]
+        requests = [
+            transaction.build_request(self._grant.name, run.connection.requester)
+            for run, transaction in zip(runs, transactions, strict=True)
+        ]
+        with self._storage.gateway.serving(None):
+            results = await self._storage.service.transact_many(requests)
+
+        for run, transaction, result in zip(runs, transactions, results, strict=True):
+            if isinstance(result, KvcoreError):
+                self._fail(run, result)
+            else:
+                self._finish(run.connection, transaction.replies)
+
+    async def _serve_run(self, run: _Run, serve: Callable[[list[Operation], Caller], Awaitable[list[Reply]]]) -> None:
+        try:
+            with self._storage.gateway.serving(run.connection.requester) as claim:
+                replies = await serve(run.operations, Caller(self._grant, claim))
+        except KvcoreError as error:
+            self._fail(run, error.with_traceback(None))
+        else:
+            self._finish(run.connection, replies)
+
+    async def _execute(self, connection: Connection) -> None:
+        """Run the next command. If it begins a transaction, also run the commands up to `EXEC` that have arrived."""
+        replies = []
+        with self._storage.gateway.serving(connection.requester) as claim:
+            state = connection.session.state
+            for call in connection.calls:
+                replies.append(await connection.session.execute(call, Caller(self._grant, claim)))
+                if not state.multi.is_open or state.has_quit:
+                    break
+        self._finish(connection, replies)
+
+    async def _wait_for_memory(self, connection: Connection) -> None:
+        await connection.wait_for_memory()
+        connection.proceed()
+
+    def _fail(self, run: _Run, error: KvcoreError) -> None:
+        """Give each command of a run the error of an outage. After another error, let the commands run one by one.
+
+        For example, the values of a run may be too large together, or only one of them may be damaged.
+        """
+        count = len(run.operations)
+        is_outage = isinstance(error, UnavailableError) and not isinstance(error, OverloadedError)
+        if count == 1 or is_outage or error.outcome == "unknown":
+            self._finish(run.connection, [error] * count)
+            return
+
+        for call in run.connection.calls[:count]:
+            call.runs_alone = True
+        run.connection.proceed()
+
+    def _finish(self, connection: Connection, replies: Sequence[Reply]) -> None:
+        connection.reply(replies, self._grant, self._started_at)
+        connection.proceed()

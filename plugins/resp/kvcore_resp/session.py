@@ -1,0 +1,203 @@
+"""Checks the commands of one connection, and runs those that share no call to the service with other commands."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from kvcore.plugin import Grant, KvcoreError, RequestError, UnauthenticatedError
+from kvcore_resp.commands import KeyCommand, SessionCommand
+from kvcore_resp.metrics import Metrics
+from kvcore_resp.operations import Operation, arity_error
+from kvcore_resp.replies import CommandError, Reply, quote
+from kvcore_resp.state import Multi, State, authorize
+from kvcore_resp.storage import Caller
+
+__all__ = ("CALL_BYTES", "NO_TOKEN", "Call", "Session")
+
+NO_TOKEN: Final = Grant("", frozenset())
+"""The grant of a connection without a valid token."""
+CALL_BYTES: Final = 512
+"""The memory of a call and its operation, without the words."""
+
+_LARGE_BYTES: Final = 32 << 10
+"""The arguments of a larger command are checked in a thread, because finding out if they are JSON can take long."""
+
+
+class Call(msgspec.Struct):
+    """A command that waits for its reply.
+
+    Attributes:
+        name: Its name in lower case.
+        command: Its row of the table, or None if the command is unknown.
+        operation: What it does with keys, once that is known.
+        is_admitted: It has been counted for the rate limits.
+        runs_alone: It cannot share a call to the service.
+    """
+
+    name: bytes
+    command: KeyCommand | SessionCommand | None
+    words: list[bytes]
+    size_bytes: int
+    operation: Operation | None = None
+    is_admitted: bool = False
+    runs_alone: bool = False
+
+
+class Session:
+    """The commands of one client. All sessions share `thread_lock`, because checking large JSON needs much memory."""
+
+    def __init__(self, state: State, address: str, metrics: Metrics, thread_lock: asyncio.Lock) -> None:
+        self.state = state
+        self.address = address
+        self._storage = state.storage
+        self._metrics = metrics
+        self._thread_lock = thread_lock
+
+    def take_run(self, calls: Sequence[Call], grant: Grant) -> tuple[list[Operation], bool]:
+        """Return the operations of the first calls that can run together, and whether they need a transaction.
+
+        If the first call is a read, the run ends before the first write. Otherwise it includes reads too, because a
+        transaction keeps the order. If the run is empty, `execute` the first call.
+        """
+        operations: list[Operation] = []
+        has_writes = False
+        key_count = 0
+        multi = self.state.multi
+        if multi.is_open or multi.watched:
+            return operations, has_writes
+
+        for call in calls:
+            command = call.command
+            if not isinstance(command, KeyCommand) or call.runs_alone or call.size_bytes > _LARGE_BYTES:
+                break
+            is_write = command.kind != "read"
+            if is_write and operations and not has_writes:
+                break
+
+            try:
+                self._admit(call, grant)
+                operation = call.operation = call.operation or command.build(self.state.database, *call.words[1:])
+                authorize(grant, operation, is_write)
+            except KvcoreError:
+                call.runs_alone = True  # `execute` reports the error
+                break
+
+            key_count += len(operation.keys)
+            if key_count > self._storage.max_keys or (has_writes and self._has_history(operation)):
+                break
+            operations.append(operation)
+            has_writes |= is_write
+
+        return operations, has_writes
+
+    def _has_history(self, operation: Operation) -> bool:
+        """Return True if a key keeps its versions. Of several writes in one transaction, it keeps only the last."""
+        prefixes = self._storage.history_prefixes
+        return bool(prefixes) and any(key.startswith(prefixes) for key in operation.keys)
+
+    async def execute(self, call: Call, caller: Caller) -> Reply:
+        """Run or queue any command, and return its reply."""
+        try:
+            command = self._admit(call, caller.grant)
+            runs_in_multi = isinstance(command, SessionCommand) and command.in_multi == "run"
+            if self.state.multi.is_open and not runs_in_multi:
+                await self._queue(call, command, caller)
+                return "QUEUED"
+        except KvcoreError as error:
+            reply: Reply = self._refuse(call, error.with_traceback(None))
+        else:
+            reply = await self._run(call, command, caller)
+
+        # The client may have sent `EXEC` already, and relies on its `WATCH`.
+        if call.name == b"watch" and isinstance(reply, KvcoreError) and not self.state.multi.is_open:
+            self.state.multi.has_lost_watch = len(call.words) > 1 or self.state.multi.has_lost_watch
+        return reply
+
+    def _admit(self, call: Call, grant: Grant) -> KeyCommand | SessionCommand:
+        """Return the command of a call, if the client may send it now with this number of arguments."""
+        command = call.command
+        if grant is NO_TOKEN and not (isinstance(command, SessionCommand) and command.is_open):
+            raise UnauthenticatedError("Authentication required.")
+
+        if command is None:
+            self._metrics.count_unknown(call.name)
+            arguments = "".join(f"{quote(word)} " for word in call.words[1:4])
+            details = f", with args beginning with: {arguments}" if arguments else ""
+            raise CommandError(f"unknown command {quote(call.words[0])}{details}")
+
+        count = len(call.words)
+        if count != command.arity and not 0 < -command.arity <= count:
+            raise arity_error(call.name.decode())
+
+        # A transaction is one request. `SELECT` and `MULTI` are never limited, because the rest of a pipeline would
+        # then run in the wrong database, or without its transaction.
+        is_request = call.name == b"exec" if self.state.multi.is_open else command.kind is not None
+        if not call.is_admitted and (is_request or grant is NO_TOKEN):
+            self._storage.gateway.check_rate(None if grant is NO_TOKEN else grant, self.address)
+            call.is_admitted = True
+        return command
+
+    def _refuse(self, call: Call, error: KvcoreError) -> KvcoreError:
+        """Return the reply to a command that is neither run nor queued, and make its transaction fail."""
+        if call.name == b"exec":
+            self.state.multi = Multi()
+            if isinstance(error, CommandError):
+                return CommandError(f"Transaction discarded because of: {error}", "EXECABORT")
+        elif self.state.multi.is_open:
+            self.state.multi = Multi(is_open=True, has_failed=True)
+        return error
+
+    async def _run(self, call: Call, command: KeyCommand | SessionCommand, caller: Caller) -> Reply:
+        try:
+            if isinstance(command, SessionCommand):
+                return await command.run(self.state, caller, *call.words[1:])
+
+            operation = await self._build(call, command, caller.grant)
+            if command.kind != "read":
+                return await self._storage.write(operation, caller)
+
+            # `WATCH` has the version from the store. If the client got an older value from the cache, its `EXEC` would
+            # succeed, and overwrite a write that the client has never seen.
+            is_watched = not self.state.multi.watched.keys().isdisjoint(operation.keys)
+            (reply,) = await self._storage.read([operation], caller, from_store=is_watched)
+        except KvcoreError as error:
+            return error.with_traceback(None)  # a traceback would keep the values in a reference cycle
+        return reply
+
+    async def _queue(self, call: Call, command: KeyCommand | SessionCommand, caller: Caller) -> None:
+        if isinstance(command, KeyCommand):
+            try:
+                operation = await self._build(call, command, caller.grant)
+            except RequestError as error:  # as in Redis, a wrong argument fails only its own command, in `EXEC`
+                operation = _replying(error.with_traceback(None))
+        elif command.in_multi == "queue":
+            operation = _replying(await self._run(call, command, caller))
+        else:
+            raise CommandError("Command not allowed inside a transaction")
+
+        multi = self.state.multi
+        max_bytes = self._storage.max_command_bytes
+        if multi.size_bytes + call.size_bytes > max_bytes:
+            raise CommandError(f"the commands of a transaction may have {max_bytes} bytes (limits.batch_bytes)")
+
+        if not multi.has_failed:
+            multi.queued.append((operation, command.kind != "read"))
+            multi.size_bytes += CALL_BYTES + call.size_bytes
+
+    async def _build(self, call: Call, command: KeyCommand, grant: Grant) -> Operation:
+        if call.size_bytes > _LARGE_BYTES:
+            async with self._thread_lock:
+                operation = await asyncio.to_thread(command.build, self.state.database, *call.words[1:])
+        else:
+            operation = command.build(self.state.database, *call.words[1:])
+
+        authorize(grant, operation, command.kind != "read")
+        return operation
+
+
+def _replying(reply: Reply) -> Operation:
+    return Operation((), lambda _: reply)

@@ -1,0 +1,54 @@
+"""What a connection remembers between its commands."""
+
+from __future__ import annotations
+
+import msgspec
+
+from kvcore.plugin import Grant, Version
+from kvcore_resp.operations import Database, Operation
+from kvcore_resp.storage import Storage
+
+__all__ = ("Multi", "State", "authorize")
+
+
+class Multi(msgspec.Struct):
+    """The transaction that `WATCH` and `MULTI` prepare.
+
+    Attributes:
+        is_open: `MULTI` was called, so commands are queued.
+        has_failed: A command could not be queued, so `EXEC` must fail.
+        has_lost_watch: A `WATCH` has failed, so `EXEC` must assume that its keys have changed.
+        queued: The operations, each with whether it writes.
+        watched: The versions that the watched keys had. None: the key did not exist.
+        size_bytes: The memory of the queued commands and the watched keys.
+    """
+
+    is_open: bool = False
+    has_failed: bool = False
+    has_lost_watch: bool = False
+    queued: list[tuple[Operation, bool]] = []
+    watched: dict[str, Version | None] = {}
+    size_bytes: int = 0
+
+
+class State(msgspec.Struct):
+    """The state of a connection. `token` is empty until `AUTH` succeeds, and `has_quit` closes the connection."""
+
+    storage: Storage
+    database: Database
+    id: int
+    token: str = ""
+    protocol: int = 2
+    name: bytes = b""
+    multi: Multi = msgspec.field(default_factory=Multi)
+    has_quit: bool = False
+
+
+def authorize(grant: Grant, operation: Operation, is_write: bool) -> None:
+    """Raise `ForbiddenError` unless a grant allows an operation."""
+    for key in operation.keys:
+        grant.check("write" if is_write else "read", key)
+
+    if is_write and not operation.hides_values:
+        for key in operation.value_keys:
+            grant.check("read", key)

@@ -1,0 +1,225 @@
+"""Runs operations through the service: on entries that were read, or in a transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from kvcore.plugin import (
+    Claim,
+    Draft,
+    Entry,
+    Gateway,
+    Get,
+    Grant,
+    KvcoreError,
+    Requester,
+    RequestError,
+    ResponseTooLargeError,
+    Service,
+    TransactionRequest,
+    Version,
+    Write,
+    unwrap,
+)
+from kvcore_resp.operations import Database, Operation, now_ms
+from kvcore_resp.replies import OK, CommandError, Reply, reply_bytes
+
+if TYPE_CHECKING:
+    from kvcore.plugin import Settings
+
+__all__ = ("Caller", "ReadEntries", "Storage", "Transaction", "WatchError")
+
+_ENTRY_BYTES: Final = 256
+"""The memory of an entry, without its value."""
+
+
+class Caller(msgspec.Struct, frozen=True):
+    """Whom a task serves: what the token allows, and the claim that counts the memory."""
+
+    grant: Grant
+    claim: Claim
+
+
+class WatchError(RequestError):
+    """A watched key has changed."""
+
+
+class ReadEntries:
+    """A `Draft` for the operations that only read."""
+
+    def __init__(self, entries: Mapping[str, Entry | None]) -> None:
+        self.now_ms = now_ms()
+        self._entries = entries
+
+    def get(self, key: str) -> Entry | None:
+        """Return the entry of a key, or None if the key does not exist."""
+        return self._entries[key]
+
+    def write(self, *writes: Write) -> None:
+        """Refuse, because a command that writes runs in a transaction."""
+        raise NotImplementedError
+
+
+class Transaction:
+    """Operations that run in order, and are stored together. An operation that fails does not affect the others.
+
+    The transaction fails if the `watched` keys have other versions, or if its replies would exceed `max_bytes`.
+
+    Attributes:
+        replies: The reply of each operation, once the service has run the request without an error.
+    """
+
+    def __init__(
+        self, operations: Sequence[Operation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
+    ) -> None:
+        self.replies: list[Reply] = []
+        self._operations = operations
+        self._max_bytes = max_bytes
+        self._watched = watched or {}
+
+    def build_request(self, caller: str, requester: Requester | None = None) -> TransactionRequest:
+        """Return the request for the service."""
+        keys = {key for operation in self._operations for key in operation.keys}.union(self._watched)
+        value_keys = {key for operation in self._operations for key in operation.value_keys}
+        gets = [Get(key, key in value_keys) for key in keys]
+        return TransactionRequest(gets, caller=caller, requester=requester, compute=self.compute)
+
+    def compute(self, draft: Draft) -> None:
+        """Run the operations. See `TransactionRequest.compute`."""
+        for key, version in self._watched.items():
+            if _get_version(draft.get(key)) != version:
+                raise WatchError
+
+        replies: list[Reply] = []
+        for operation in self._operations:
+            try:
+                replies.append(operation.apply(draft))
+            except RequestError as error:
+                replies.append(error.with_traceback(None))  # a traceback would keep all values in a reference cycle
+
+        _check_reply_size(reply_bytes(replies), self._max_bytes)
+        self.replies = replies
+
+
+class Storage:
+    """The service of the node, with its limits. The methods raise the errors of the service.
+
+    Attributes:
+        max_keys: The keys of one transaction.
+        max_command_bytes: The size of a command, or of all commands in a `MULTI`.
+        max_reply_bytes: The size of the values in one reply.
+    """
+
+    def __init__(self, service: Service, gateway: Gateway, settings: Settings, prefix: str) -> None:
+        limits = settings.limits
+        self.service = service
+        self.gateway = gateway
+        self.history_prefixes = settings.history.prefixes
+        self.max_keys = limits.batch_operations
+        self.max_command_bytes = max(limits.batch_bytes, limits.max_value_bytes + limits.max_key_bytes + 1024)
+        self.max_reply_bytes = max(limits.page_bytes, limits.max_value_bytes)
+        self._prefix = prefix
+
+    def database(self, number: int) -> Database:
+        """Return a database by its number."""
+        return Database(f"{self._prefix}{number}/", self.gateway.check_entry)
+
+    async def read(self, operations: Sequence[Operation], caller: Caller, *, from_store: bool = False) -> list[Reply]:
+        """Return the replies of operations that only read."""
+        keys = list({key for operation in operations for key in operation.keys})
+        value_keys = {key for operation in operations for key in operation.value_keys}
+        entries: dict[str, Entry | None] = {}
+        value_bytes = 0
+
+        for part in self._split(keys):
+            async with self.gateway.turn("read", len(part)):
+                results = await self.service.read(part, from_store=from_store, max_bytes=self.max_reply_bytes)
+
+            # `EXISTS` needs no values, so it must work however large they are.
+            oversized = []
+            for key, result in zip(part, results, strict=True):
+                if isinstance(result, ResponseTooLargeError) and key not in value_keys:
+                    oversized.append(key)
+                    continue
+
+                entry = unwrap(result).entry
+                if entry is not None and key not in value_keys:
+                    entry = Entry(entry.version, b"", expires_at_ms=entry.expires_at_ms)
+                entries[key] = entry
+                value_bytes += 0 if entry is None else len(entry.value or b"")
+
+            _check_reply_size(value_bytes, self.max_reply_bytes)
+            if oversized:
+                entries |= await self._read_metadata(oversized)
+            caller.claim.take(_ENTRY_BYTES * len(part))
+
+        draft = ReadEntries(entries)
+        replies = [operation.apply(draft) for operation in operations]
+        _check_reply_size(reply_bytes(replies), self.max_reply_bytes)
+        caller.claim.take(max(0, reply_bytes(replies) - value_bytes))  # for the values that appear several times
+        return replies
+
+    async def read_versions(self, keys: Sequence[str]) -> dict[str, Version | None]:
+        """Return the current version of each key, or None if the key does not exist."""
+        return {key: _get_version(entry) for key, entry in (await self._read_metadata(keys)).items()}
+
+    async def _read_metadata(self, keys: Sequence[str]) -> dict[str, Entry | None]:
+        async with self.gateway.turn("read", len(keys)):
+            entries = await self.service.transact([Get(key, needs_value=False) for key in keys])
+        return dict(zip(keys, entries, strict=True))
+
+    async def transact(
+        self, operations: Sequence[Operation], caller: Caller, watched: Mapping[str, Version | None] | None = None
+    ) -> list[Reply]:
+        """Run operations as one `Transaction`, and return their replies."""
+        transaction = Transaction(operations, self.max_reply_bytes, watched)
+        request = transaction.build_request(caller.grant.name)
+        self.check_key_count(len(request.operations))
+
+        if request.operations:
+            async with self.gateway.turn("write", len(request.operations)):
+                (result,) = await self.service.transact_many([request])
+            unwrap(result)
+        else:
+            transaction.compute(ReadEntries({}))
+        return transaction.replies
+
+    async def write(self, operation: Operation, caller: Caller) -> Reply:
+        """Run an operation that writes, in parts if it has too many keys and allows that."""
+        if operation.blind_write is not None:
+            (result,) = await self.service.write([operation.blind_write], ack="stored", caller=caller.grant.name)
+            return result if isinstance(result, KvcoreError) else OK
+
+        parts = [operation] if operation.for_part is None else map(operation.for_part, self._split(operation.keys))
+        replies: list[Reply] = []
+        for part in parts:
+            try:
+                (reply,) = await self.transact([part], caller)
+                replies.append(unwrap(reply))
+            except KvcoreError as error:
+                return error.after(may_have_applied=bool(replies))
+
+        counts = [reply for reply in replies if isinstance(reply, int)]
+        return sum(counts) if counts else replies[0]
+
+    def check_key_count(self, count: int) -> None:
+        """Raise `CommandError` if one transaction cannot have this many keys."""
+        if count > self.max_keys:
+            raise CommandError(
+                f"at most {self.max_keys} keys can be used atomically (limits.batch_operations); nothing was changed"
+            )
+
+    def _split(self, keys: Sequence[str]) -> list[Sequence[str]]:
+        return [keys[start : start + self.max_keys] for start in range(0, len(keys), self.max_keys)]
+
+
+def _get_version(entry: Entry | None) -> Version | None:
+    return None if entry is None else entry.version
+
+
+def _check_reply_size(size_bytes: int, max_bytes: int) -> None:
+    if size_bytes > max_bytes:
+        raise ResponseTooLargeError(f"a reply may have {max_bytes} bytes (limits.page_bytes): ask for fewer keys")

@@ -1,0 +1,203 @@
+"""The commands that read and write values. https://redis.io/docs/latest/commands/ defines what each does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from kvcore.plugin import Draft, Write
+from kvcore_resp.operations import (
+    EXPIRY_UNITS,
+    INTEGERS,
+    Database,
+    Operation,
+    arity_error,
+    now_ms,
+    parse_expiry,
+    parse_integer,
+    put,
+)
+from kvcore_resp.replies import OK, CommandError, Reply
+
+__all__ = ("decrby", "get", "getdel", "getex", "getset", "incrby", "mget", "mset", "msetnx", "set_", "setex", "strlen")
+
+# A command takes at most one option of each group.
+_SET_OPTIONS: Final = ({b"NX", b"XX", b"IFEQ"}, {b"GET"}, {b"KEEPTTL", *EXPIRY_UNITS})
+_GETEX_OPTIONS: Final = ({b"PERSIST", *EXPIRY_UNITS},)
+_OPTIONS_WITH_ARGUMENT: Final = {b"IFEQ", *EXPIRY_UNITS}
+
+
+def get(database: Database, name: bytes) -> Operation:
+    """`GET key`."""
+    key = database.key(name)
+    return Operation([key], partial(_get_value, key), [key])
+
+
+def mget(database: Database, *names: bytes) -> Operation:
+    """`MGET key [key …]`."""
+    keys = list(map(database.key, names))
+    return Operation(keys, lambda draft: [_get_value(key, draft) for key in keys], keys)
+
+
+def strlen(database: Database, name: bytes) -> Operation:
+    """`STRLEN key`."""
+    key = database.key(name)
+    return Operation([key], lambda draft: len(_get_value(key, draft) or b""), [key])
+
+
+def set_(database: Database, name: bytes, value: bytes, *words: bytes) -> Operation:
+    """`SET key value [NX | XX | IFEQ value] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`."""
+    return _set("set", database.write(name, value), _parse_options(words, _SET_OPTIONS))
+
+
+def setex(command: str, unit: bytes, database: Database, name: bytes, duration: bytes, value: bytes) -> Operation:
+    """`SETEX key s value` and `PSETEX key ms value`."""
+    return _set(command, database.write(name, value), {unit: duration})
+
+
+def getset(database: Database, name: bytes, value: bytes) -> Operation:
+    """`GETSET key value`."""
+    return set_(database, name, value, b"GET")
+
+
+def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
+    key = write.key
+
+    def apply(draft: Draft) -> Reply:
+        expires_at_ms = parse_expiry(command, options, draft.now_ms)
+        current = draft.get(key)
+        if current is None:
+            is_allowed = b"XX" not in options and b"IFEQ" not in options
+        else:
+            is_allowed = b"NX" not in options and options.get(b"IFEQ") in (None, current.value)
+            if b"KEEPTTL" in options:
+                expires_at_ms = current.expires_at_ms
+
+        if is_allowed:
+            draft.write(put(key, write, expires_at_ms, draft.now_ms))
+
+        if b"GET" in options:
+            return None if current is None else current.value
+        return OK if is_allowed else None
+
+    if options.keys() <= EXPIRY_UNITS.keys():
+        at_ms = now_ms()
+        return Operation([key], apply, blind_write=put(key, write, parse_expiry(command, options, at_ms), at_ms))
+
+    needs_value = b"GET" in options or b"IFEQ" in options
+    return Operation([key], apply, [key] if needs_value else [])
+
+
+def mset(database: Database, *words: bytes) -> Operation:
+    """`MSET key value [key value …]`."""
+    writes = _parse_pairs("mset", database, words)
+    return _write_all(writes, list(writes))
+
+
+def _write_all(writes: Mapping[str, Write], keys: Sequence[str]) -> Operation:
+    def apply(draft: Draft) -> Reply:
+        draft.write(*(writes[key] for key in keys))
+        return OK
+
+    return Operation(keys, apply, for_part=partial(_write_all, writes))
+
+
+def msetnx(database: Database, *words: bytes) -> Operation:
+    """`MSETNX key value [key value …]` and `SETNX key value`."""
+    writes = _parse_pairs("msetnx", database, words)
+
+    def apply(draft: Draft) -> Reply:
+        if any(map(draft.get, writes)):
+            return 0
+        draft.write(*writes.values())
+        return 1
+
+    return Operation(list(writes), apply)
+
+
+def getdel(database: Database, name: bytes) -> Operation:
+    """`GETDEL key`."""
+    key = database.key(name)
+
+    def apply(draft: Draft) -> Reply:
+        value = _get_value(key, draft)
+        if value is not None:
+            draft.write(Write(key))
+        return value
+
+    return Operation([key], apply, [key])
+
+
+def getex(database: Database, name: bytes, *words: bytes) -> Operation:
+    """`GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`."""
+    key = database.key(name)
+    options = _parse_options(words, _GETEX_OPTIONS)
+
+    def apply(draft: Draft) -> Reply:
+        current = draft.get(key)
+        if current is None:
+            return None
+
+        expires_at_ms = parse_expiry("getex", options, draft.now_ms)
+        removes_expiry = b"PERSIST" in options and current.expires_at_ms is not None
+        if expires_at_ms is not None or removes_expiry:
+            draft.write(put(key, current, expires_at_ms, draft.now_ms))
+        return current.value
+
+    return Operation([key], apply, [key])
+
+
+def incrby(database: Database, name: bytes, amount: bytes = b"1") -> Operation:
+    """`INCRBY key amount` and `INCR key`."""
+    return _add(database.key(name), parse_integer(amount))
+
+
+def decrby(database: Database, name: bytes, amount: bytes = b"1") -> Operation:
+    """`DECRBY key amount` and `DECR key`."""
+    increment = -parse_integer(amount)
+    if increment not in INTEGERS:
+        raise CommandError("decrement would overflow")
+    return _add(database.key(name), increment)
+
+
+def _add(key: str, amount: int) -> Operation:
+    def apply(draft: Draft) -> Reply:
+        current = draft.get(key)
+        count = amount if current is None else amount + parse_integer(current.value or b"")
+        if count not in INTEGERS:
+            raise CommandError("increment or decrement would overflow")
+
+        draft.write(Write(key, b"%d" % count, expires_at_ms=None if current is None else current.expires_at_ms))
+        return count
+
+    return Operation([key], apply, [key])
+
+
+def _get_value(key: str, draft: Draft) -> bytes | None:
+    entry = draft.get(key)
+    return None if entry is None else entry.value
+
+
+def _parse_pairs(command: str, database: Database, words: Sequence[bytes]) -> dict[str, Write]:
+    """Return the last write of each key."""
+    if len(words) % 2:
+        raise arity_error(command)
+    return {write.key: write for write in map(database.write, words[::2], words[1::2])}
+
+
+def _parse_options(words: Sequence[bytes], groups: Sequence[set[bytes]]) -> dict[bytes, bytes]:
+    """Return options in upper case, each with its argument or with empty bytes. An option may be repeated."""
+    options: dict[bytes, bytes] = {}
+    remaining = iter(words)
+    for word in remaining:
+        option = word.upper()
+        argument = next(remaining, None) if option in _OPTIONS_WITH_ARGUMENT else b""
+        group = next((group for group in groups if option in group), None)
+        if argument is None or group is None:
+            raise CommandError
+
+        options[option] = argument
+        if len(group.intersection(options)) > 1:
+            raise CommandError
+    return options

@@ -1,0 +1,72 @@
+"""`MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`."""
+
+from __future__ import annotations
+
+import sys
+
+from kvcore_resp.replies import OK, CommandError, NullArray, Reply
+from kvcore_resp.state import Multi, State, authorize
+from kvcore_resp.storage import Caller, WatchError
+
+__all__ = ("discard", "exec_", "multi", "unwatch", "watch")
+
+
+async def multi(state: State, _: Caller) -> Reply:
+    """`MULTI`."""
+    if state.multi.is_open:
+        raise CommandError("MULTI calls can not be nested")
+    state.multi.is_open = True
+    return OK
+
+
+async def exec_(state: State, caller: Caller) -> Reply:
+    """`EXEC`."""
+    prepared = state.multi
+    if not prepared.is_open:
+        raise CommandError("EXEC without MULTI")
+
+    try:
+        if prepared.has_failed:
+            raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
+        if prepared.has_lost_watch:
+            return NullArray()
+
+        for operation, is_write in prepared.queued:  # the grant may have changed since the command was queued
+            authorize(caller.grant, operation, is_write)
+        return await state.storage.transact([operation for operation, _ in prepared.queued], caller, prepared.watched)
+    except WatchError:
+        return NullArray()
+    finally:
+        state.multi = Multi()
+
+
+async def discard(state: State, _: Caller) -> Reply:
+    """`DISCARD`."""
+    if not state.multi.is_open:
+        raise CommandError("DISCARD without MULTI")
+    state.multi = Multi()
+    return OK
+
+
+async def watch(state: State, caller: Caller, *names: bytes) -> Reply:
+    """`WATCH key [key …]`."""
+    prepared = state.multi
+    if prepared.is_open:
+        raise CommandError("WATCH inside MULTI is not allowed")
+
+    keys = list(set(map(state.database.key, names)).difference(prepared.watched))
+    state.storage.check_key_count(len(prepared.watched) + len(keys))
+    for key in keys:
+        caller.grant.check("read", key)
+
+    versions = await state.storage.read_versions(keys)
+    prepared.watched |= versions
+    prepared.size_bytes += sum(map(sys.getsizeof, [*versions, *versions.values()]))
+    return OK
+
+
+async def unwatch(state: State, _: Caller) -> Reply:
+    """`UNWATCH`. Inside `MULTI` it does nothing, because `EXEC` checks the watched keys before it runs any command."""
+    if not state.multi.is_open:
+        state.multi = Multi()
+    return OK
