@@ -40,6 +40,8 @@ _HANDSHAKE_BYTES: Final = 256 << 10
 """The memory of a handshake, at most. OpenSSL allocates about 170 KiB once a client announces a long message."""
 _PART_BYTES: Final = 8 << 10
 """Data passes through OpenSSL in parts of this size, because its buffers never shrink."""
+_SAMPLE_BYTES: Final = 32 << 10
+"""Twice the largest record, so this many bytes always complete at least one record."""
 _PLAIN_HTTP: Final = problem("malformed-http", "this port takes TLS: begin the address with https://")
 
 
@@ -196,7 +198,7 @@ class TlsLayer(asyncio.Protocol):
             self._begin_handshake()
 
         try:
-            plain = self._tls.decrypt(data)
+            plain = self._decrypt(data)
         except ssl.SSLError as error:
             logger.debug("TLS with %s has failed: %s", self._tls.get_extra_info("peername"), error)
             self._tls.close()
@@ -208,6 +210,16 @@ class TlsLayer(asyncio.Protocol):
             self._inner.data_received(plain)
         if self._tls.has_eof and not self.eof_received():
             self._tls.close()
+
+    def _decrypt(self, data: bytes) -> bytes:
+        """Decrypt, but refuse a flood of records without content, which no limit of the plugin would notice."""
+        parts = []
+        for start in range(0, len(data), _SAMPLE_BYTES):
+            sample = data[start : start + _SAMPLE_BYTES]
+            parts.append(self._tls.decrypt(sample))
+            if len(sample) == _SAMPLE_BYTES and len(parts[-1]) < _SAMPLE_BYTES // 8 and not self._tls.has_ended:
+                raise ssl.SSLError("the client sends records that are almost empty")
+        return b"".join(parts)
 
     def eof_received(self) -> bool | None:
         """Tell the plugin."""
@@ -256,6 +268,11 @@ class _TlsTransport(asyncio.Transport):
         self.is_established = False
         self.record_count = 0  # how many records with data have arrived
         self.has_eof = False  # the client has ended its side
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether either side has ended TLS, so that further input is discarded."""
+        return self._ssl is None or self.has_eof
 
     def decrypt(self, data: bytes) -> bytes:
         """Return the content of all records that are complete now.
