@@ -60,10 +60,10 @@ class Connection(asyncio.Protocol):
     """
 
     session: Session
+    requester: Requester
     _transport: asyncio.Transport
 
     def __init__(self, server: _Server) -> None:
-        self.requester = Requester()
         self.calls: list[Call] = []
         self.is_busy = False
         self.is_closing = False
@@ -93,6 +93,7 @@ class Connection(asyncio.Protocol):
         self._transport.set_write_buffer_limits(0)
         address, *_ = transport.get_extra_info("peername") or ("",)
         self.session = self._server.open_session(address)
+        self.requester = self.session.state.requester
 
         client_socket = transport.get_extra_info("socket")
         self.requester.fileno = client_socket.fileno()
@@ -140,7 +141,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Free all that the connection holds. Commands in progress keep their memory until they end."""
-        self.is_closing = self.requester.is_gone = self.session.state.has_quit = True
+        self.is_closing = self.requester.is_gone = True
         self._output.release()
         self._server.remove(self)
         if not self.is_busy:

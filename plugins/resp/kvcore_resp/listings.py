@@ -93,7 +93,7 @@ async def flushdb(state: State, caller: Caller, *words: bytes) -> Reply:
 
 async def _iter_pages(state: State, caller: Caller, pattern: Pattern) -> AsyncIterator[list[bytes]]:
     after = None
-    while not state.has_quit:
+    while True:
         claimed_bytes = caller.claim.size_bytes
         names, after = await _list_page(state, caller, pattern, after, _PAGE_KEYS)
         caller.claim.add(claimed_bytes - caller.claim.size_bytes)  # the service has counted the page, which is now free
@@ -101,6 +101,8 @@ async def _iter_pages(state: State, caller: Caller, pattern: Pattern) -> AsyncIt
 
         if after is None:
             return
+        if state.requester.is_gone:
+            raise CommandError("the client has closed the connection, so the listing was stopped")
         await asyncio.sleep(0)  # an embedded store never yields to other requests
 
 

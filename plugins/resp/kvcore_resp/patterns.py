@@ -47,7 +47,8 @@ def _translate(pattern: bytes) -> bytes:
     # The earliest match of a section is always the best, so an atomic group never tries another. With plain `.*`, the
     # pattern `*a*a*a*a*a*a*a*b` would hold the node for hours.
     first, *middle, last = sections
-    return first + b"".join(b"(?>.*?%b)" % section for section in middle) + b".*" + last
+    start = b"" if pattern == b"*" else b"(?=.)"  # in Redis, `**` does not match the empty name
+    return start + first + b"".join(b"(?>.*?%b)" % section for section in middle) + b".*" + last
 
 
 def _translate_token(token: re.Match[bytes]) -> bytes:

@@ -34,7 +34,8 @@ class Call(msgspec.Struct):
         name: Its name in lower case.
         command: Its row of the table, or None if the command is unknown.
         operation: What it does with keys, once that is known.
-        is_admitted: It has been counted for the rate limits.
+        is_admitted: It has passed the rate limits.
+        refusal: Its error, if that is known before its turn.
         runs_alone: It cannot share a call to the service.
     """
 
@@ -44,6 +45,7 @@ class Call(msgspec.Struct):
     size_bytes: int
     operation: Operation | None = None
     is_admitted: bool = False
+    refusal: KvcoreError | None = None
     runs_alone: bool = False
 
 
@@ -82,8 +84,9 @@ class Session:
                 self._admit(call, grant)
                 operation = call.operation = call.operation or command.build(self.state.database, *call.words[1:])
                 authorize(grant, operation, is_write)
-            except KvcoreError:
-                call.runs_alone = True  # `execute` reports the error
+            except KvcoreError as error:
+                call.refusal = error.with_traceback(None)
+                call.runs_alone = True
                 break
 
             key_count += len(operation.keys)
@@ -101,6 +104,9 @@ class Session:
 
     async def execute(self, call: Call, caller: Caller) -> Reply:
         """Run or queue any command, and return its reply."""
+        if call.refusal is not None:
+            return call.refusal
+
         try:
             command = self._admit(call, caller.grant)
             runs_in_multi = isinstance(command, SessionCommand) and command.in_multi == "run"
@@ -113,8 +119,9 @@ class Session:
             reply = await self._run(call, command, caller)
 
         # The client may have sent `EXEC` already, and relies on its `WATCH`.
-        if call.name == b"watch" and isinstance(reply, KvcoreError) and not self.state.multi.is_open:
-            self.state.multi.has_lost_watch = len(call.words) > 1 or self.state.multi.has_lost_watch
+        is_watch = call.name == b"watch" and len(call.words) > 1 and not self.state.multi.is_open
+        if is_watch and isinstance(reply, KvcoreError):
+            self.state.multi.has_lost_watch = True
         return reply
 
     def _admit(self, call: Call, grant: Grant) -> KeyCommand | SessionCommand:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from kvcore.plugin import Grant, Version
+from kvcore.plugin import Grant, Requester, Version
 from kvcore_resp.operations import Database, Operation
 from kvcore_resp.storage import Storage
 
@@ -37,6 +37,7 @@ class State(msgspec.Struct):
     storage: Storage
     database: Database
     id: int
+    requester: Requester = msgspec.field(default_factory=Requester)
     token: str = ""
     protocol: int = 2
     name: bytes = b""

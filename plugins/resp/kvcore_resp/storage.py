@@ -132,35 +132,56 @@ class Storage:
         keys = list({key for operation in operations for key in operation.keys})
         value_keys = {key for operation in operations for key in operation.value_keys}
         entries: dict[str, Entry | None] = {}
+        errors: dict[str, KvcoreError] = {}
         value_bytes = 0
 
         for part in self._split(keys):
-            async with self.gateway.turn("read", len(part)):
-                results = await self.service.read(part, from_store=from_store, max_bytes=self.max_reply_bytes)
-
-            # `EXISTS` needs no values, so it must work however large they are.
-            oversized = []
-            for key, result in zip(part, results, strict=True):
-                if isinstance(result, ResponseTooLargeError) and key not in value_keys:
-                    oversized.append(key)
-                    continue
-
-                entry = unwrap(result).entry
-                if entry is not None and key not in value_keys:
-                    entry = Entry(entry.version, b"", expires_at_ms=entry.expires_at_ms)
-                entries[key] = entry
-                value_bytes += 0 if entry is None else len(entry.value or b"")
+            for key, result in (await self._read_part(part, value_keys, from_store=from_store)).items():
+                if isinstance(result, KvcoreError):
+                    errors[key] = result
+                else:
+                    entries[key] = result
+                    value_bytes += 0 if result is None else len(result.value or b"")
 
             _check_reply_size(value_bytes, self.max_reply_bytes)
-            if oversized:
-                entries |= await self._read_metadata(oversized)
             caller.claim.take(_ENTRY_BYTES * len(part))
 
         draft = ReadEntries(entries)
-        replies = [operation.apply(draft) for operation in operations]
-        _check_reply_size(reply_bytes(replies), self.max_reply_bytes)
-        caller.claim.take(max(0, reply_bytes(replies) - value_bytes))  # for the values that appear several times
+        replies: list[Reply] = []
+        for operation in operations:
+            error = next(filter(None, map(errors.get, operation.keys)), None)
+            replies.append(error or operation.apply(draft))
+
+        size_bytes = reply_bytes(replies)
+        _check_reply_size(size_bytes, self.max_reply_bytes)
+        if size_bytes > value_bytes:  # the service has counted each value only once
+            caller.claim.take(size_bytes - value_bytes)
         return replies
+
+    async def _read_part(
+        self, keys: Sequence[str], value_keys: set[str], *, from_store: bool
+    ) -> dict[str, Entry | KvcoreError | None]:
+        """Return the entry or the error of each key. Only `value_keys` keep their values."""
+        async with self.gateway.turn("read", len(keys)):
+            results = await self.service.read(keys, from_store=from_store, max_bytes=self.max_reply_bytes)
+
+        found: dict[str, Entry | KvcoreError | None] = {}
+        left_out = []
+        for key, result in zip(keys, results, strict=True):
+            if isinstance(result, ResponseTooLargeError):
+                left_out.append(key)
+            elif isinstance(result, KvcoreError):
+                found[key] = result
+            elif result.entry is None or key in value_keys:
+                found[key] = result.entry
+            else:
+                found[key] = msgspec.structs.replace(result.entry, value=b"")
+
+        if value_keys.intersection(left_out):
+            raise _reply_size_error(self.max_reply_bytes)
+        if left_out:  # `EXISTS` must work however large the values are
+            found |= await self._read_metadata(left_out)
+        return found
 
     async def read_versions(self, keys: Sequence[str]) -> dict[str, Version | None]:
         """Return the current version of each key, or None if the key does not exist."""
@@ -222,4 +243,8 @@ def _get_version(entry: Entry | None) -> Version | None:
 
 def _check_reply_size(size_bytes: int, max_bytes: int) -> None:
     if size_bytes > max_bytes:
-        raise ResponseTooLargeError(f"a reply may have {max_bytes} bytes (limits.page_bytes): ask for fewer keys")
+        raise _reply_size_error(max_bytes)
+
+
+def _reply_size_error(max_bytes: int) -> ResponseTooLargeError:
+    return ResponseTooLargeError(f"a reply may have {max_bytes} bytes (limits.page_bytes): ask for fewer keys")

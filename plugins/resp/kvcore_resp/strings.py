@@ -22,9 +22,16 @@ from kvcore_resp.replies import OK, CommandError, Reply
 
 __all__ = ("decrby", "get", "getdel", "getex", "getset", "incrby", "mget", "mset", "msetnx", "set_", "setex", "strlen")
 
-# A command takes at most one option of each group.
-_SET_OPTIONS: Final = ({b"NX", b"XX", b"IFEQ"}, {b"GET"}, {b"KEEPTTL", *EXPIRY_UNITS})
-_GETEX_OPTIONS: Final = ({b"PERSIST", *EXPIRY_UNITS},)
+_EXPIRIES: Final = {b"KEEPTTL", b"PERSIST", *EXPIRY_UNITS}
+# Each option, with the other options that must not come before it.
+_GETEX_OPTIONS: Final = dict.fromkeys(_EXPIRIES - {b"KEEPTTL"}, _EXPIRIES)
+_SET_OPTIONS: Final[dict[bytes, set[bytes]]] = {
+    b"NX": {b"XX"},
+    b"XX": {b"NX"},
+    b"IFEQ": {b"NX", b"XX"},
+    b"GET": set(),
+    **dict.fromkeys(_EXPIRIES - {b"PERSIST"}, _EXPIRIES),
+}
 _OPTIONS_WITH_ARGUMENT: Final = {b"IFEQ", *EXPIRY_UNITS}
 
 
@@ -186,18 +193,14 @@ def _parse_pairs(command: str, database: Database, words: Sequence[bytes]) -> di
     return {write.key: write for write in map(database.write, words[::2], words[1::2])}
 
 
-def _parse_options(words: Sequence[bytes], groups: Sequence[set[bytes]]) -> dict[bytes, bytes]:
+def _parse_options(words: Sequence[bytes], conflicts: Mapping[bytes, set[bytes]]) -> dict[bytes, bytes]:
     """Return options in upper case, each with its argument or with empty bytes. An option may be repeated."""
     options: dict[bytes, bytes] = {}
     remaining = iter(words)
     for word in remaining:
         option = word.upper()
         argument = next(remaining, None) if option in _OPTIONS_WITH_ARGUMENT else b""
-        group = next((group for group in groups if option in group), None)
-        if argument is None or group is None:
+        if argument is None or option not in conflicts or conflicts[option] & (options.keys() - {option}):
             raise CommandError
-
         options[option] = argument
-        if len(group.intersection(options)) > 1:
-            raise CommandError
     return options

@@ -1,0 +1,450 @@
+"""What the comparison with Redis cannot show: keys, tokens, limits, faults and metrics."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import httpx
+import pytest
+
+from deploy.servers.ports import free_port
+from deploy.servers.process import wait_until
+from kvcore.plugin import (
+    BackendFactory,
+    Capability,
+    Entry,
+    ProposedWrite,
+    RefusedByPluginError,
+    hookimpl,
+    version_at,
+    version_ms,
+)
+from tests.api.calls import metric
+from tests.plugins.resp.wire import Wire, Words, pack, write_tokens
+from tests.support.fake_plugins import FakeSettings
+from tests.support.fakes import FakeStore
+
+Connect = Callable[..., Wire]
+MEGABYTE = bytes(10**6)
+
+
+class LocalStore(FakeStore):
+    """No other node uses it, so the node has a cache in memory."""
+
+    capabilities = FakeStore.capabilities - {Capability.SHARED}
+
+
+def with_settings(**tables: Any) -> pytest.MarkDecorator:
+    """Give the node of a test more settings."""
+    return pytest.mark.parametrize("tables", [tables], ids=[""])
+
+
+on_fake_store = with_settings(store={"backend": "fake"})
+
+
+@pytest.fixture
+def tables() -> dict[str, Any]:
+    """Provide the default for `with_settings`."""
+    return {}
+
+
+@pytest.fixture
+def store() -> FakeStore:
+    """Provide the store for `on_fake_store`."""
+    return LocalStore()
+
+
+@pytest.fixture
+def kvcore_plugins(store: FakeStore, tables: dict[str, Any]) -> dict[str, object]:
+    """Add the fake store, together with a check that refuses the value `bad`."""
+
+    def check(write: ProposedWrite) -> None:
+        if write.value == b"bad":
+            raise RefusedByPluginError("bad\r\nvalue")
+
+    factory = BackendFactory[Any](
+        name="fake", backend=LocalStore, settings=FakeSettings, open=lambda _: nullcontext(store)
+    )
+    plugin = SimpleNamespace(kvcore_stores=hookimpl(lambda: [factory]), kvcore_check_write=hookimpl(lambda: check))
+    return {"fake": plugin} if "store" in tables else {}
+
+
+@pytest.fixture
+def kvcore_config(tmp_path: Path, tables: dict[str, Any]) -> dict[str, Any]:
+    """Configure a node with the port, and four tokens."""
+    file = write_tokens(
+        tmp_path / "tokens.toml",
+        root=(["read", "write", "admin"], ""),
+        shop=(["read", "write"], "redis/0/shop:"),
+        reader=(["read"], "redis/"),
+        writer=(["write"], "redis/"),
+    )
+    resp = {"port": free_port(), **tables.get("plugins", {}).get("resp", {})}
+    return {"auth": {"file": file}, **tables, "plugins": {"resp": resp}}
+
+
+@pytest.fixture
+def connect(kvcore_url: str, kvcore_config: dict[str, Any]) -> Iterator[Connect]:
+    """Provide a function that opens a connection, and sends a token if it gets one."""
+    with ExitStack() as stack:
+
+        def open_connection(token: str = "") -> Wire:
+            wire = stack.enter_context(Wire(kvcore_config["plugins"]["resp"]["port"]))
+            if token:
+                assert wire("AUTH", token) == "+OK"
+            return wire
+
+        yield open_connection
+
+
+@pytest.fixture
+def redis(connect: Connect) -> Wire:
+    """Provide a connection that may do everything."""
+    return connect("root")
+
+
+@pytest.fixture
+def http(kvcore_url: str) -> Iterator[httpx.Client]:
+    """Provide an HTTP client that may do everything."""
+    with httpx.Client(base_url=kvcore_url, auth=("", "root"), trust_env=False, verify=False) as client:  # noqa: S501 - no TLS
+        yield client
+
+
+# --- keys and values --------------------------------------------------------------------------------------------------
+
+
+@with_settings(plugins={"resp": {"prefix": "apps/"}})
+def test_a_key_is_an_ordinary_key(redis: Wire, http: httpx.Client) -> None:
+    """JSON gets its media type, so both protocols can use one counter."""
+    redis.pipeline(("SELECT", 300), ("MSET", "count", 41, "text", "007"))
+
+    assert http.get("/kv/apps/300/text").headers["content-type"] == "application/octet-stream"
+    http.patch("/kv", json={"data": {"key": "apps/300/count", "increment": 1}}).raise_for_status()
+    assert redis("INCR", "count") == 43
+
+
+def test_what_cannot_be_stored_gets_the_reason(redis: Wire) -> None:
+    """The connection stays usable, and no other key of the command is written."""
+    assert "UTF-8" in redis("MSET", "a", 1, b"\xff", 1)
+    assert "NUL" in redis("GET", "a\0")
+    assert "at most 65536" in redis("SET", "a" * 70_000, 1)
+    assert "limits.max_value_bytes" in redis("MSET", "a", 1, "b", 2 * MEGABYTE)
+    assert "seconds from now" in redis("SET", "a", 1, "EX", 10**11)
+    assert redis("DBSIZE") == 0
+
+
+def test_flushdb_deletes_only_its_database_and_keeps_no_undo(redis: Wire, http: httpx.Client) -> None:
+    """Database 10 begins with the same digit."""
+    redis.pipeline(("SELECT", 10), ("SET", "a", 1), ("SELECT", 1), ("MSET", *range(2400)))
+    assert redis("DBSIZE") == 1200
+
+    assert redis("FLUSHDB") == "+OK"
+    assert [item["key"] for item in http.get("/keys").json()["data"]] == ["redis/10/a"]
+    assert http.get("/deletions").json()["data"] == []
+
+
+def test_an_expiry_has_milliseconds(redis: Wire) -> None:
+    """All commands of a transaction see the same time."""
+    replies = redis.pipeline(
+        ("MULTI",), ("SET", "a", 1, "PX", 1500), ("TTL", "a"), ("PEXPIRE", "a", 7), ("PTTL", "a"), ("EXEC",)
+    )
+    assert replies[-1] == ["+OK", 2, 1, 7]
+    wait_until(lambda: redis("EXISTS", "a") == 0, timeout_s=10, what="the key has expired")
+
+
+@with_settings(history={"prefixes": ["redis/"]})
+def test_the_history_has_each_write_of_a_pipeline(redis: Wire, http: httpx.Client) -> None:
+    """A command that changes nothing adds no version."""
+    redis.pipeline(("SET", "a", 1), ("INCR", "a"), ("SETNX", "a", 5), ("INCR", "a"))
+    assert len(http.get("/history", params={"key": "redis/0/a"}).json()["data"]) == 3
+
+
+def test_a_cursor_belongs_to_its_token_and_database(connect: Connect, redis: Wire, http: httpx.Client) -> None:
+    """It works on another connection, and expires."""
+    redis("MSET", "a", 1, "b", 1, "c", 1)
+    reader = connect("reader")
+    cursor, names = reader("SCAN", 0, "COUNT", 2)
+    assert names == [b"a", b"b"]
+    assert 0 < int(cursor) < 2**53
+
+    assert connect("reader")("SCAN", cursor) == [b"0", [b"c"]]
+    assert redis("SCAN", cursor).startswith("-ERR invalid cursor")
+    assert reader.pipeline(("SELECT", 1), ("SCAN", cursor))[1].startswith("-ERR invalid cursor")
+    (position,) = http.get("/keys", params={"prefix": "kvcore/"}).json()["data"]
+    assert position["expires_at"]
+
+
+# --- guarantees -------------------------------------------------------------------------------------------------------
+
+
+@with_settings(limits={"batch_operations": 3})
+def test_too_many_keys_run_in_parts_or_are_refused(redis: Wire) -> None:
+    """Only the commands that must be atomic are refused."""
+    assert "limits.batch_operations" in redis("MSETNX", *range(8))
+    assert "limits.batch_operations" in redis.pipeline(("MULTI",), ("MSET", *range(8)), ("EXEC",))[-1]
+    assert redis("DBSIZE") == 0
+
+    assert redis("MSET", *range(8)) == "+OK"
+    assert redis("MGET", 0, 2, 4, 6) == [b"1", b"3", b"5", b"7"]
+    assert redis.pipeline(*(("INCR", key) for key in (0, 2, 4, 6))) == [2, 4, 6, 8]
+    assert redis("DEL", *range(8), 0) == 4
+
+
+def test_multi_refuses_listings(redis: Wire) -> None:
+    """The whole transaction is then discarded."""
+    for words in (("KEYS", "*"), ("SCAN", 0), ("DBSIZE",), ("FLUSHDB",), ("SELECT", 1)):
+        assert redis.pipeline(("MULTI",), ("INCR", "a"), words, ("EXEC",))[-1].startswith("-EXECABORT")
+    assert redis("EXISTS", "a") == 0
+
+
+@on_fake_store
+def test_a_write_that_a_plugin_refuses_fails_alone(redis: Wire) -> None:
+    """The refused command writes none of its keys."""
+    *_, (first, refused, last) = redis.pipeline(
+        ("MULTI",), ("INCR", "a"), ("MSET", "a", 9, "b", "bad"), ("INCR", "a"), ("EXEC",)
+    )
+    assert first == 1
+    assert "bad value" in refused
+    assert last == 2
+
+
+@with_settings(store={"backend": "fake"}, limits={"batch_operations": 1})
+def test_an_error_in_a_later_part_admits_the_earlier_parts(redis: Wire) -> None:
+    """The error must not say that nothing was changed."""
+    assert redis("MSET", "a", 1, "b", "bad").endswith("the write may have been applied")
+
+
+@on_fake_store
+def test_increments_of_a_hot_key_share_their_commits(connect: Connect, store: FakeStore) -> None:
+    """Each increment gets its own number, and none is retried."""
+    clients = [connect("root") for _ in range(10)]
+    calls_before = store.faults.calls["transact"]
+    for client in clients:
+        client.socket.sendall(pack("INCR", "a") * 50)
+
+    assert sorted(client.read() for client in clients for _ in range(50)) == list(range(1, 501))
+    assert store.faults.calls["transact"] - calls_before <= 10
+
+
+@on_fake_store
+def test_an_error_says_whether_the_write_may_have_been_applied(redis: Wire, store: FakeStore) -> None:
+    """Cached keys stay readable, also in a pipeline with other keys."""
+    redis.pipeline(("SET", "cached", 1))
+    redis("GET", "cached")
+
+    store.faults.always = "after"
+    assert redis("INCR", "a") == "-ERR the connection was lost; the write may have been applied"
+
+    store.faults.always = "before"
+    assert redis("INCR", "a") == "-TRYAGAIN the server is down; nothing was changed"
+    missed, cached = redis.pipeline(("GET", "b"), ("GET", "cached"))
+    assert missed.startswith("-TRYAGAIN")
+    assert cached == b"1"
+
+
+@on_fake_store
+def test_a_watched_key_is_not_read_from_a_stale_cache(redis: Wire, store: FakeStore) -> None:
+    """Otherwise `EXEC` would overwrite a value that the client has never seen."""
+    redis("SET", "a", 1)
+    redis("GET", "a")
+    store.entries["redis/0/a"] = Entry(version_at(version_ms(store.entries["redis/0/a"].version) + 1), b"2")
+
+    assert redis("GET", "a") == b"1"
+    assert redis.pipeline(("WATCH", "a"), ("GET", "a"))[1] == b"2"
+
+
+def test_exec_fails_after_a_foreign_write_or_a_failed_watch(redis: Wire, http: httpx.Client) -> None:
+    """A client that sends everything at once cannot react to the error of `WATCH`."""
+    transaction = [("MULTI",), ("SET", "a", 1), ("EXEC",)]
+    redis("WATCH", "a")
+    http.put("/kv/redis/0/a", content=b"x").raise_for_status()
+
+    assert redis.pipeline(*transaction)[-1] == "*-1"
+    assert redis.pipeline(("WATCH", "a", b"\xff"), *transaction)[-1] == "*-1"
+    assert redis.pipeline(*transaction)[-1] == ["+OK"]
+
+
+# --- tokens -----------------------------------------------------------------------------------------------------------
+
+READS = "GET a,MGET shop:1 a,STRLEN a,EXISTS a,TYPE a,TTL a,PTTL a,KEYS *,KEYS sho?:*,SCAN 0,DBSIZE,WATCH a"
+WRITES = (
+    "SET a 1,SET a 1 NX,SETNX a 1,SETEX a 9 1,PSETEX a 9 1,MSET shop:1 1 a 1,MSETNX a 1,DEL shop:1 a,UNLINK a,DELEX a,"
+    "EXPIRE a 9,PEXPIRE a 9,EXPIREAT a 9,PEXPIREAT a 9,PERSIST a,FLUSHDB"
+)
+REVEALING_WRITES = (
+    "SET a 1 GET,SET a 1 IFEQ 1,GETSET a 1,GETDEL a,GETEX a,INCR a,DECR a,INCRBY a 1,DECRBY a 1,DELEX a IFEQ 1,"
+    "RENAME a shop:1,RENAME shop:1 a"
+)
+
+
+def test_each_command_needs_its_grant(connect: Connect) -> None:
+    """A transaction is no way around the grant."""
+    clients = {token: connect(token) for token in ("root", "reader", "writer", "shop", "")}
+    for lines, allowed in ((READS, {"root", "reader"}), (WRITES, {"root", "writer"}), (REVEALING_WRITES, {"root"})):
+        for line in lines.split(","):
+            words = tuple(line.split())
+            replies = {token: str(client(*words)) for token, client in clients.items()}
+            assert replies.pop("").startswith("-NOAUTH"), line
+            assert {token for token, reply in replies.items() if not reply.startswith("-NOPERM")} == allowed, line
+            assert clients["shop"].pipeline(("MULTI",), words, ("EXEC",))[1].startswith("-"), line
+
+    assert clients["shop"].pipeline(("SET", "shop:1", 1), ("KEYS", "shop:*")) == ["+OK", [b"shop:1"]]
+
+
+def test_the_password_is_a_token(connect: Connect) -> None:
+    """A long command may follow the token without waiting for the reply."""
+    client = connect()
+    assert client("HELLO", 3).startswith("-NOAUTH")
+    assert client("HELLO", 4).startswith("-NOPROTO")
+    assert client("AUTH", b"\xff").startswith("-WRONGPASS")
+    assert client("HELLO", 3, "AUTH", "default", "wrong").startswith("-WRONGPASS")
+
+    hello, stored = client.pipeline(("HELLO", 3, "AUTH", "any", "root", "SETNAME", "n"), ("SET", "a", MEGABYTE))
+    assert hello[b"proto"] == 3
+    assert stored == "+OK"
+    assert client.pipeline(("AUTH", "reader"), ("DEL", "a"))[1].startswith("-NOPERM")
+
+
+def test_a_revoked_token_fails_on_its_open_connection(connect: Connect, redis: Wire, http: httpx.Client) -> None:
+    """A transaction that was queued before is not run."""
+    created = http.post("/admin/tokens", json={"name": "app", "scopes": ["read", "write"]})
+    client = connect(created.json()["data"]["token"])
+    client.pipeline(("MULTI",), ("SET", "a", 1))
+
+    http.delete("/admin/tokens", params={"name": "app"}).raise_for_status()
+    assert client("EXEC").startswith("-NOAUTH")
+    assert redis("EXISTS", "a") == 0
+
+
+@with_settings(limits={"token_rate_per_s": 0.001, "token_burst": 3})
+def test_a_token_has_one_rate_limit_for_both_protocols(redis: Wire, http: httpx.Client) -> None:
+    """A transaction is one request, and is refused as a whole."""
+    transaction: list[Words] = [("SELECT", 1), ("MULTI",), ("INCR", "a"), ("INCR", "a"), ("EXEC",)]
+    http.get("/kv/a")
+    assert redis.pipeline(*transaction)[-1] == [1, 2]
+
+    allowed, refused = redis.pipeline(("GET", "a"), ("GET", "a"))
+    assert allowed == b"2"
+    assert refused == "-TRYAGAIN this token sends too many requests; nothing was changed"
+    assert redis.pipeline(*transaction) == ["+OK", "+OK", "+QUEUED", "+QUEUED", refused]
+    assert metric(http, 'kvcore_http_limited_total{limit="token-rate"}') == 2
+
+
+@pytest.mark.parametrize(
+    ("tables", "error"),
+    [
+        ({"limits": {"address_rate_per_s": 0.001}}, "-TRYAGAIN"),
+        ({"limits": {"address_rate_per_s": 0.001}, "http": {"trusted_proxies": ["127.0.0.1"]}}, "-WRONGPASS"),
+    ],
+)
+def test_the_limit_of_an_address_covers_guesses(connect: Connect, error: str) -> None:
+    """The clients of a proxy do not share one limit."""
+    assert connect().pipeline(("AUTH", "a"), ("AUTH", "b"))[1].startswith(error)
+
+
+# --- limits -----------------------------------------------------------------------------------------------------------
+
+
+def test_malformed_input_gets_an_error_and_a_close(connect: Connect, redis: Wire) -> None:
+    """Earlier commands get their replies, and later commands do not run."""
+    for data in (b"POST / HTTP/1.1\r\nHost: a\r\n\r\n", b"SET a 1\r\n", b"*1\r\n$99999999\r\n"):
+        client = connect("root")
+        client.socket.sendall(b"PING\r\n" + data + pack("SET", "a", 1))
+        assert client.read() == "+PONG"
+        assert client.read().startswith("-ERR Protocol error")
+        assert client.read() == ""
+    assert redis("DBSIZE") == 0
+
+
+def test_a_client_without_a_token_can_send_little(connect: Connect) -> None:
+    """Both the size and the number of its commands are limited."""
+    assert "before AUTH" in connect()("AUTH", bytes(20_000))
+    assert connect().pipeline(*[("AUTH", "guess")] * 100)[-1] == ""
+
+
+@with_settings(limits={"connections": 3})
+def test_silent_connections_do_not_lock_clients_out(connect: Connect, redis: Wire) -> None:
+    """They are evicted before any connection with a token."""
+    silent = [connect() for _ in range(5)]
+    assert connect("root")("PING") == "+PONG"
+    assert redis("PING") == "+PONG"
+    assert silent[0].read() == "-ERR max number of clients reached"
+
+
+@with_settings(limits={"page_bytes": 70_000, "max_value_bytes": 70_000})
+def test_the_limit_of_a_reply_is_not_a_limit_of_a_pipeline(redis: Wire) -> None:
+    """Commands that need no values work on any amount of data."""
+    value = bytes(60_000)
+    redis("MSET", "a", value, "b", value, "c" * 40_000, 1, "d" * 40_000, 1)
+
+    assert "limits.page_bytes" in redis("MGET", "a", "b")
+    assert "limits.page_bytes" in redis("MGET", "a", "a")
+    assert "limits.page_bytes" in redis.pipeline(("MULTI",), ("MGET", "a", "a"), ("DEL", "a"), ("EXEC",))[-1]
+    assert "use SCAN" in redis("KEYS", "*")
+
+    assert redis.pipeline(("GET", "a"), ("GET", "b"), ("INCR", "n"), ("GET", "a"), ("GET", "b")).count(value) == 4
+    assert redis("GET", "n") == b"1"
+    assert redis("EXISTS", "a", "b", *range(1000)) == 2
+    assert redis("DEL", "a", "b") == 2
+
+
+@pytest.mark.slow
+def test_a_client_may_send_a_long_pipeline_before_it_reads(redis: Wire, http: httpx.Client) -> None:
+    """The commands and the replies are both larger than the buffers of the kernel."""
+    key = "k" * 500
+    redis("SET", key, bytes(1000))
+    assert redis.pipeline(*[("GET", key)] * 40_000).count(bytes(1000)) == 40_000
+    wait_until(lambda: metric(http, "kvcore_http_buffered_bytes") == 0, timeout_s=10, what="all memory is free")
+
+
+@pytest.mark.slow
+@with_settings(http={"head_timeout_s": 1, "body_timeout_s": 1, "send_timeout_s": 1})
+def test_slow_clients_are_closed_but_idle_clients_are_not(connect: Connect, redis: Wire, http: httpx.Client) -> None:
+    """Their memory becomes free."""
+    redis("SET", "a", MEGABYTE)
+    connect()
+    connect("root").socket.sendall(pack("SET", "a", MEGABYTE)[:-9])
+    connect("root").socket.sendall(pack("GET", "a") * 100)
+
+    wait_until(lambda: metric(http, "kvcore_resp_connections") == 1, timeout_s=20, what="the slow clients are gone")
+    assert metric(http, "kvcore_http_buffered_bytes") == 0
+    assert redis("PING") == "+PONG"
+
+
+# --- the server -------------------------------------------------------------------------------------------------------
+
+
+def test_clients_can_ask_about_the_server(redis: Wire) -> None:
+    """Nothing runs after `QUIT`."""
+    assert b"server_name:kvcore\r\n" in redis("INFO")
+    assert redis("INFO", "replication") == b"# Replication\r\nrole:master\r\n"
+    assert redis("CLIENT", "SETINFO", "LIB-NAME", "x") == "+OK"
+    assert redis("CONFIG", "GET", "save") == []
+    assert redis("COMMAND", "COUNT") == len(redis("COMMAND", "LIST"))
+    assert redis.pipeline(("QUIT",), ("PING",)) == ["+OK", ""]
+
+
+def test_a_client_that_has_closed_its_sending_side_gets_its_replies(redis: Wire) -> None:
+    """Health checks with `nc` do that."""
+    redis.socket.sendall(pack("EXISTS", "a"))
+    redis.socket.shutdown(socket.SHUT_WR)
+    assert redis.read() == 0
+    assert redis.read() == ""
+
+
+def test_commands_are_counted(connect: Connect, http: httpx.Client, caplog: pytest.LogCaptureFixture) -> None:
+    """The log names an unknown command once, and never a word that could be a token."""
+    connect("reader").pipeline(("GET", "a"), ("DEL", "a"), ("EVAL", "x", 0), ("eval",), ("kvc_" + "x" * 43,))
+
+    requests = "kvcore_http_request_duration_seconds_count"
+    assert metric(http, requests + '{operation="getRawValue",status="200"}') == 1
+    assert metric(http, requests + '{operation="deleteRawValue",status="403"}') == 1
+    assert metric(http, 'kvcore_resp_commands_total{command="get"}') == 1
+    assert metric(http, 'kvcore_resp_unknown_commands_total{command="eval"}') == 2
+    assert caplog.text.count("EVAL") == 1
+    assert "kvc_" not in caplog.text.lower()

@@ -1,0 +1,186 @@
+"""Generated commands get the same replies from a node as from Redis, down to the text of each error.
+
+The generator leaves out only what "Differences from Redis" in docs/use/redis-clients.md lists.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from deploy.servers.ports import HOST, free_port
+from deploy.servers.process import ServerProcess
+from kvcore_resp.commands import COMMANDS
+from tests.plugins.resp.wire import Wire, Words
+from tests.support.fixtures import require_tool
+
+KEYS = ["a", "b", "user:1", "user:2", "küche/ö", "", "a*[", "a\r\nb"]
+NUMBERS = ["0", "7", "-3", "007", "-0", "+1", " 1", "1\n", "1.0", "1e2", 2**63 - 1, -(2**63), 2**63]
+VALUES = [*NUMBERS, "", "tea", '"tea"', '{"a":  1}', '{"a":1}', '{"a":1,"a":2}', b"\x80\x00\r\n\xff"]
+PATTERN_PARTS = [*"**??[]^-\\ab12", "user:", "[a-u]", "[^a]", "[2-1]"]
+STEP_S = 1000
+"""Any two expiries differ by at least this much, so that `GT` and `LT` do not depend on the speed of the test."""
+ABOUT_THE_SERVER = {b"auth", b"hello", b"quit", b"info", b"command", b"config"}
+
+
+class Generator:
+    """Makes commands, of which about one in four is wrong."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = random.Random(seed)
+        self._durations_s = [STEP_S * steps for steps in self.random.sample(range(1, 10**6), 20_000)]
+
+    def pick(self, *choices: Any) -> Any:
+        """Return one of the arguments."""
+        return self.random.choice(choices)
+
+    def expiry(self, unit: str) -> int | str:
+        """Return an argument for `EX`, `PX`, `EXAT` or `PXAT`."""
+        is_absolute = unit.endswith("AT")
+        if self.random.random() < 0.25:
+            odd: int | str = self.pick(0, -1, "x", "1.5", -(2**63), 5 if is_absolute else 2**63 - 1)
+            return odd
+
+        seconds = self._durations_s.pop() + (int(time.time()) if is_absolute else 0)
+        return seconds * 1000 if unit.startswith("P") else seconds
+
+    def options(self, names: str) -> Iterator[Any]:
+        """Yield up to three options with their arguments."""
+        for name in self.random.choices(names.split(), k=self.pick(0, 1, 1, 1, 2, 3)):
+            yield self.pick(name, name.lower())
+            if name == "IFEQ":
+                yield self.pick(*VALUES)
+            elif name.startswith(("EX", "PX")):
+                yield self.expiry(name)
+
+    def on_keys(self) -> Words:
+        """Return a command that `MULTI` allows."""
+        pick = self.pick
+        key, other, value = pick(*KEYS), pick(*KEYS), pick(*VALUES)
+        expire, unit = pick(("EXPIRE", "EX"), ("PEXPIRE", "PX"), ("EXPIREAT", "EXAT"), ("PEXPIREAT", "PXAT"))
+        words: Words = pick(
+            lambda: (pick("GET", "get", "STRLEN", "TYPE", "GETDEL", "PERSIST", "INCR", "DECR"), key),
+            lambda: (pick("TTL", "PTTL", "GET"), key),
+            lambda: (pick("MGET", "EXISTS", "DEL", "UNLINK", "RENAME"), key, other),
+            lambda: (pick("SET", "SETNX", "GETSET"), key, value),
+            lambda: ("SET", key, value, *self.options("NX XX GET GET KEEPTTL IFEQ EX PX EXAT PXAT PERSIST")),
+            lambda: pick(("SETEX", key, self.expiry("EX"), value), ("PSETEX", key, self.expiry("PX"), value)),
+            lambda: (pick("MSET", "MSETNX"), key, value, other, 7),
+            lambda: ("GETEX", key, *self.options("PERSIST EX PX EXAT PXAT NX")),
+            lambda: (pick("INCRBY", "DECRBY"), key, pick(*NUMBERS)),
+            lambda: ("DELEX", key, *pick((), ("IFEQ", value), ("ifeq", 7))),
+            lambda: (expire, key, self.expiry(unit), *self.options("NX XX GT LT GT LT GET")),
+            lambda: pick(("PING",), ("PING", value), ("ECHO", value), ("UNWATCH",), ("NOSUCH", "a"), ("NOSUCH",)),
+        )()
+        return pick(*[words] * 30, words[:-1] or words, (*words, "x"))
+
+    def sequence(self) -> list[Words]:
+        """Return commands after which the connection is not inside `MULTI`, and watches no key."""
+        pick = self.pick
+        commands = [self.on_keys() for _ in range(pick(0, 1, 1, 2, 5, 12))]
+        pattern = "".join(self.random.choices(PATTERN_PARTS, k=pick(1, 2, 3, 4)))
+        misplaced = pick(*[[]] * 10, [("MULTI",)], [("WATCH", "a")])
+        transaction = [("MULTI",), *commands, *misplaced, pick(*[("EXEC",)] * 8, ("DISCARD",), ("EXEC", "x"))]
+        sequence: list[Words] = pick(
+            *[commands] * 4,
+            transaction,
+            [("WATCH", pick(*KEYS), pick(*KEYS)), self.on_keys(), *transaction],
+            [("KEYS", pattern), ("SCAN", 0, "MATCH", pattern, "COUNT", 1000), ("DBSIZE",)],
+            [("SCAN", *pick(("x",), (0, "COUNT", 0), (0, "MATCH"), (0, "COUNT", 99, "TYPE", pick("string", "hash"))))],
+            [pick(("SELECT", pick(0, 1, -1, "x")), ("FLUSHDB", pick("async", "x")), ("EXEC",), ("DISCARD",))],
+            [("CLIENT", "SETNAME", pick("shop", "", "a b")), ("CLIENT", "GETNAME")],
+        )
+        return sequence
+
+
+def normalize(commands: list[Words], replies: list[Any]) -> list[Any]:
+    """Sort listings, and round the TTLs."""
+    queued: list[Words] = []
+    normalized = []
+    for words, reply in zip(commands, replies, strict=True):
+        match words[0], reply:
+            case _, "+QUEUED":
+                queued.append(words)
+                normalized.append(reply)
+            case "EXEC", list():
+                normalized.append(normalize(queued, reply))
+            case "KEYS", list():
+                normalized.append(sorted(reply))
+            case "SCAN", [cursor, names]:
+                normalized.append([cursor, sorted(names)])
+            case "TTL" | "PTTL", int() if reply > 0:
+                normalized.append(round(reply / STEP_S / (1000 if words[0] == "PTTL" else 1)))
+            case _:
+                normalized.append(reply)
+    return normalized
+
+
+@pytest.fixture(scope="module")
+def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    """Run a private Redis."""
+    port = free_port()
+
+    def is_ready() -> bool:
+        with Wire(port) as redis:
+            return bool(redis("PING") == "+PONG")
+
+    command = [require_tool("redis-server"), "--bind", HOST, "--port", str(port), "--save", ""]
+    server = ServerProcess("redis", command, folder=tmp_path_factory.mktemp("redis"), port=port, is_ready=is_ready)
+    with ExitStack() as stack:
+        stack.callback(server.stop)
+        server.start()
+        if stack.enter_context(Wire(port))("DELEX", "a") != 0:
+            pytest.skip("the comparison needs Redis 8.4 or newer")
+        yield port
+
+
+@pytest.fixture
+def kvcore_config(store: str, tmp_path: Path, request: pytest.FixtureRequest) -> dict[str, Any]:
+    """Configure a node with the port, on one of the stores."""
+    config: dict[str, Any] = {"plugins": {"resp": {"port": free_port()}}}
+    if store == "sqlite":
+        config["store"] = {"backend": "sqlite", "sqlite": {"path": str(tmp_path / "kv.db")}}
+        config["history"] = {"prefixes": ["redis/0/user:"]}
+    elif store == "database":
+        database = request.getfixturevalue("database")
+        url = database.url(database.create_database())
+        config["store"] = {"backend": database.backend, database.backend: {"url": url}}
+        config["cache"] = {"backend": "none"}
+    return config
+
+
+@pytest.mark.usefixtures("kvcore_url")
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize(
+    ("store", "sequences"),
+    [
+        ("memory", 300),
+        pytest.param("memory", 5000, marks=pytest.mark.slow),
+        pytest.param("sqlite", 2000, marks=pytest.mark.slow),
+        pytest.param("database", 1000, marks=pytest.mark.slow),
+    ],
+)
+def test_the_replies_are_those_of_redis(
+    kvcore_config: dict[str, Any], redis_port: int, protocol: int, sequences: int
+) -> None:
+    """Half of the sequences are pipelines, because the node runs their commands together."""
+    generator = Generator(protocol + sequences)
+    names: list[bytes] = []
+    with Wire(kvcore_config["plugins"]["resp"]["port"]) as node, Wire(redis_port) as redis:
+        redis("FLUSHALL")
+        assert type(node("HELLO", protocol)) is type(redis("HELLO", protocol))
+
+        for number in range(sequences):
+            commands = generator.sequence()
+            replies = node.pipeline(*commands) if number % 2 else [node(*words) for words in commands]
+            assert normalize(commands, replies) == normalize(commands, redis.pipeline(*commands)), commands
+            names += [str(words[0]).lower().encode() for words in commands]
+
+    print(f"{len(names)} commands")
+    assert COMMANDS.keys() - names == ABOUT_THE_SERVER
