@@ -216,6 +216,29 @@ class Connection(asyncio.Protocol):
         if self._upload.size_bytes:
             self._upload.release()
 
+    def take_lone_get(self) -> bytes | None:
+        """Return the key of a lone `GET`, as `rounds` describes it. Then call `reply_to_get` or `keep_get`."""
+        multi = self.session.state.multi
+        if self.calls or multi.is_open or multi.watched:
+            return None
+
+        name = self._parser.take_lone_get()
+        if name is not None:
+            self._needs_input = True
+        return name
+
+    def reply_to_get(self, value: bytes | None, grant: Grant, started_at: float, now: float) -> None:
+        """Do what `reply` does, for a lone `GET`."""
+        self._write(encode(value, self.session.state.protocol))
+        self.active_at = now
+        self._server.metrics.commands[b"get"] += 1
+        self._gateway.count_request("read", grant, self.session.address, now - started_at, None)
+
+    def keep_get(self, name: bytes) -> None:
+        """Turn a lone `GET` that has counted for the rate limits into an ordinary call."""
+        self.calls.append(Call(b"get", COMMANDS[b"get"], [b"get", name], len(name), is_admitted=True))
+        self._call_bytes += CALL_BYTES + len(name)
+
     def proceed(self) -> None:
         """End the current step. Then join the next round, wait for the client, or close."""
         self.is_busy = False

@@ -19,6 +19,9 @@ WORD_BYTES: Final = 64
 
 _match_array: Final = re.compile(rb"\*([1-9][0-9]{0,9})\r\n").match
 _match_bulk: Final = re.compile(rb"\$(0|[1-9][0-9]{0,9})\r\n").match
+_match_lone_get: Final = re.compile(
+    rb"\*2\r\n\$3\r\n(?:GET|get)\r\n\$([1-9][0-9]{0,2})\r\n([ -~]{1,999})\r\n"
+).fullmatch
 _match_inline: Final = re.compile(rb"(PING)?\r?\n", re.IGNORECASE).match
 _is_partial_array: Final = re.compile(rb"(?:\*[0-9]{0,10}|P|PI|PIN|PING)?\r?", re.IGNORECASE).fullmatch
 _is_partial_bulk: Final = re.compile(rb"(?:\$[0-9]{0,10}\r?)?").fullmatch
@@ -92,6 +95,18 @@ class Parser:
         self._words = []
         self.partial_bytes = self.awaited_bytes = 0
         return command
+
+    def take_lone_get(self) -> bytes | None:
+        """If the whole input is one `GET` of a short key in ASCII, remove the command, and return the key."""
+        match = _match_lone_get(self.buffer)
+        if match is None or self._missing_words or self._follows_empty_line:
+            return None
+
+        length, name = match.groups()
+        if int(length) != len(name):
+            return None
+        self.buffer.clear()
+        return name
 
     def _read_inline(self, max_bytes: int) -> tuple[list[bytes], int] | None:
         if _is_partial_array(self.buffer):

@@ -9,6 +9,9 @@ commands on keys, as many as can go together.
 * Every other run is one transaction. The short transactions share one call of `transact_many`.
 
 A connection without a run, for example because its next command is `KEYS`, gets a task of its own.
+
+Most clients send one `GET`, and wait for its reply. If the cache has the key, such a *lone* `GET` needs no `Call` and
+no `Operation`, which saves half of its CPU time.
 """
 
 from __future__ import annotations
@@ -107,6 +110,7 @@ class _Round:
         self._storage = scheduler.storage
         self._grant = grant
         self._started_at = time.monotonic()
+        self._gets: list[tuple[Connection, bytes, str]] = []  # with the key as the client and as kvcore name it
         self._reads: list[_Run] = []
         self._writes: dict[Connection, Write] = {}
         self._transactions: list[_Run] = []
@@ -119,6 +123,8 @@ class _Round:
         for connection in connections:
             if is_late or connection.is_closing:
                 connection.proceed()
+            elif self._grant is not NO_TOKEN and (name := connection.take_lone_get()):
+                self._add_get(connection, name)
             else:
                 connection.read_calls(self._grant, max_calls)
                 self._choose_step(connection)
@@ -129,7 +135,9 @@ class _Round:
         if self._transactions:
             self._start(self._transact_together, [run.connection for run in self._transactions])
         if self._reads:
-            await self._read_together()
+            self._start(self._read_together, [run.connection for run in self._reads])
+        if self._gets:
+            await self._get_together()
 
     def _choose_step(self, connection: Connection) -> None:
         if not connection.calls or connection.is_closing:
@@ -152,6 +160,32 @@ class _Round:
             self._transactions.append(run)
         else:
             self._start(partial(self._serve_run, run, self._storage.transact), [connection])
+
+    def _add_get(self, connection: Connection, name: bytes) -> None:
+        session = connection.session
+        key = session.state.database.prefix + name.decode()
+        try:
+            self._storage.gateway.check_rate(self._grant, session.address)
+            self._grant.check("read", key)
+        except KvcoreError as error:
+            connection.keep_get(name)
+            self._finish(connection, [error])
+        else:
+            self._gets.append((connection, name, key))
+
+    async def _get_together(self) -> None:
+        gets, self._gets = self._gets, []
+        hits = await self._storage.service.read_cached([key for _, _, key in gets])
+
+        now = time.monotonic()
+        for (connection, name, _), hit in zip(gets, hits, strict=True):
+            value = None if hit is None or hit.entry is None else hit.entry.value
+            if hit is not None and self._fits(len(value or b"")):
+                connection.reply_to_get(value, self._grant, self._started_at, now)
+                connection.proceed()
+            else:
+                connection.keep_get(name)
+                self._start(partial(self._execute, connection), [connection])
 
     async def _read_together(self) -> None:
         runs, self._reads = self._reads, []  # a slow step must not keep the others in memory

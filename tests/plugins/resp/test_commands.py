@@ -331,8 +331,9 @@ def test_a_token_has_one_rate_limit_for_both_protocols(redis: Wire, http: httpx.
     allowed, refused = redis.pipeline(("GET", "a"), ("GET", "a"))
     assert allowed == b"2"
     assert refused == "-TRYAGAIN this token sends too many requests; nothing was changed"
+    assert redis("GET", "a") == refused
     assert redis.pipeline(*transaction) == ["+OK", "+OK", "+QUEUED", "+QUEUED", refused]
-    assert metric(http, 'kvcore_http_limited_total{limit="token-rate"}') == 2
+    assert metric(http, 'kvcore_http_limited_total{limit="token-rate"}') == 3
 
 
 @pytest.mark.parametrize(
@@ -439,12 +440,15 @@ def test_a_client_that_has_closed_its_sending_side_gets_its_replies(redis: Wire)
 
 def test_commands_are_counted(connect: Connect, http: httpx.Client, caplog: pytest.LogCaptureFixture) -> None:
     """The log names an unknown command once, and never a word that could be a token."""
-    connect("reader").pipeline(("GET", "a"), ("DEL", "a"), ("EVAL", "x", 0), ("eval",), ("kvc_" + "x" * 43,))
+    client = connect("reader")
+    for _ in ("miss", "hit"):
+        client("GET", "a")
+    client.pipeline(("GET", "a"), ("DEL", "a"), ("EVAL", "x", 0), ("eval",), ("kvc_" + "x" * 43,))
 
     requests = "kvcore_http_request_duration_seconds_count"
-    assert metric(http, requests + '{operation="getRawValue",status="200"}') == 1
+    assert metric(http, requests + '{operation="getRawValue",status="200"}') == 3
     assert metric(http, requests + '{operation="deleteRawValue",status="403"}') == 1
-    assert metric(http, 'kvcore_resp_commands_total{command="get"}') == 1
+    assert metric(http, 'kvcore_resp_commands_total{command="get"}') == 3
     assert metric(http, 'kvcore_resp_unknown_commands_total{command="eval"}') == 2
     assert caplog.text.count("EVAL") == 1
     assert "kvc_" not in caplog.text.lower()

@@ -52,6 +52,8 @@ def parse(data: bytes, chunk_bytes: int) -> tuple[list[list[bytes]], bool]:
     commands = []
     for start in range(0, len(data), chunk_bytes):
         parser.buffer += data[start : start + chunk_bytes]
+        if name := parser.take_lone_get():
+            commands.append([b"GET", name])
         try:
             while command := parser.read(MAX_BYTES):
                 commands.append(command[0])
@@ -69,7 +71,8 @@ def test_damaged_input_gives_the_right_commands_or_an_error(inputs: int) -> None
     rng = random.Random(inputs)
     for _ in range(inputs):
         words = [*FRAGMENTS, rng.randbytes(rng.randrange(300))]
-        data = bytearray().join(pack(*rng.choices(words, k=rng.randint(1, 4))) for _ in range(3))
+        pipeline = b"".join(pack(*rng.choices(words, k=rng.randint(1, 4))) for _ in range(3))
+        data = bytearray(rng.choice([pipeline, pipeline, pack("GET", rng.choice(words))]))
         for _ in range(rng.randrange(4)):
             start = rng.randrange(len(data) + 1)
             data[start : start + rng.randrange(3)] = rng.choice([*FRAGMENTS, b"PING\r\n", rng.randbytes(1)])
