@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from typing import Final
 
 from litestar import Controller
@@ -61,7 +60,7 @@ class HistoryController(Controller):
         _check_read(request, grant, query.key)
         async with turns.listing(keys=1):
             entry = await service.versions.read(query.key, query.version)
-        return build_read_response(ReadResult(entry, "bypass"), is_raw=True, now_s=int(time.time()))
+        return build_read_response(ReadResult(entry, "bypass"), is_raw=True)
 
     @endpoint(
         "POST",

@@ -4,6 +4,7 @@ A write and its history are one commit, so the parts of the history that a commi
 `kvcore.node.history` serves the requests that use the history.
 
 * `committer` runs a transaction in the store, and then refreshes the cache.
-* `history_rows` has the names and formats of the history's rows, and the `CommitBuilder` that collects all writes.
+* `builder` collects all that a transaction writes.
+* `history_rows` has the names and formats of the history's rows.
 * `history_size` keeps the history within `history.max_bytes`.
 """

@@ -3,7 +3,7 @@
 The caller only decides what to write. `Committer.commit` does what must happen around that decision:
 
 1. It adds the rows that keep the versions of the keys to the transaction.
-2. The store reads a snapshot, and the caller's `decide` puts its writes into a `CommitBuilder`.
+2. The store reads a snapshot, and the caller's `fill` puts its writes into a `CommitBuilder`.
 3. It adds the new versions to those rows, and the store commits everything at once.
 4. It refreshes the cache, and counts the writes.
 """
@@ -11,12 +11,13 @@ The caller only decides what to write. `Committer.commit` does what must happen 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
-from typing import Final, TypeVar
+from typing import Final, Generic, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from kvcore.backends import Commit, Snapshot, Store, Transaction
-from kvcore.config.settings import Settings
+from kvcore.config.settings import HistorySettings, Settings
 from kvcore.errors import (
     BackendError,
     KvcoreError,
@@ -29,7 +30,8 @@ from kvcore.model import ApplyResult, ApplyStatus
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.leases import Leases
 from kvcore.node.clock import HybridClock
-from kvcore.node.commits.history_rows import CommitBuilder, list_name, record_versions, version_rows
+from kvcore.node.commits.builder import CommitBuilder
+from kvcore.node.commits.history_rows import list_name, record_versions, version_rows
 from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
@@ -43,6 +45,33 @@ _MAX_ROWS: Final = 2000
 """An ordinary commit locks about this many rows of versions at most."""
 _LIST_BYTES: Final = 96 << 10
 """Enough for the longest key and its list of versions, which do not count towards what a request may read."""
+
+
+class _Decision(msgspec.Struct, Generic[T]):
+    """Turns a snapshot into a commit. `Store.transact` returns nothing, so this keeps the outcome for the caller."""
+
+    transaction: Transaction
+    fill: Callable[[CommitBuilder], T]
+    clock: HybridClock
+    history: HistorySettings
+    history_size: HistorySize
+    outcome: tuple[CommitBuilder, T] | KvcoreError | None = None
+
+    def decide(self, snapshot: Snapshot) -> Commit:
+        """Return what to commit. The store calls this while it holds its locks, and again after a conflict."""
+        builder = CommitBuilder(snapshot, self.clock)
+        try:
+            result = self.fill(builder)
+            if self.transaction.read_only:
+                builder.discard_writes()
+            if builder.versions:
+                record_versions(builder, self.history, self.transaction.value_keys, self.history_size.free_bytes)
+        except KvcoreError as error:  # passed through the store, it would count as a failure of the store
+            self.outcome = error
+            return Commit()
+
+        self.outcome = builder, result
+        return Commit([*builder.writes, *builder.rows.values()], builder.results)
 
 
 class Committer:
@@ -86,19 +115,19 @@ class Committer:
     async def commit(
         self,
         transaction: Transaction,
-        decide: Callable[[CommitBuilder], T],
+        fill: Callable[[CommitBuilder], T],
         *,
         history_keys: Collection[str] = (),
         leases: Leases | None = None,
         is_long_running: bool = False,
     ) -> T:
-        """Run a transaction, and return the result of `decide`.
+        """Run a transaction, and return the result of `fill`.
 
         Args:
-            transaction: The keys to read and lock. If it is read-only, the writes of `decide` are discarded.
-            decide: Fills the builder. The store may run it in any thread, and more than once. If it raises a
+            transaction: The keys to read and lock. If it is read-only, the writes of `fill` are discarded.
+            fill: Adds the writes. The store may run it in any thread, and more than once. If it raises a
                 `KvcoreError`, nothing is written, and this method raises that error.
-            history_keys: The keys whose writes `decide` may add to `CommitBuilder.versions`.
+            history_keys: The keys whose writes `fill` may add to `CommitBuilder.versions`.
             leases: The caller's leases in the cache. Without a lease, a write only updates a key that is cached
                 already. So a large deletion or undo does not push other keys out of the cache.
             is_long_running: The commit may take `limits.write_deadline_s`, and its failure opens no circuit breaker.
@@ -111,42 +140,26 @@ class Committer:
         if history_keys:
             transaction = self._with_version_rows(transaction, history_keys)
 
-        clock = self._clock.fork()  # the node's clock is not safe to use from another thread
-        outcome: tuple[CommitBuilder, T] | KvcoreError | None = None
-
-        def build_commit(snapshot: Snapshot) -> Commit:
-            """Run while the store holds its locks, and again after a conflict. Only the last outcome counts."""
-            nonlocal outcome
-            builder = CommitBuilder(snapshot, clock)
-            try:
-                outcome = builder, decide(builder)
-                if transaction.read_only:
-                    builder.discard_writes()
-                if builder.versions:
-                    record_versions(builder, self._history, transaction.value_keys, self._size.free_bytes)
-            except KvcoreError as error:  # passed through the store, it would count as a failure of the store
-                outcome = error
-                return Commit()
-
-            return Commit([*builder.writes, *builder.rows.values()], builder.results)
+        # The node's clock is not safe to use from another thread.
+        decision = _Decision(transaction, fill, self._clock.fork(), self._history, self._size)
 
         transact = self._transact_read_only if transaction.read_only else self._transact
         if is_long_running:
             transact = self._transact_long_running
 
         try:
-            await transact(transaction, build_commit)
+            await transact(transaction, decision.decide)
         except UnavailableError as error:
             if transaction.read_only:
                 raise error.with_outcome("not-applied") from error.__cause__
             self._cache_refresher.record_failed_write(error)
             raise
         finally:
-            self._clock.absorb(clock)
+            self._clock.absorb(decision.clock)
 
-        if outcome is None:
+        if decision.outcome is None:
             raise BackendError("the store did not run the transaction")
-        builder, result = unwrap(outcome)
+        builder, result = unwrap(decision.outcome)
         await self._finish(builder, leases)
         return result
 

@@ -26,7 +26,7 @@ from kvcore.backends import KeyRange, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import DamagedStoreError, HistoryFullError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, TOKENS_ROW
-from kvcore.node.commits.history_rows import CommitBuilder, row_bytes
+from kvcore.node.commits.builder import CommitBuilder, row_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.shared_call import SharedCall

@@ -46,17 +46,15 @@ from kvcore.errors import (
 )
 from kvcore.model import ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock, latest_timestamp
+from kvcore.node.commits.builder import CommitBuilder, SnapshotReader, printable_name
 from kvcore.node.commits.history_rows import (
     DELETIONS,
     PAGES,
-    CommitBuilder,
     DeletionRecord,
     KeptKey,
     PageName,
-    SnapshotReader,
     kept_bytes,
     max_added_bytes,
-    printable_name,
     put_deletion,
     put_page,
     read_deletion,

@@ -19,11 +19,11 @@ from typing import Final
 from kvcore.backends import Capability, KeyRange, require
 from kvcore.errors import UnreadableValueError, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
+from kvcore.node.commits.builder import CommitBuilder
 from kvcore.node.commits.history_rows import (
     DELETIONS,
     PAGES,
     VERSIONS,
-    CommitBuilder,
     DeletionRecord,
     KeptKey,
     PageName,

@@ -7,8 +7,9 @@ from typing import Final, TypeVar
 
 from kvcore.backends import Capability, Store, Transaction
 from kvcore.config.settings import Settings
+from kvcore.node.commits.builder import CommitBuilder, SnapshotReader
 from kvcore.node.commits.committer import Committer
-from kvcore.node.commits.history_rows import MAX_NAME_BYTES, CommitBuilder, SnapshotReader
+from kvcore.node.commits.history_rows import MAX_NAME_BYTES
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
@@ -42,7 +43,7 @@ class HistoryStore:
 
     async def commit(
         self,
-        decide: Callable[[CommitBuilder], T],
+        fill: Callable[[CommitBuilder], T],
         *,
         read_values: Collection[str] = (),
         lock_rows: Iterable[str] = (),
@@ -52,16 +53,16 @@ class HistoryStore:
         digests: Sequence[bytes] = (),
         is_dry_run: bool = False,
     ) -> T:
-        """Describe a transaction to `Committer.commit`, which explains `decide`, the result and the errors.
+        """Describe a transaction to `Committer.commit`, which explains `fill`, the result and the errors.
 
         Args:
-            decide: Fills a `CommitBuilder`.
-            read_values: The rows and keys whose values `decide` reads.
-            lock_rows: The other rows that `decide` looks at or writes.
-            client_keys: The ordinary keys that `decide` may add to `CommitBuilder.writes`.
+            fill: Fills a `CommitBuilder`.
+            read_values: The rows and keys whose values `fill` reads.
+            lock_rows: The other rows that `fill` looks at or writes.
+            client_keys: The ordinary keys that `fill` may add to `CommitBuilder.writes`.
             author: The name of the token. The versions of those keys that have a history get it as their author.
             max_bytes: The maximum size of `read_values` together.
-            digests: The digests of the saved results that `decide` reads or saves.
+            digests: The digests of the saved results that `fill` reads or saves.
             is_dry_run: Lock and write nothing.
         """
         transaction = Transaction(
@@ -75,14 +76,14 @@ class HistoryStore:
         history_keys = set(() if is_dry_run else self.committer.filter_history_keys(client_keys))
         requester = get_requester()
 
-        def decide_with_versions(builder: CommitBuilder) -> T:
+        def fill_with_versions(builder: CommitBuilder) -> T:
             if client_keys and not is_dry_run:
                 check_requester(requester)  # an abandoned write must not replace the client's later writes
 
-            result = decide(builder)
+            result = fill(builder)
             builder.versions = [(write, author) for write in builder.writes if write.key in history_keys]
             return result
 
         return await self.committer.commit(
-            transaction, decide_with_versions, history_keys=history_keys, is_long_running=True
+            transaction, fill_with_versions, history_keys=history_keys, is_long_running=True
         )

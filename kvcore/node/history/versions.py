@@ -10,15 +10,8 @@ from kvcore.backends.wrapper import is_damaged
 from kvcore.config.settings import MAX_VERSIONS, LimitSettings
 from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
-from kvcore.node.commits.history_rows import (
-    CommitBuilder,
-    SnapshotReader,
-    VersionRecord,
-    list_name,
-    read_records,
-    value_row_name,
-    version_rows,
-)
+from kvcore.node.commits.builder import CommitBuilder, SnapshotReader
+from kvcore.node.commits.history_rows import VersionRecord, list_name, read_records, value_row_name, version_rows
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage

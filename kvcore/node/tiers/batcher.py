@@ -29,7 +29,7 @@ __all__ = ("Batcher", "BatcherFullError", "linger")
 _MAX_LINGER_ITERATIONS: Final = 16
 """For how many iterations of the event loop, at most, a batch waits for more items."""
 _WAKE_BATCH_SIZE: Final = 100
-"""How many callers to wake at once. Waking thousands would delay all other tasks by milliseconds."""
+"""How many waiters to wake at once. Waking thousands would delay all other tasks by milliseconds."""
 _TOO_LATE: Final = "no response within the deadline of the request (limits.read_deadline_s, limits.write_deadline_s)"
 _PENDING: Final[Any] = object()
 _get_argument: Final = attrgetter("argument")
@@ -59,11 +59,11 @@ class _Ticket(msgspec.Struct, eq=False):
     item: Any
     argument: Any
     size_bytes: int
-    caller: _Caller
+    waiter: _Waiter
     reply: Any = _PENDING
 
 
-class _Caller(msgspec.Struct, eq=False):
+class _Waiter(msgspec.Struct, eq=False):
     """A task that waits for the replies to its tickets. `crash` is an unexpected exception, which the task raises."""
 
     context: RequestContext
@@ -110,9 +110,9 @@ class _Caller(msgspec.Struct, eq=False):
 
 
 class Batcher(Generic[Item, Reply]):
-    """Passes the items of many concurrent callers to `call` together, in their order and in a task of its own.
+    """Passes the items of many tasks, the *waiters*, to `call` together, in their order and in a task of its own.
 
-    A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
+    A waiter that leaves never cancels a bulk call. Its items are left out of further calls.
 
     Args:
         call: Returns a reply or an error for each argument. It may stop after the first arguments, and the others then
@@ -169,18 +169,18 @@ class Batcher(Generic[Item, Reply]):
         The reply is `BatcherFullError` if too many items wait, and `UnavailableError` if there is no reply by
         `deadline_at`, which is a time of the event loop.
         """
-        caller = self._enter(items, deadline_at)
+        waiter = self._enter(items, deadline_at)
         try:
             self._start_call()
-            while caller.pending_count and caller.crash is None:
-                caller.wakeup = asyncio.Future()
-                await caller.wakeup
+            while waiter.pending_count and waiter.crash is None:
+                waiter.wakeup = asyncio.Future()
+                await waiter.wakeup
 
-            if caller.crash is not None:
-                raise caller.crash
-            return list(map(_get_item_and_reply, caller.tickets))
+            if waiter.crash is not None:
+                raise waiter.crash
+            return list(map(_get_item_and_reply, waiter.tickets))
         finally:
-            self._leave(caller)
+            self._leave(waiter)
 
     async def stream(
         self,
@@ -198,23 +198,23 @@ class Batcher(Generic[Item, Reply]):
             check_reply: Gets each reply. If it raises a `KvcoreError`, that error becomes the reply to this item and to
                 all items that have no reply yet.
             inline: If the batcher is idle, make the call at once, in this task. That saves a task and two iterations of
-                the event loop. But the call does not wait for the items of other callers, and is cancelled with its
-                caller. So use this only if the caller has collected its items itself, and the call changes nothing.
+                the event loop. But the call does not wait for the items of other waiters, and is cancelled with its
+                waiter. So use this only if the waiter has collected its items itself, and the call changes nothing.
         """
-        caller = self._enter(items, deadline_at)
+        waiter = self._enter(items, deadline_at)
         try:
             if inline and deadline_at is None and not (self._tasks or self._running_calls):
                 await self._make_call(self._pop_batch())
             else:
                 self._start_call()
 
-            while caller.tickets:
-                while caller.tickets[0].reply is _PENDING and caller.crash is None:
-                    caller.wakeup = asyncio.Future()
-                    await caller.wakeup
-                yield caller.pop_replies(check_reply)
+            while waiter.tickets:
+                while waiter.tickets[0].reply is _PENDING and waiter.crash is None:
+                    waiter.wakeup = asyncio.Future()
+                    await waiter.wakeup
+                yield waiter.pop_replies(check_reply)
         finally:
-            self._leave(caller)
+            self._leave(waiter)
 
     async def call_now(self, arguments: Sequence[Any]) -> Sequence[Reply | KvcoreError]:
         """Make a bulk call in this task, without the waiting list. If the call fails, let `recover` decide."""
@@ -230,21 +230,21 @@ class Batcher(Generic[Item, Reply]):
             done, _ = await asyncio.wait(self._tasks)
             self._tasks -= done
 
-    # --- in the task of a caller --------------------------------------------------------------------------------------
+    # --- in the task of a waiter --------------------------------------------------------------------------------------
 
-    def _enter(self, items: Sequence[Item], deadline_at: float | None) -> _Caller:
-        """Put items on the waiting list, and return their caller. Items that do not fit get `BatcherFullError`."""
+    def _enter(self, items: Sequence[Item], deadline_at: float | None) -> _Waiter:
+        """Put items on the waiting list, and return their waiter. Items that do not fit get `BatcherFullError`."""
         arguments = items if self._argument_of is None else list(map(self._argument_of, items))
         sizes = list(map(self._size_of, arguments))
-        caller = _Caller(REQUEST_CONTEXT.get(), len(items))
-        caller.tickets = list(map(_Ticket, items, arguments, sizes, repeat(caller)))
+        waiter = _Waiter(REQUEST_CONTEXT.get(), len(items))
+        waiter.tickets = list(map(_Ticket, items, arguments, sizes, repeat(waiter)))
         if deadline_at is not None:
-            self._deadlines.add(caller, deadline_at)
+            self._deadlines.add(waiter, deadline_at)
 
-        self._waiting += caller.tickets
+        self._waiting += waiter.tickets
         self._waiting_bytes += sum(sizes)
 
-        for ticket in reversed(caller.tickets):
+        for ticket in reversed(waiter.tickets):
             # A ticket's own size does not count, so that an empty list takes an item of any size.
             earlier_bytes = self._waiting_bytes - ticket.size_bytes
             if len(self._waiting) <= self._limits.waiting and earlier_bytes < self._limits.waiting_bytes:
@@ -252,12 +252,12 @@ class Batcher(Generic[Item, Reply]):
             self._waiting_bytes = earlier_bytes
             _fail([self._waiting.pop()], BatcherFullError(f"too many requests wait for {self._name}: try again"))
 
-        return caller
+        return waiter
 
-    def _leave(self, caller: _Caller) -> None:
-        caller.is_waiting = False
-        caller.tickets.clear()  # they refer to the caller, and only a garbage collection would free that cycle
-        self._deadlines.pop(caller, None)
+    def _leave(self, waiter: _Waiter) -> None:
+        waiter.is_waiting = False
+        waiter.tickets.clear()  # they refer to the waiter, and only a garbage collection would free that cycle
+        self._deadlines.pop(waiter, None)
 
     def _start_call(self) -> None:
         """Start the next bulk call if items wait and fewer than `in_flight` calls run."""
@@ -270,22 +270,22 @@ class Batcher(Generic[Item, Reply]):
     async def _collect_and_call(self) -> None:
         task = self._collecting_task
         try:
-            # A single item means that the node is idle, and a caller with several items has collected them itself.
+            # A single item means that the node is idle, and a waiter with several items has collected them itself.
             waiting = self._waiting
-            are_callers_arriving = len(waiting) > 1 and waiting[-1].caller is not waiting[-2].caller
-            if are_callers_arriving and self._waiting_bytes <= self._limits.batch_bytes:
+            are_waiters_arriving = len(waiting) > 1 and waiting[-1].waiter is not waiting[-2].waiter
+            if are_waiters_arriving and self._waiting_bytes <= self._limits.batch_bytes:
                 await linger(waiting, self._limits.batch)
 
             batch = self._pop_batch()
             self._collecting_task = None
             if self._traced:
-                REQUEST_CONTEXT.set(merge_contexts(ticket.caller.context for ticket in batch))
+                REQUEST_CONTEXT.set(merge_contexts(ticket.waiter.context for ticket in batch))
             await self._make_call(batch)
         finally:
             self._tasks.discard(task)
 
     def _pop_batch(self) -> list[_Ticket]:
-        """Take the tickets of the next bulk call from the list, and return those whose callers still wait."""
+        """Take the tickets of the next bulk call from the list, and return those whose waiters have not left."""
         count = len(self._waiting)
         size_bytes = self._waiting_bytes
         if count > self._limits.batch or size_bytes > self._limits.batch_bytes:
@@ -296,7 +296,7 @@ class Batcher(Generic[Item, Reply]):
         for ticket in self._waiting[:count]:
             if self._drops_abandoned and ticket.item.requester.is_gone:
                 _fail([ticket], abandoned_error())
-            elif ticket.caller.is_waiting:
+            elif ticket.waiter.is_waiting:
                 batch.append(ticket)
 
         del self._waiting[:count]
@@ -309,7 +309,7 @@ class Batcher(Generic[Item, Reply]):
         total_bytes = 0
         for count, ticket in enumerate(self._waiting):
             identity = ticket.argument if self._coalesce else ticket
-            if identity not in distinct and ticket.caller.is_waiting:
+            if identity not in distinct and ticket.waiter.is_waiting:
                 total_bytes += ticket.size_bytes
                 if len(distinct) == self._limits.batch or (distinct and total_bytes > self._limits.batch_bytes):
                     return count
@@ -317,7 +317,7 @@ class Batcher(Generic[Item, Reply]):
         return len(self._waiting)
 
     async def _make_call(self, batch: list[_Ticket]) -> None:
-        """Make a bulk call, and give the replies to the callers."""
+        """Make a bulk call, and give the replies to the waiters."""
         arguments = list(map(_get_argument, batch))
         if self._coalesce:
             arguments = list(dict.fromkeys(arguments))
@@ -331,7 +331,7 @@ class Batcher(Generic[Item, Reply]):
             replies = await self.call_now(arguments)
             if not 0 < len(replies) <= len(arguments):
                 raise BackendError(f"{self._name} returned {len(replies)} results for {len(arguments)} items")
-        except BaseException as error:  # the callers get it
+        except BaseException as error:  # the waiters get it
             _fail(batch, error)
             if not isinstance(error, Exception):
                 raise
@@ -339,8 +339,8 @@ class Batcher(Generic[Item, Reply]):
             if len(replies) < len(batch):
                 batch, replies = self._match_replies(batch, arguments, replies)
 
-            for count, caller in enumerate(_set_replies(batch, replies), 1):
-                caller.wake()
+            for count, waiter in enumerate(_set_replies(batch, replies), 1):
+                waiter.wake()
                 if count % _WAKE_BATCH_SIZE == 0:
                     await asyncio.sleep(0)  # let other tasks run
         finally:
@@ -365,28 +365,28 @@ class Batcher(Generic[Item, Reply]):
         return batch, replies
 
 
-def _set_replies(batch: list[_Ticket], replies: Sequence[Any]) -> Iterable[_Caller]:
-    """Give each ticket its reply. Return the callers that have got replies."""
-    callers: dict[_Caller, None] = {}
+def _set_replies(batch: list[_Ticket], replies: Sequence[Any]) -> Iterable[_Waiter]:
+    """Give each ticket its reply. Return the waiters that have got replies."""
+    waiters: dict[_Waiter, None] = {}
     for ticket, reply in zip(batch, replies):  # noqa: B905 - the lengths were checked, and a keyword is slow
-        caller = ticket.caller
-        if caller.is_waiting:
+        waiter = ticket.waiter
+        if waiter.is_waiting:
             ticket.reply = reply
-            caller.pending_count -= 1
-            callers[caller] = None
-    return callers
+            waiter.pending_count -= 1
+            waiters[waiter] = None
+    return waiters
 
 
 def _fail(batch: list[_Ticket], error: BaseException) -> None:
-    """Make a `KvcoreError` the reply to each ticket. Raise any other exception in the callers."""
-    for caller in _set_replies(batch, [_copy_error(error) for _ in batch]):
+    """Make a `KvcoreError` the reply to each ticket. Raise any other exception in the waiters."""
+    for waiter in _set_replies(batch, [_copy_error(error) for _ in batch]):
         if not isinstance(error, KvcoreError):
-            caller.crash = _copy_error(error)
-        caller.wake()
+            waiter.crash = _copy_error(error)
+        waiter.wake()
 
 
 def _copy_error(error: BaseException) -> BaseException:
-    """Return a copy of an error if possible. Callers must not share one, since each `raise` adds to its traceback."""
+    """Return a copy of an error if possible. Waiters must not share one, since each `raise` adds to its traceback."""
     try:
         return copy.copy(error)
     except Exception:  # noqa: BLE001 - copying runs the error's constructor, which can raise anything

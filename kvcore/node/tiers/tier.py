@@ -191,7 +191,7 @@ class _Operation:
         self._count_success = self.tier.call_observer(self.name, "ok")
 
     async def call(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the backend. Every call to a tier passes this function."""
+        """Call the backend. Except for `ping` and consuming, every call to a tier passes this function."""
         if self.breaker is not None:
             self.breaker.acquire()
         started_at = time.perf_counter()

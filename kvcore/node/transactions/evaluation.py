@@ -30,7 +30,8 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Limits, Mutation, Version, successor
-from kvcore.node.commits.history_rows import CommitBuilder, list_name
+from kvcore.node.commits.builder import CommitBuilder
+from kvcore.node.commits.history_rows import list_name
 from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters

@@ -1,7 +1,7 @@
 """Unconditional writes, and the parts that they share with transactions.
 
 * `unconditional` gives writes their versions, and sends them through `queued` or `direct`.
-* `requests` defines a write, its condition and its results.
+* `requests` checks that a write is valid.
 * `checks` asks the plugins whether they allow a write.
 * `apply` sends mutations to the store, for nodes and for workers.
 * `backlog` stores accepted writes early if a transaction or a deletion by prefix must see them.

@@ -200,7 +200,7 @@ class WritePath:
                 leases.open.discard(mutation.key)  # the writer has updated the slot, which ends the lease
             item.may_be_queued = used_queue
 
-            if not isinstance(reply, ApplyResult):
+            if isinstance(reply, WriteResult):  # the queue has accepted the write
                 item.finish(reply)
             elif reply.status is _APPLIED or self._has_lost_to_concurrent_write(item, reply):
                 item.finish(WriteResult(mutation.entry.version, stored=True))

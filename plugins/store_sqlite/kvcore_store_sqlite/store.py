@@ -142,7 +142,7 @@ class SqliteStore(Store, Status):
         """Tell the store after how many seconds the node cancels its calls.
 
         A write stops waiting for another program's lock shortly before then. A cancelled call would count as an outage
-        of the store, and so would open the circuit breaker for reads too.
+        of the store, and so would open its circuit breaker.
         """
         self._writer.lock_timeout_s = _LOCK_SHARE * deadline_s
 

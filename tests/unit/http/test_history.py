@@ -18,7 +18,8 @@ from kvcore.backends import KeyRange, ScanPage
 from kvcore.backends.operations import Requester
 from kvcore.errors import DiskFullError, OverloadedError, RequestError, SettingsError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
-from kvcore.node.commits.history_rows import DELETIONS, row_bytes
+from kvcore.node.commits.builder import row_bytes
+from kvcore.node.commits.history_rows import DELETIONS
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
 from kvcore.node.service import PRESENT, Patch, Write

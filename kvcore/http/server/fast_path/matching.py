@@ -88,7 +88,7 @@ class GroupKey(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
         form: The target up to the key, such as `/kv/` or `/raw?key=`.
         ack: The parameter `ack` of a write.
         put_query: The parameters of a raw `PUT`, if it has any besides the key.
-        may_wait: The requests name a version, in `min_version` or in a condition, and may have to wait for it. Other
+        may_wait: The requests have a `min_version` or a condition, and may have to wait for a queued write. Other
             requests must not wait with them.
         from_store: The requests are reads with `Cache-Control: no-cache`.
         content_type: The header `Content-Type`, or nothing.
