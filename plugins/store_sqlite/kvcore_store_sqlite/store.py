@@ -25,7 +25,6 @@ import apsw
 
 from kvcore.plugin import (
     MAX_KEY_BYTES,
-    TOKENS_ROW,
     ZERO,
     ApplyResult,
     ApplyStatus,
@@ -381,9 +380,8 @@ class SqliteStore(Store, Status):
         A conditional delete that fails writes nothing but the saved result for its idempotency key. That delete
         must get its response on a full disk too. But a failed conditional put looks the same here, and many failed puts
         could use up the space that deletes need. So a commit that only saves results may use half of that space.
-        So may a change of the tokens, because an operator must be able to revoke the token that has filled the disk.
         """
-        if commit.writes and commit.writes[0].key != TOKENS_ROW:
+        if commit.writes:
             return not _has_puts(commit.writes)
         return self._database.space.has_half_the_spare_space()
 

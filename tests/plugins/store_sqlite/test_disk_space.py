@@ -206,13 +206,13 @@ def test_expired_values_do_not_make_the_database_grow(tmp_path: Path) -> None:
 
 
 def test_the_token_that_has_filled_the_disk_can_be_revoked(path: Path) -> None:
-    """The change of the tokens may use the space that is kept for deletes."""
+    """The row of the tokens shrinks, so it needs no new space."""
     operator = new_token()
     settings = {"store.sqlite.path": str(path), "auth.file": str(write_token_file(path.parent, operator=operator))}
     with running_node(settings) as node, make_client(node) as client:
         client.headers.update(bearer(operator))
-        for name in ("importer", "shop"):
-            token = {"name": name, "scopes": ["write"], "prefixes": ["x" * 20_000]}
+        for name, prefix in (("importer", ""), ("many-others", "x" * 100_000)):
+            token = {"name": name, "scopes": ["write"], "prefixes": [prefix]}
             client.post("/admin/tokens", json=token).raise_for_status()
         fill_node(client, "large", VALUE)
         take_free_space(path)
