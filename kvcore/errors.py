@@ -98,6 +98,7 @@ __all__ = (
     "outcome_not_applied",
     "outcome_unknown_if",
     "unwrap",
+    "without_frames",
 )
 
 T = TypeVar("T")
@@ -399,6 +400,15 @@ def copy_error(error: E, **attributes: object) -> E:
     for name, value in {"args": error.args, "__cause__": error.__cause__, **vars(error), **attributes}.items():
         setattr(copy, name, value)
     return copy.with_traceback(error.__traceback__)
+
+
+def without_frames(error: E) -> E:
+    """Drop the traceback and the context of a caught error that becomes a result, and return the error.
+
+    Their frames refer to the other results. That cycle would keep all values in memory until a garbage collection.
+    """
+    error.__context__ = None
+    return error.with_traceback(None)
 
 
 def unwrap(result: T | KvcoreError) -> T:

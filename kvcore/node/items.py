@@ -23,9 +23,10 @@ _NOT_YET: Final[Any] = object()
 
 
 class Item(msgspec.Struct, Generic[Result], eq=False, kw_only=True):
-    """Something that a client has asked for."""
+    """What a client has asked for. `claimed_bytes` is the part of the memory claim that is for this item."""
 
     result: Result | KvcoreError = _NOT_YET
+    claimed_bytes: int = 0
 
     def finish(self, result: Result | KvcoreError) -> None:
         """Take the final result. An override must not raise, because other items share the task."""

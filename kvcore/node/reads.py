@@ -34,6 +34,7 @@ from kvcore.errors import (
     copy_error,
     outcome_not_applied,
     unwrap,
+    without_frames,
 )
 from kvcore.model import ZERO, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -276,7 +277,7 @@ class ReadPath:
                 stored_versions = await self.versions([item.key for item, _ in doubtful], deadline_at)
             except OverloadedError as error:
                 for item, _ in doubtful:
-                    item.finish(error)
+                    item.finish(without_frames(error))
                 return [], []
             except UnavailableError as error:
                 logger.debug("serving unconfirmed entries: %s", error)

@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext, merge_contexts
-from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
+from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError, without_frames
 from kvcore.node.requester import abandoned_error
 from kvcore.node.tiers.bisection import BulkCall, Failure, Recover, bisect, split_on_bug
 from kvcore.node.tiers.deadlines import Deadlines
@@ -103,7 +103,7 @@ class _Waiter(msgspec.Struct, eq=False):
                     if not isinstance(ticket.reply, KvcoreError):
                         check_reply(ticket.reply)
                 except KvcoreError as error:
-                    ticket.reply = error.with_traceback(None)  # its frames would keep the replies in memory
+                    ticket.reply = without_frames(error)
                     if self.pending_count:
                         self.abort(error)
         return list(map(_get_item_and_reply, ready))

@@ -28,6 +28,7 @@ from kvcore.errors import (
     UnavailableError,
     UnreadableValueError,
     WrongTypeError,
+    without_frames,
 )
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Limits, Mutation, Version, successor
 from kvcore.node.commits.builder import CommitBuilder
@@ -95,13 +96,14 @@ class ResponseBudget(msgspec.Struct):
     remaining_bytes: float
     claim: MemoryClaim | None
 
-    def charge(self, result: TransactionResult | Deferral) -> None:
+    def charge(self, item: TransactedItem, result: TransactionResult | Deferral) -> None:
         """Subtract the values of a result."""
         if isinstance(result, list):
             size_bytes = sum(map(_size_bytes, result))
             self.remaining_bytes -= size_bytes
             if size_bytes > _UNCOUNTED_BYTES and self.claim is not None:
                 self.claim.add(response_bytes(size_bytes))
+                item.claimed_bytes += response_bytes(size_bytes)
         elif isinstance(result, NoMemoryError) and self.claim is not None:
             self.claim.budget.count_limit_hit()
 
@@ -474,7 +476,7 @@ class Evaluation:
         try:
             compute(self._build_draft(pending, own_writes))
         except RequestError as error:
-            return error.with_traceback(None)  # a traceback would keep the snapshot in a reference cycle
+            return without_frames(error)
 
         self._request_bytes += sum(map(_size_bytes, own_writes.values()))  # large values end the group
         return None

@@ -28,6 +28,7 @@ from kvcore.errors import (
     ResponseTooLargeError,
     UnavailableError,
     copy_error,
+    without_frames,
 )
 from kvcore.model import Version
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -219,7 +220,7 @@ class TransactionPath:
         """Count the result of a transaction, and give it to the item in the form that the item expects."""
         if not isinstance(result, list):
             self._metrics.count_failed_transaction(result)
-            item.finish(result.with_traceback(None))  # the frames refer to the item, which would form a cycle
+            item.finish(without_frames(result))
             return
 
         self._metrics.committed_transactions.value += 1
@@ -333,7 +334,7 @@ class TransactionPath:
 
         for pending, result in zip(group, results, strict=False):
             if pending.value_keys:
-                pending.budget.charge(result)
+                pending.budget.charge(pending.item, result)
         return results
 
     def _plan(self, group: _Group) -> tuple[Transaction, set[str], set[str]]:

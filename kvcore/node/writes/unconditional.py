@@ -29,6 +29,7 @@ from kvcore.errors import (
     RequestError,
     UnavailableError,
     copy_error,
+    without_frames,
 )
 from kvcore.model import LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -295,4 +296,4 @@ def _fail(item: WriteItem, error: KvcoreError) -> None:
     error = error.after(may_have_applied=item.may_be_queued)
     if isinstance(error, UnavailableError) and error.outcome == "unknown":
         error = error.with_message(f"{error}; sending it again is safe")
-    item.finish(error.with_traceback(None))  # the frames refer to the item, and that cycle would keep its value
+    item.finish(without_frames(error))

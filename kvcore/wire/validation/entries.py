@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from msgspec import UNSET, Raw
 
-from kvcore.errors import InvalidKeyError, KeyTooLongError, RequestError, ValueTooLargeError
+from kvcore.errors import InvalidKeyError, KeyTooLongError, RequestError, ValueTooLargeError, without_frames
 from kvcore.model import JSON, MAX_TTL_S, RESERVED_PREFIX, ZERO, Entry, Limits, is_version, version_base, version_ms
 from kvcore.wire.kv import EmbeddedValue
 from kvcore.wire.validation.errors import InvalidRequestError
@@ -109,7 +109,7 @@ class EntryValidator:
             try:
                 self.check_key(key)
             except RequestError as error:
-                errors[key] = error
+                errors[key] = without_frames(error)
         return errors
 
     def check_value(self, value: bytes) -> None:

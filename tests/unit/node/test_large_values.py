@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from kvcore.config.settings import CacheSettings, LimitSettings
-from kvcore.errors import RequestError, UnavailableError, ValueTooLargeError
+from kvcore.errors import RequestError, UnavailableError, ValueTooLargeError, unwrap
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Limits, Mutation
-from kvcore.node.service import ABSENT, Write
+from kvcore.node.service import ABSENT, TransactionRequest, Write
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
 from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, make_settings
@@ -114,16 +114,28 @@ def test_a_tier_that_hangs_opens_its_breaker_although_the_node_is_busy() -> None
     assert states == ["closed", "open"]
 
 
-@pytest.mark.parametrize("condition", [None, ABSENT])
-async def test_a_refused_write_frees_its_value(condition: Any) -> None:
-    """The traceback of its error must not form a cycle that the garbage collector cannot see."""
+@pytest.mark.parametrize("key", ["", "\ud800"], ids=["empty", "surrogate"])
+@pytest.mark.parametrize("kind", ["write", "conditional write", "transaction", "read"])
+async def test_an_invalid_key_keeps_no_value_in_memory(kind: str, key: str) -> None:
+    """The frames of its error must not form a cycle with the values of its call."""
     service = FakeCluster().service.batch
     value = bytes(1000)
-    references = sys.getrefcount(value)
+    await service.write([Write("valid", value)], ack="stored")
+    entry = unwrap((await service.read(["valid"], from_store=True))[0]).entry
+    calls: dict[str, Any] = {
+        "write": lambda: service.write([Write(key, value)]),
+        "conditional write": lambda: service.write([Write(key, value, condition=ABSENT)]),
+        "transaction": lambda: service.transact_many([TransactionRequest([Write(key, value)])]),
+        "read": lambda: service.read([key, "valid"], from_store=True),
+    }
+    references = sys.getrefcount(value) + sys.getrefcount(entry)
 
-    (error,) = await service.write([Write("", value, condition=condition)])
-    assert isinstance(error, RequestError)
+    gc.disable()
+    try:
+        is_refused = isinstance((await calls[kind]())[0], RequestError)
+        remaining_references = sys.getrefcount(value) + sys.getrefcount(entry)
+    finally:
+        gc.enable()
 
-    del error
-    gc.collect()
-    assert sys.getrefcount(value) == references
+    assert is_refused
+    assert remaining_references == references

@@ -46,8 +46,8 @@ def _respond(
     asked: object,
     result: object,
 ) -> None:
-    if not isinstance(result, KvcoreError):
-        get_claim().release()  # from now on, each connection counts the response that its client has not read
+    if item.claimed_bytes:
+        get_claim().add(-item.claimed_bytes)  # from now on, the connection counts what its client has not read
 
     try:
         response = build(asked, result)
@@ -99,7 +99,9 @@ async def serve_batches(group: RequestGroup, requests: list[FastRequest], grant:
                 if is_atomic:
                     claim.add(size_bytes)
                     transaction = runner.build_transaction(operations, idempotency_key, request.connection.requester)
-                    items.append(_RespondingTransaction(transaction, group=group, request=request, runner=runner))
+                    item = _RespondingTransaction(transaction, group=group, request=request, runner=runner)
+                    item.claimed_bytes = size_bytes
+                    items.append(item)
                 elif len(requests) > 1:
                     run = partial(runner.run_independently, operations, headers)
                     group.serve_alone(request, run, held_bytes=size_bytes)
