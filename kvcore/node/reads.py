@@ -17,6 +17,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import zip_longest
 from typing import Final
 
 from kvcore.backends import Store
@@ -141,16 +142,17 @@ class ReadPath:
     async def serve_hits(self, items: list[ReadItem], count: _CountEntry = None) -> list[ReadItem]:
         """Finish the items that the cache alone can serve. Return the others, which no metric has counted yet."""
         can_use_cache = items and self._cache.exists and self._invalidator.trusts_cache()
-        if not can_use_cache or self._validator.invalid_keys(list(map(get_key, items))):
+        keys = list(map(get_key, items))
+        if not can_use_cache or self._validator.invalid_keys(keys):
             return items
 
         now_ms = self._clock.now_ms()
         try:
-            cached = await self._cache.read_first(items)
+            replies = await self._cache.read_first(keys)
         except UnavailableError:
             return items
 
-        others = self._finish_hits(cached, now_ms, count)
+        others = self._finish_hits(zip_longest(items, replies), now_ms, count)
         return [item for item, _ in others] if others else []
 
     async def serve(

@@ -349,7 +349,7 @@ async def _read(
 
 
 def build_read_response(
-    result: ReadResult, is_raw: bool, not_modified: bool = False, *, part: range | None = None
+    result: ReadResult, is_raw: bool, not_modified: bool = False, part: range | None = None
 ) -> Response:
     """Return the response to a read of `/kv` or, if `is_raw`, of `/kv/{key}`.
 

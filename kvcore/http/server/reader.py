@@ -212,8 +212,8 @@ class RequestReader:
 
     def on_message_complete(self) -> None:
         """Mark the request as complete. The fast path takes only complete requests."""
-        if self._parser.should_upgrade():
-            return
+        if self.part == "head":
+            return  # `feed` repeats a head that offers an upgrade
 
         self.part = ""
         if type(self.request) is FastRequest:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from enum import Enum, auto
-from itertools import zip_longest
 from operator import attrgetter
 from typing import Final, TypeVar
 
@@ -73,17 +72,17 @@ class CacheReader:
         await self.batcher.aclose()
         await self._peeks.aclose()
 
-    async def read_first(self, items: Sequence[ReadItem]) -> Iterable[tuple[ReadItem, CacheReply]]:
-        """Return each item with its reply. If the values are large, only the first items get their entries.
+    def read_first(self, keys: Sequence[str]) -> Awaitable[Sequence[CacheReply]]:
+        """Return the replies for the keys, or for the first keys if the values are large.
 
         Raises:
             UnavailableError: the cache has failed for all keys.
         """
         if not self.is_in_process:
-            return zip_longest(items, await _read_first(self.batcher, items))
+            return _read_first(self.batcher, list(map(ReadItem, keys)))
 
-        self._observe_read(len(items))
-        return zip_longest(items, await self._read(list(map(get_key, items))))
+        self._observe_read(len(keys))
+        return self._read(keys)
 
     async def peek_versions(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the versions of the cached keys. Ask the cache even if its circuit breaker is open.

@@ -203,7 +203,9 @@ class TransactionPath:
         """Finish the requests whose replies are final, and return the requests that must run again."""
         unfinished = []
         for pending, reply in replies:
-            if isinstance(reply, Deferral):
+            if isinstance(reply, list):
+                self._finish(pending.item, reply)
+            elif isinstance(reply, Deferral):
                 pending.deferral = reply
                 pending.may_defer = False  # or a key that keeps getting accepted writes could hold it up forever
                 unfinished.append(pending)

@@ -193,17 +193,18 @@ class WritePath:
         superseded = []
         for item, reply in replies:
             mutation = item.mutation
-            if isinstance(reply, KvcoreError):
-                _fail(item, reply)
+            if mutation.lease_id and not isinstance(reply, KvcoreError):
+                leases.open.discard(mutation.key)  # the writer has updated the slot, which ends the lease
+
+            if not isinstance(reply, ApplyResult):
+                if isinstance(reply, WriteResult):  # the queue has accepted the write
+                    item.finish(reply)
+                else:
+                    _fail(item, reply)
                 continue
 
-            if mutation.lease_id:
-                leases.open.discard(mutation.key)  # the writer has updated the slot, which ends the lease
             item.may_be_queued = used_queue
-
-            if isinstance(reply, WriteResult):  # the queue has accepted the write
-                item.finish(reply)
-            elif reply.status is _APPLIED or self._has_lost_to_concurrent_write(item, reply):
+            if reply.status is _APPLIED or self._has_lost_to_concurrent_write(item, reply):
                 item.finish(WriteResult(mutation.entry.version, stored=True))
             elif reply.status is ApplyStatus.REJECTED:
                 _fail(item, RejectedByStoreError(f"the store refuses this write: {reply.reason}"))

@@ -62,7 +62,7 @@ class RequestGroup:
         self._server_tasks = server_tasks
         self._cors_headers = middleware.cors.get_headers(self.scope)
         self._unsent: list[tuple[FastRequest, Response]] = []
-        self._response_count = 0
+        self._sent_count = 0
 
     @property
     def turns(self) -> Turns:
@@ -145,14 +145,14 @@ class RequestGroup:
             return
 
         request.response_started = True
-        self._response_count += 1
         unsent = self._unsent
         unsent.append((request, response))
 
-        is_last = self._response_count == len(self.requests)
-        if is_last or len(unsent) == _MAX_UNSENT or len(response.body) > SMALL_BYTES:
+        count = len(unsent)
+        is_last = self._sent_count + count == len(self.requests)
+        if is_last or count == _MAX_UNSENT or len(response.body) > SMALL_BYTES:
             self._send()
-        elif len(unsent) == 1:
+        elif count == 1:
             asyncio.get_running_loop().call_soon(self._send)
 
     def _send(self) -> None:
@@ -162,6 +162,8 @@ class RequestGroup:
             return
 
         self._unsent = []
+        self._sent_count += len(responses)
+
         monitor = self._middleware.monitor
         before_id = build_common_headers()
         after_id = b"\r\n" + self._cors_headers

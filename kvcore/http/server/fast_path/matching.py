@@ -181,7 +181,8 @@ class RequestMatcher:
         keep_alive: bool,
     ) -> FastRequest | None:
         """Return the request that has this HTTP/1.1 head, or None if a handler must serve it."""
-        match = self._targets[method](target) if method in self._targets else None
+        split_target = self._targets.get(method)
+        match = None if split_target is None else split_target(target)
         headers = dict(header_list)
         has_repeated_header = len(headers) != len(header_list)
         if match is None or has_repeated_header:
