@@ -149,7 +149,11 @@ class Draft(Protocol):
     now_ms: int
 
     def get(self, key: str) -> Entry | None:
-        """Return the entry of a key after the writes so far, or None if the key does not exist."""
+        """Return the entry of a key after the writes so far, or None if the key does not exist.
+
+        A later write of this key is ordered like a conditional write: an unconditional write that is still on its way
+        to the store replaces it. So get only the keys on which your writes depend.
+        """
 
     def write(self, *writes: Write) -> None:
         """Add puts and deletes without conditions to the transaction.

@@ -70,10 +70,11 @@ def getset(database: Database, name: bytes, value: bytes) -> Operation:
 
 def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
     key = write.key
+    is_blind = options.keys() <= EXPIRY_UNITS.keys()
 
     def apply(draft: Draft) -> Reply:
         expires_at_ms = parse_expiry(command, options, draft.now_ms)
-        current = draft.get(key)
+        current = None if is_blind else draft.get(key)
         if current is None:
             is_allowed = b"XX" not in options and b"IFEQ" not in options
         else:
@@ -88,7 +89,7 @@ def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
             return None if current is None else current.value
         return OK if is_allowed else None
 
-    if options.keys() <= EXPIRY_UNITS.keys():
+    if is_blind:
         at_ms = now_ms()
         return Operation([key], apply, blind_write=put(key, write, parse_expiry(command, options, at_ms), at_ms))
 

@@ -23,6 +23,7 @@ from kvcore.plugin import (
     hookimpl,
     version_at,
     version_ms,
+    version_stamp,
 )
 from tests.api.calls import metric
 from tests.plugins.resp.wire import Wire, Words, pack, write_tokens
@@ -256,6 +257,16 @@ def test_a_watched_key_is_not_read_from_a_stale_cache(redis: Wire, store: FakeSt
 
     assert redis("GET", "a") == b"1"
     assert redis.pipeline(("WATCH", "a"), ("GET", "a"))[1] == b"2"
+
+
+@on_fake_store
+def test_a_late_write_cannot_replace_a_newer_set(redis: Wire, store: FakeStore) -> None:
+    """A plain write gets a new timestamp in a transaction. Only a write that has read its key follows that read."""
+    redis("SET", "a", 1)
+    for words, is_blind in ((("SET", "a", 2), True), (("MSET", "a", 3), True), (("INCR", "a"), False)):
+        redis.pipeline(words, ("GET", "a"))
+        version = store.entries["redis/0/a"].version
+        assert (version == version_stamp(version)) == is_blind
 
 
 def test_exec_fails_after_a_foreign_write_or_a_failed_watch(redis: Wire, http: httpx.Client) -> None:
