@@ -155,6 +155,9 @@ class Draft(Protocol):
         to the store replaces it. So get only the keys on which your writes depend.
         """
 
+    def exists(self, key: str) -> bool:
+        """Return True if a key exists. Unlike `get`, this leaves the writes of the key unconditional."""
+
     def write(self, *writes: Write) -> None:
         """Add puts and deletes without conditions to the transaction.
 

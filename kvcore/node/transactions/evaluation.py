@@ -7,9 +7,9 @@ no I/O and changes nothing that the node shares, except that it notes which clie
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Container, Mapping, Sequence
 from operator import attrgetter
-from types import SimpleNamespace
 from typing import Final
 
 import msgspec
@@ -36,6 +36,7 @@ from kvcore.node.commits.history_rows import list_name
 from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
+from kvcore.node.transactions.draft import TransactionDraft
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
 from kvcore.node.transactions.operations import (
     Operation,
@@ -58,6 +59,8 @@ __all__ = (
     "operation_error",
     "response_too_large_error",
 )
+
+logger = logging.getLogger(__name__)
 
 _UNCOUNTED_BYTES: Final = 1024
 """Values of up to this size in a result are not counted, because the memory counted for each request covers them."""
@@ -477,6 +480,11 @@ class Evaluation:
             compute(self._build_draft(pending, own_writes))
         except RequestError as error:
             return without_frames(error)
+        except ClockSkewError:
+            raise
+        except Exception:  # the other transactions of the group must not fail
+            logger.exception("a plugin crashed in the compute function of a transaction")
+            return RequestError("a plugin crashed while it computed this transaction: see the node's log")
 
         self._request_bytes += sum(map(_size_bytes, own_writes.values()))  # large values end the group
         return None
@@ -484,27 +492,18 @@ class Evaluation:
     def _build_draft(self, pending: PendingTransaction, own_writes: dict[str, Entry]) -> Draft:
         """Return a draft that adds its writes to `own_writes`."""
 
-        def get(key: str) -> Entry | None:
-            if key not in pending.read_keys:
-                raise RequestError("compute can use only the keys that its transaction gets")
-            return self._live_or_none(own_writes.get(key) or self._current.get(key))
-
-        def build_entry(write: Write) -> Entry:
+        def build_entry(write: Write, was_read: bool) -> Entry:
             key = write.key
-            if key not in pending.write_keys or write.condition is not None:
-                raise RequestError("compute can write only the keys that its transaction gets, without conditions")
             check_write(write, self._validator, self._clock)
 
-            version = own_writes[key].version if key in own_writes else self._new_version(key, was_read=True)
+            version = own_writes[key].version if key in own_writes else self._new_version(key, was_read=was_read)
             entry = write.build_entry(version, self._now_ms)
             if self._checks is not None:
                 self._checks.check_all([ProposedWrite.from_entry(key, entry, pending.request.caller, self._now_ms)])
             return entry
 
-        def write_all(*writes: Write) -> None:
-            own_writes.update({write.key: build_entry(write) for write in writes})
-
-        return SimpleNamespace(now_ms=self._now_ms, get=get, write=write_all)
+        entries = {key: self._current.get(key) for key in pending.write_keys & pending.read_keys}
+        return TransactionDraft(entries, pending.value_keys, own_writes, build_entry, self._now_ms)
 
     def _check(
         self, checks: WriteChecks, pending: PendingTransaction, own_writes: Mapping[str, Entry]

@@ -36,6 +36,18 @@ async def test_each_function_sees_all_earlier_writes(service: Service) -> None:
     assert entry.value == b"48"
 
 
+async def test_a_value_that_was_not_loaded_cannot_be_written_back(service: Service) -> None:
+    """That would empty the key."""
+    await service.write([Write("a", b"3")])
+
+    def renew(draft: Draft) -> None:
+        entry = draft.get("a")
+        draft.write(Write("a", entry.value if entry else None, ttl_s=9))
+
+    (result,) = await service.transact_many([TransactionRequest([Get("a", needs_value=False)], compute=renew)])
+    assert "not loaded" in str(result)
+
+
 @pytest.mark.parametrize(
     ("mistake", "idempotency_key"),
     [
@@ -43,6 +55,7 @@ async def test_each_function_sees_all_earlier_writes(service: Service) -> None:
         (lambda draft: draft.write(Write("b", b"1")), b""),
         (lambda draft: draft.write(Write("a", b"1", condition=ABSENT)), b""),
         (lambda draft: draft.write(Write("a", bytes(2 << 20))), b""),
+        (lambda _: int("tea"), b""),
         (double, b"retry"),
     ],
 )

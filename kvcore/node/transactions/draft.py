@@ -1,0 +1,74 @@
+"""The keys of a transaction, as the function in `TransactionRequest.compute` sees them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from typing import Final
+
+from kvcore.backends.operations import Write
+from kvcore.errors import RequestError
+from kvcore.model import Entry
+
+__all__ = ("TransactionDraft",)
+
+
+class _NotLoaded(bytes):
+    """Empty bytes that can be told from a real empty value."""
+
+
+_NOT_LOADED: Final = _NotLoaded()
+
+
+class TransactionDraft:
+    """Implements `kvcore.backends.operations.Draft`.
+
+    Args:
+        entries: What the transaction has read, by key.
+        value_keys: The keys whose values were loaded.
+        own_writes: Gets the writes.
+        build_entry: Checks a write, and gives it a version. It is also told whether the function has read the key.
+        now_ms: The time of the transaction.
+    """
+
+    def __init__(
+        self,
+        entries: Mapping[str, Entry | None],
+        value_keys: Container[str],
+        own_writes: dict[str, Entry],
+        build_entry: Callable[[Write, bool], Entry],
+        now_ms: int,
+    ) -> None:
+        self.now_ms = now_ms
+        self._entries = entries
+        self._value_keys = value_keys
+        self._own_writes = own_writes
+        self._build_entry = build_entry
+        self._read_keys: set[str] = set()
+
+    def exists(self, key: str) -> bool:
+        """Return True if a key exists. Its writes stay blind."""
+        return self._find(key) is not None
+
+    def get(self, key: str) -> Entry | None:
+        """Return the entry of a key, or None."""
+        entry = self._find(key)
+        self._read_keys.add(key)
+        if entry is None or key in self._value_keys or key in self._own_writes:
+            return entry
+        return Entry(entry.version, _NOT_LOADED, expires_at_ms=entry.expires_at_ms)
+
+    def write(self, *writes: Write) -> None:
+        """Add all writes or none."""
+        for write in writes:
+            if write.key not in self._entries or write.condition is not None:
+                raise RequestError("compute can write only the keys that its transaction gets, without conditions")
+            if write.value is _NOT_LOADED:
+                raise RequestError("compute cannot write a value that was not loaded: get its key with needs_value")
+
+        self._own_writes.update({write.key: self._build_entry(write, write.key in self._read_keys) for write in writes})
+
+    def _find(self, key: str) -> Entry | None:
+        if key not in self._entries:
+            raise RequestError("compute can use only the keys that its transaction gets")
+        entry = self._own_writes.get(key) or self._entries[key]
+        return entry if entry is not None and entry.is_live(self.now_ms) else None
