@@ -13,7 +13,7 @@ from kvcore.errors import KvcoreError
 
 __all__ = ("Claim", "Gateway", "RequestKind")
 
-RequestKind = Literal["read", "write", "delete", "listing", "batch"]
+RequestKind = Literal["read", "write", "delete", "listing", "batch", "other"]
 """What a request does, for the metrics and `kvctl status`."""
 
 
@@ -80,7 +80,7 @@ class Gateway(Protocol):
         """Count a request for the rate limits of its token and its IP address, unless that is a trusted proxy's.
 
         Raises:
-            UnavailableError: the token or the address sends too many requests.
+            RateLimitedError: the token or the address sends too many requests.
         """
 
     def check_entry(self, key: str, value: bytes) -> None:
@@ -91,7 +91,7 @@ class Gateway(Protocol):
     ) -> None:
         """Record a request in the metrics, in the traffic of its token and, with `log.requests`, in the log."""
 
-    def claim_memory(self) -> Claim:
+    def new_claim(self) -> Claim:
         """Return an empty claim, such as for the buffers of a connection. You must release it."""
 
     def serving(self, requester: Requester | None) -> AbstractContextManager[Claim]:
@@ -101,10 +101,12 @@ class Gateway(Protocol):
         name the client in each `Write` or `TransactionRequest`.
         """
 
-    def turn(self, kind: RequestKind, keys: int) -> AbstractAsyncContextManager[None]:
+    def turn(
+        self, work: Literal["read", "write", "listing", "prefix-deletion"], keys: int = 0
+    ) -> AbstractAsyncContextManager[None]:
         """Wait for the turn of a call with this many keys, so that a burst of such calls does not delay small requests.
 
-        The kind "delete" is for a page of a deletion by prefix.
+        For a page of a deletion by prefix, the number of keys does not matter.
 
         Raises:
             OverloadedError: too many calls wait.

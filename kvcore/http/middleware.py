@@ -160,7 +160,7 @@ class Middleware:
             self.limiter.check_concurrency(scope["path"], self.monitor.active_requests)
             self.limiter.check_address(scope)
             grant = await self.authorizer.authorize(scope)
-            self.limiter.check_token(grant)
+            self.limiter.check_token_rate(grant)
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
 

@@ -40,7 +40,7 @@ class Limiter:
         self.caller = resolver.caller
         self.is_trusted_proxy = resolver.is_trusted_proxy
         self._by_address = optional_rate_limit(limits.address_rate_per_s, limits.address_burst)
-        self.check_token = usage.check_rate
+        self.check_token_rate = usage.check_rate
         self.limits_tokens = usage.has_rate_limit
 
         self.turns = Turns(limits, metrics)

@@ -92,6 +92,7 @@ def test_the_reference_describes_each_result(name: str) -> None:
         "UnsetType",
         "SSLContext",
         "AbstractAsyncContextManager",
+        "AbstractContextManager",
         "ControllerRouterHandler",
     }
 

@@ -12,7 +12,7 @@ from kvcore.backends import Capability
 from kvcore.backends.authenticator import UNRESTRICTED, Grant
 from kvcore.backends.gateway import RequestKind
 from kvcore.backends.operations import Requester
-from kvcore.errors import AccessError, KvcoreError, SettingsError
+from kvcore.errors import AccessError, KvcoreError, RateLimitedError, SettingsError
 from kvcore.http.middleware import Middleware
 from kvcore.http.monitor import REFUSALS
 from kvcore.http.problems import problem_response
@@ -33,8 +33,13 @@ _OPERATIONS: Final[dict[RequestKind, str]] = {
     "delete": "deleteRawValue",
     "listing": "listKeys",
     "batch": "runBatch",
+    "other": "none",
 }
 """A request counts as the HTTP operation that does the same, so that every alert and dashboard covers it."""
+
+
+class _AddressLimitedError(RateLimitedError):
+    """As over HTTP, this refusal does not count against the token."""
 
 
 class NodeGateway:
@@ -116,9 +121,13 @@ class NodeGateway:
         """Raise `RateLimitedError` if the address or the token sends too many requests."""
         # A proxy for TCP does not name its clients, so they would all share the limit of the proxy's address.
         if self._limits_addresses and not self._limiter.is_trusted_proxy(address):
-            self._limiter.check_address(_build_scope(address))
+            try:
+                self._limiter.check_address(_build_scope(address))
+            except RateLimitedError as error:
+                raise _AddressLimitedError(str(error), retry_after_s=error.retry_after_s) from None
+
         if self._limiter.limits_tokens and grant is not None:
-            self._limiter.check_token(grant)
+            self._limiter.check_token_rate(grant)
 
     def count_request(
         self, kind: RequestKind, grant: Grant | None, address: str, duration_s: float, error: KvcoreError | None
@@ -129,7 +138,7 @@ class NodeGateway:
         self._monitor.durations(operation, status).observe(duration_s)
 
         token_name = grant.name if self.needs_token and grant is not None else ""
-        if token_name:
+        if token_name and not isinstance(error, _AddressLimitedError):
             self._node.token_usage.count_requests(token_name, 1)
             if status in REFUSALS:
                 self._node.token_usage.count_refusal(token_name, REFUSALS[status])
@@ -137,7 +146,7 @@ class NodeGateway:
         if self._monitor.logs_requests:
             self._monitor.log(_build_scope(address), "", operation, status, duration_s, token_name)
 
-    def claim_memory(self) -> MemoryClaim:
+    def new_claim(self) -> MemoryClaim:
         """Return an empty claim."""
         return MemoryClaim(self._node.memory)
 
@@ -151,14 +160,14 @@ class NodeGateway:
         finally:
             CURRENT_REQUESTER.reset(token)
 
-    def turn(self, kind: RequestKind, keys: int) -> AbstractAsyncContextManager[None]:
+    def turn(self, work: str, keys: int = 0) -> AbstractAsyncContextManager[None]:
         """Return the turn of a call with many keys."""
         turns = self._limiter.turns
-        if kind == "listing":
+        if work == "listing":
             return turns.listing(keys)
-        if kind == "delete":
+        if work == "prefix-deletion":
             return turns.deletion()
-        return turns.keys(keys, has_writes=kind != "read")
+        return turns.keys(keys, has_writes=work == "write")
 
 
 def _build_scope(address: str) -> Any:

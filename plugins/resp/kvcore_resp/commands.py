@@ -39,14 +39,14 @@ class SessionCommand(msgspec.Struct, frozen=True):
         arity: As in `KeyCommand`.
         kind: As in `KeyCommand`. None: the command uses no keys, so it counts neither as a request nor for rate limits.
         run: Takes the `State`, the `Caller` and the arguments.
-        in_multi: What happens after `MULTI`. With "queue", the command runs at once, and `EXEC` returns its reply.
+        in_multi: What happens after `MULTI`. With "hold-reply", the command runs, and `EXEC` returns its reply.
         is_open: The command needs no token.
     """
 
     arity: int
     kind: RequestKind | None
     run: Callable[..., Awaitable[Reply]]
-    in_multi: Literal["run", "queue", "refuse"] = "refuse"
+    in_multi: Literal["reply-now", "hold-reply", "refuse"] = "refuse"
     is_open: bool = False
 
 
@@ -96,19 +96,19 @@ COMMANDS: Final[dict[bytes, KeyCommand | SessionCommand]] = {
     b"scan": SessionCommand(-2, "listing", listings.scan),
     b"dbsize": SessionCommand(1, "listing", listings.dbsize),
     b"flushdb": SessionCommand(-1, "delete", listings.flushdb),
-    b"multi": SessionCommand(1, None, transactions.multi, in_multi="run"),
-    b"exec": SessionCommand(1, "batch", transactions.exec_, in_multi="run"),
-    b"discard": SessionCommand(1, None, transactions.discard, in_multi="run"),
-    b"watch": SessionCommand(-2, "read", transactions.watch, in_multi="run"),
-    b"unwatch": SessionCommand(1, None, transactions.unwatch, in_multi="queue"),
+    b"multi": SessionCommand(1, None, transactions.multi, in_multi="reply-now"),
+    b"exec": SessionCommand(1, "batch", transactions.exec_, in_multi="reply-now"),
+    b"discard": SessionCommand(1, None, transactions.discard, in_multi="reply-now", is_open=True),
+    b"watch": SessionCommand(-2, "read", transactions.watch, in_multi="reply-now"),
+    b"unwatch": SessionCommand(1, None, transactions.unwatch, in_multi="hold-reply"),
     b"auth": SessionCommand(-2, None, handshake.auth, is_open=True),
     b"hello": SessionCommand(-1, None, handshake.hello, is_open=True),
-    b"quit": SessionCommand(-1, None, handshake.quit_, in_multi="run", is_open=True),
+    b"quit": SessionCommand(-1, None, handshake.quit_, in_multi="reply-now", is_open=True),
     b"select": SessionCommand(2, None, handshake.select),
     b"client": SessionCommand(-2, None, handshake.client),
     b"config": SessionCommand(-2, None, handshake.config),
     b"command": SessionCommand(-1, None, _describe_commands),
-    b"info": SessionCommand(-1, None, handshake.info, in_multi="queue"),
-    b"ping": SessionCommand(-1, None, handshake.ping, in_multi="queue"),
-    b"echo": SessionCommand(2, None, handshake.echo, in_multi="queue"),
+    b"info": SessionCommand(-1, None, handshake.info, in_multi="hold-reply"),
+    b"ping": SessionCommand(-1, None, handshake.ping, in_multi="hold-reply"),
+    b"echo": SessionCommand(2, None, handshake.echo, in_multi="hold-reply"),
 }

@@ -7,34 +7,38 @@ commands take effect in their order. It joins no round while its client has not 
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
-from kvcore.plugin import Claim, Grant, KvcoreError, OverloadedError, Requester
+from kvcore.plugin import Claim, Grant, KvcoreError, OverloadedError, Requester, UnauthenticatedError
 from kvcore_resp.commands import COMMANDS
 from kvcore_resp.metrics import Metrics
 from kvcore_resp.parser import Parser, ProtocolError
 from kvcore_resp.replies import CommandError, Reply, encode
 from kvcore_resp.session import CALL_BYTES, NO_TOKEN, Call, Session
 from kvcore_resp.state import Multi
-from kvcore_resp.storage import Storage
+from kvcore_resp.storage import SMALL_BYTES, Storage
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-__all__ = ("SMALL_BYTES", "Connection")
+__all__ = ("Connection",)
 
-SMALL_BYTES: Final = 64 << 10
-"""The node's memory budget always has room for a request of this size."""
+logger = logging.getLogger(__name__)
+
 _TINY_BYTES: Final = 8 << 10
 """A connection may hold this much input, and this much output, without counting it."""
 _INPUT_COPIES: Final = 2
 """Words are in memory twice: as they have arrived, and as keys or as what the store gets."""
 _MAX_BYTES_BEFORE_AUTH: Final = 10 << 10
-_MAX_COMMANDS_BEFORE_AUTH: Final = 64
+_MAX_AUTH_FAILURES: Final = 64
+"""Wrong tokens, and other errors before `AUTH`. A valid token does not reset the count, or it would allow guessing."""
+_USUAL_CALL_BYTES: Final = 1024
+"""If calls are larger on average, a round parses fewer of them."""
 _LINGER_S: Final = 1.0
 
 
@@ -76,11 +80,12 @@ class Connection(asyncio.Protocol):
         self._is_last_input = False
         self._is_reading = True
         self._is_blocked = False  # the client has not read its replies
-        self._commands_before_auth = 0
+        self._auth_failures = 0
+        self._lacks_token_since = self.active_at
 
-        self._input = self._gateway.claim_memory()
-        self._upload = self._gateway.claim_memory()
-        self._output = self._gateway.claim_memory()
+        self._input = self._gateway.new_claim()
+        self._upload = self._gateway.new_claim()
+        self._output = self._gateway.new_claim()
         self._call_bytes = 0
         self._received_bytes = 0  # since the last check of the timeouts
         self._unread_bytes = 0
@@ -103,7 +108,10 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Keep the data for the next round."""
-        if self.is_closing or self._is_last_input:
+        if self._is_last_input:  # the node stops, and must not reset a client that may not have read all replies
+            self.active_at = time.monotonic()
+            return
+        if self.is_closing:
             return
 
         buffer = self._parser.buffer
@@ -153,17 +161,16 @@ class Connection(asyncio.Protocol):
         """Parse further commands into `calls`. If the next command is malformed, close the connection."""
         max_bytes = self._server.storage.max_command_bytes
         if grant is NO_TOKEN:
-            self.session.state.token = ""  # it may have been revoked
             max_bytes = _MAX_BYTES_BEFORE_AUTH
             max_calls = 1  # if this is `AUTH`, the next command has other limits
-            if self._commands_before_auth >= _MAX_COMMANDS_BEFORE_AUTH:
-                self.close("no-token", CommandError("Authentication required.", "NOAUTH"))
-                return
+            if self.session.state.token:  # it was revoked
+                self.session.state.token = ""
+                self._lacks_token_since = time.monotonic()
 
         parser = self._parser
         calls = self.calls
         try:
-            while not self._needs_input and len(calls) < max_calls and self._call_bytes < 1024 * max_calls:
+            while not self._needs_input and len(calls) < max_calls and self._call_bytes < _USUAL_CALL_BYTES * max_calls:
                 command = parser.read(max_bytes)
                 self._needs_input = command is None or not parser.buffer
                 if command is not None:
@@ -201,18 +208,19 @@ class Connection(asyncio.Protocol):
         counts = self._server.metrics.commands
         for call, reply in zip(self.calls, replies):  # noqa: B905 - a keyword makes this hot call slower
             self._call_bytes -= CALL_BYTES + call.size_bytes
-            if call.command is None:
-                continue
+            if call.command is not None:
+                counts[call.name] += 1
 
-            counts[call.name] += 1
             error = reply if isinstance(reply, KvcoreError) else None
-            kind = call.command.kind
-            if kind is not None and (call.is_admitted or error is not None):
-                self._gateway.count_request(kind, grant, self.session.address, now - started_at, error)
+            if call.is_admitted or error is not None:
+                kind = None if call.command is None else call.command.kind
+                self._gateway.count_request(kind or "other", grant, self.session.address, now - started_at, error)
+            if error is not None and (grant is NO_TOKEN or isinstance(error, UnauthenticatedError)):
+                self._auth_failures += 1
 
         del self.calls[: len(replies)]
-        if grant is NO_TOKEN:
-            self._commands_before_auth += len(replies)
+        if self._auth_failures >= _MAX_AUTH_FAILURES:
+            self.close("no-token")
         if self._upload.size_bytes:
             self._upload.release()
 
@@ -248,7 +256,7 @@ class Connection(asyncio.Protocol):
             self.close()
             return
 
-        if has_commands and not self._is_blocked:
+        if (has_commands or (self._parser.awaited_bytes and self.needs_memory)) and not self._is_blocked:
             self.is_busy = True
             self._server.schedule(self)
 
@@ -318,11 +326,6 @@ class Connection(asyncio.Protocol):
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
-    @property
-    def owes_replies(self) -> bool:
-        """Whether a command is in progress, or a reply is not sent yet."""
-        return self.is_busy or self._transport.get_write_buffer_size() > 0
-
     def stop(self) -> None:
         """Close the connection after the replies to the commands that have arrived."""
         self._is_last_input = True
@@ -372,17 +375,23 @@ class Connection(asyncio.Protocol):
         self._received_bytes = 0
         self._unread_bytes = unread_bytes
         waited_s = now - self.active_at
+        has_large_multi = self.session.state.multi.size_bytes > SMALL_BYTES
+        is_incomplete = bool(self._parser.buffer or self._parser.partial_bytes) or has_large_multi
 
         if self.is_busy:
             self.active_at = now
         elif unread_bytes:
             if waited_s >= http.send_timeout_s:
-                self.abort("timeout")
+                self._abort_slow_reader()
         elif self.is_closing:
             if waited_s >= _LINGER_S:
                 self.abort()
-        elif self._parser.buffer or self._parser.partial_bytes:
-            if waited_s >= http.body_timeout_s:
-                self.close("timeout", CommandError("Protocol error: the rest of the command takes too long"))
-        elif not has_token and waited_s >= http.head_timeout_s:
+        elif not has_token and now - self._lacks_token_since >= http.head_timeout_s:
             self.close("no-token")
+        elif is_incomplete and waited_s >= http.body_timeout_s:
+            self.close("timeout", CommandError("Protocol error: the rest of the command or transaction takes too long"))
+
+    def _abort_slow_reader(self) -> None:
+        if not self._is_reading:
+            logger.warning("closed %s, which sends a long pipeline without reading its replies", self.session.address)
+        self.abort("timeout")

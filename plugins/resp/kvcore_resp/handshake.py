@@ -8,7 +8,7 @@ from typing import Final
 
 from kvcore.plugin import UnauthenticatedError
 from kvcore_resp.operations import arity_error, parse_integer
-from kvcore_resp.replies import OK, CommandError, Reply, quote
+from kvcore_resp.replies import OK, CommandError, Reply, Text, WrongPasswordError, quote
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
@@ -52,7 +52,7 @@ async def _log_in(state: State, password: bytes) -> None:
         return
 
     if not _is_token(password) or await gateway.authenticate(password.decode()) is None:
-        raise CommandError("invalid username-password pair or user is disabled.", "WRONGPASS")
+        raise WrongPasswordError("invalid username-password pair or user is disabled.")
     state.token = password.decode()
 
 
@@ -134,7 +134,7 @@ async def info(_state: State, _: Caller, *words: bytes) -> Reply:
         for title, fields in _INFO.items()
         if wants_all or title.lower().encode() in wanted
     ]
-    return "\r\n".join(sections).encode()
+    return Text("\r\n".join(sections).encode())
 
 
 async def ping(_state: State, _: Caller, *words: bytes) -> Reply:

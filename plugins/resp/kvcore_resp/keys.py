@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 from kvcore.plugin import Draft, Write
-from kvcore_resp.operations import Database, Operation, arity_error, parse_integer, put, resolve_expiry
+from kvcore_resp.operations import Database, Operation, arity_error, build_put, parse_integer, resolve_expiry
 from kvcore_resp.replies import OK, CommandError, Reply, quote
 
 __all__ = ("delete", "delex", "exists", "expire", "persist", "rename", "ttl", "type_")
@@ -19,9 +19,10 @@ def delete(database: Database, *names: bytes) -> Operation:
 
 def _delete_all(keys: Sequence[str]) -> Operation:
     def apply(draft: Draft) -> Reply:
-        deletes = [Write(key) for key in keys if draft.get(key) is not None]
-        draft.write(*deletes)
-        return len(deletes)
+        # Even a missing key gets a tombstone, which stops an older write that is still on its way to the store.
+        count = sum(map(draft.exists, keys))
+        draft.write(*map(Write, keys))
+        return count
 
     return Operation(keys, apply, for_part=_delete_all)
 
@@ -70,7 +71,7 @@ def rename(database: Database, old_name: bytes, new_name: bytes) -> Operation:
         if current is None:
             raise CommandError("no such key")
         if source != target:
-            draft.write(put(target, current, current.expires_at_ms, draft.now_ms), Write(source))
+            draft.write(build_put(target, current, current.expires_at_ms, draft.now_ms), Write(source))
         return OK
 
     return Operation([source, target], apply, [source])
@@ -93,7 +94,7 @@ def expire(command: str, unit: bytes, database: Database, name: bytes, time: byt
         if not all(holds[option] for option in options):
             return 0
 
-        draft.write(put(key, current, new_ms, draft.now_ms))
+        draft.write(build_put(key, current, new_ms, draft.now_ms))
         return 1
 
     return Operation([key], apply, [key], hides_values=True)
@@ -120,7 +121,7 @@ def persist(database: Database, name: bytes) -> Operation:
         current = draft.get(key)
         if current is None or current.expires_at_ms is None:
             return 0
-        draft.write(put(key, current, None, draft.now_ms))
+        draft.write(build_put(key, current, None, draft.now_ms))
         return 1
 
     return Operation([key], apply, [key], hides_values=True)

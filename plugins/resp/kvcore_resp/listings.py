@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import time
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -19,6 +20,7 @@ from kvcore_resp.storage import Caller
 __all__ = ("dbsize", "flushdb", "keys", "scan")
 
 _PAGE_KEYS: Final = 1000
+_MAX_MATCHING_S: Final = 0.005
 _DEFAULT_COUNT: Final = b"100"
 """Redis has 10, but here each page costs a write."""
 _CURSOR_PREFIX: Final = "kvcore/resp/cursors/"
@@ -78,7 +80,7 @@ async def flushdb(state: State, caller: Caller, *words: bytes) -> Reply:
     after = None
     while True:
         try:
-            async with state.storage.gateway.turn("delete", _PAGE_KEYS):
+            async with state.storage.gateway.turn("prefix-deletion"):
                 page = await state.storage.service.delete_prefix(
                     prefix, after=after, limit=_PAGE_KEYS, ack="stored", caller=caller.grant.name, undo=False
                 )
@@ -115,8 +117,17 @@ async def _list_page(
     async with state.storage.gateway.turn("listing", limit):
         page = await state.storage.service.scan(prefix + pattern.prefix, after=after, limit=limit)
 
-    names = (item.key.removeprefix(prefix).encode() for item in page.items)
-    return list(filter(pattern.matches, names)), page.after
+        names = []
+        pause_at = time.monotonic() + _MAX_MATCHING_S
+        for item in page.items:
+            name = item.key.removeprefix(prefix).encode()
+            if pattern.matches(name):
+                names.append(name)
+            if time.monotonic() > pause_at:
+                await asyncio.sleep(0)  # a long pattern can take milliseconds for each long key
+                pause_at = time.monotonic() + _MAX_MATCHING_S
+
+    return names, page.after
 
 
 async def _save_position(state: State, caller: Caller, after: str) -> int:

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from kvcore.plugin import Draft, Entry, Write, detect_media_type
+from kvcore.plugin import Draft, Entry, RequestError, Write, detect_media_type
 from kvcore_resp.replies import CommandError, Reply
 
 __all__ = (
@@ -18,10 +18,10 @@ __all__ = (
     "Database",
     "Operation",
     "arity_error",
+    "build_put",
     "now_ms",
     "parse_expiry",
     "parse_integer",
-    "put",
     "resolve_expiry",
 )
 
@@ -29,6 +29,7 @@ INTEGERS: Final = range(-(2**63), 2**63)
 EXPIRY_UNITS: Final = {b"EX": 1000, b"PX": 1, b"EXAT": 1000, b"PXAT": 1}
 """The four ways to give an expiry, with the milliseconds of their unit."""
 
+_MAX_TTL_MS: Final = 100 * 366 * 86_400_000
 _is_integer: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
 
 
@@ -63,17 +64,17 @@ class Database(msgspec.Struct, frozen=True):
         try:
             key = self.prefix + name.decode()
         except UnicodeDecodeError:
-            raise CommandError("kvcore stores only keys in UTF-8: encode a binary key, for example in hex") from None
+            raise RequestError("kvcore stores only keys in UTF-8: encode a binary key, for example in hex") from None
 
         self.check_entry(key, value)
         return key
 
-    def write(self, name: bytes, value: bytes) -> Write:
+    def build_write(self, name: bytes, value: bytes) -> Write:
         """Return the write of a value without an expiry. Raise `RequestError` if kvcore cannot store it."""
         return Write(self.key(name, value), value, detect_media_type(value))
 
 
-def put(key: str, content: Entry | Write, expires_at_ms: int | None, at_ms: int) -> Write:
+def build_put(key: str, content: Entry | Write, expires_at_ms: int | None, at_ms: int) -> Write:
     """Return the write that gives a key a value and an expiry. If the expiry has passed at `at_ms`, it is a delete."""
     if expires_at_ms is not None and expires_at_ms <= at_ms:
         return Write(key)
@@ -98,6 +99,8 @@ def resolve_expiry(command: str, unit: bytes, amount: int, at_ms: int) -> int:
     expires_at_ms = amount_ms if unit.endswith(b"AT") else at_ms + amount_ms
     if amount_ms not in INTEGERS or expires_at_ms not in INTEGERS:
         raise CommandError(f"invalid expire time in '{command}' command")
+    if expires_at_ms > at_ms + _MAX_TTL_MS:
+        raise RequestError("an expiry may be at most 100 years away: to keep a key for ever, give it no expiry")
     return expires_at_ms
 
 

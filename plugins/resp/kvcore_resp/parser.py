@@ -63,7 +63,6 @@ class Parser:
                 return self._read_inline(max_bytes)
 
             self._missing_words = int(header[1])
-            self.partial_bytes = WORD_BYTES * self._missing_words
             self._follows_empty_line = False
             position = header.end()
 
@@ -71,7 +70,7 @@ class Parser:
             while self._missing_words:
                 header = _match_bulk(buffer, position)
                 length = self.awaited_bytes = int(header[1]) if header else 0
-                if self.partial_bytes + length > max_bytes:
+                if self.partial_bytes + length + WORD_BYTES * self._missing_words > max_bytes:
                     raise ProtocolError(f"the command is longer than {max_bytes} bytes")
                 if header is None:
                     if not _is_partial_bulk(buffer, position):
@@ -86,7 +85,7 @@ class Parser:
 
                 self._words.append(bytes(buffer[end - length : end]))
                 self._missing_words -= 1
-                self.partial_bytes += length
+                self.partial_bytes += WORD_BYTES + length
                 position = end + 2
         finally:
             del buffer[:position]

@@ -8,7 +8,18 @@ from typing import Final, TypeAlias
 
 from kvcore.plugin import ForbiddenError, KvcoreError, RequestError, UnauthenticatedError, UnavailableError
 
-__all__ = ("OK", "CommandError", "NullArray", "Reply", "encode", "quote", "reply_bytes")
+__all__ = (
+    "OK",
+    "CommandError",
+    "NullArray",
+    "Reply",
+    "Text",
+    "WrongPasswordError",
+    "encode",
+    "quote",
+    "repeated_bytes",
+    "reply_bytes",
+)
 
 OK: Final = "OK"
 
@@ -24,6 +35,14 @@ class CommandError(RequestError):
         self.prefix = prefix
 
 
+class WrongPasswordError(UnauthenticatedError):
+    """The token in `AUTH` or `HELLO` is not valid."""
+
+
+class Text(bytes):
+    """Text for people, which RESP3 calls a verbatim string."""
+
+
 class NullArray:
     """The reply to an `EXEC` after a watched key has changed."""
 
@@ -35,6 +54,8 @@ Reply: TypeAlias = "bytes | str | int | Sequence[Reply] | dict[bytes, Reply] | N
 def encode(reply: Reply, protocol: int) -> bytes:
     """Return a reply in version 2 or 3 of the protocol."""
     if isinstance(reply, bytes):
+        if protocol == 3 and isinstance(reply, Text):
+            return b"=%d\r\ntxt:%b\r\n" % (len(b"txt:") + len(reply), reply)
         return b"$%d\r\n%b\r\n" % (len(reply), reply)
     if isinstance(reply, str):
         return b"+%b\r\n" % reply.encode()
@@ -61,6 +82,13 @@ def reply_bytes(reply: Reply) -> int:
     return sum(map(reply_bytes, reply)) if isinstance(reply, list) else 0
 
 
+def repeated_bytes(replies: list[Reply]) -> int:
+    """Return how much larger replies become when they are encoded, because they have one value several times."""
+    items = (item for reply in replies for item in (reply if isinstance(reply, list) else [reply]))
+    sizes = {id(item): len(item) for item in items if isinstance(item, bytes)}
+    return reply_bytes(replies) - sum(sizes.values())
+
+
 def quote(word: bytes) -> str:
     """Return the beginning of a client's word in quotes, without control characters."""
     return repr(word[:64]).removeprefix("b")
@@ -73,7 +101,7 @@ def _describe(error: KvcoreError) -> str:
     if isinstance(error, CommandError):
         return f"{error.prefix} {message}"
     if isinstance(error, UnauthenticatedError):
-        return f"NOAUTH {message}"
+        return f"WRONGPASS {message}" if isinstance(error, WrongPasswordError) else f"NOAUTH {message}"
     if isinstance(error, ForbiddenError):
         return f"NOPERM {message}"
 

@@ -27,11 +27,11 @@ from typing import Final
 import msgspec
 
 from kvcore.plugin import Grant, KvcoreError, OverloadedError, UnavailableError, Write
-from kvcore_resp.connection import SMALL_BYTES, Connection
+from kvcore_resp.connection import Connection
 from kvcore_resp.operations import Operation
 from kvcore_resp.replies import OK, Reply, reply_bytes
 from kvcore_resp.session import NO_TOKEN
-from kvcore_resp.storage import Caller, ReadEntries, Storage, Transaction
+from kvcore_resp.storage import SMALL_BYTES, Batch, Caller, ReadEntries, Storage
 
 __all__ = ("Scheduler",)
 
@@ -98,7 +98,7 @@ class Scheduler:
         except KvcoreError as error:
             # Refusing only the next command is not safe, because that could be the `SELECT` or `MULTI` of a pipeline.
             for connection in connections:
-                connection.close("no-token", error.with_outcome("not-applied"))
+                connection.close("auth-outage", error.with_outcome("not-applied"))
                 connection.proceed()
         else:
             await _Round(self, grant or NO_TOKEN).serve(connections)
@@ -147,7 +147,7 @@ class _Round:
                 connection.proceed()
             return
 
-        operations, has_writes = connection.session.take_run(connection.calls, self._grant)
+        operations, has_writes = connection.session.admit_run(connection.calls, self._grant)
         run = _Run(connection, operations)
         if not operations:
             self._start(partial(self._execute, connection), [connection])
@@ -191,24 +191,24 @@ class _Round:
         runs, self._reads = self._reads, []  # a slow step must not keep the others in memory
         keys = [key for run in runs for operation in run.operations for key in operation.keys]
         hits = await self._storage.service.read_cached(keys)
-        draft = ReadEntries({key: hit.entry for key, hit in zip(keys, hits, strict=True) if hit is not None})
+        entries = {key: hit.entry for key, hit in zip(keys, hits, strict=True) if hit is not None}
+        missed = set(keys).difference(entries)
+        draft = ReadEntries(entries)
 
         for run in runs:
-            try:
+            is_cached = not missed or all(missed.isdisjoint(operation.keys) for operation in run.operations)
+            if is_cached:
                 replies = [operation.apply(draft) for operation in run.operations]
-            except KeyError:  # the cache does not have a key
-                replies = []
-
-            if replies and self._fits(reply_bytes(replies)):
-                self._finish(run.connection, replies)
-            else:
-                self._start(partial(self._serve_run, run, self._storage.read), [run.connection])
+                if self._fits(reply_bytes(replies)):
+                    self._finish(run.connection, replies)
+                    continue
+            self._start(partial(self._serve_run, run, self._storage.read), [run.connection])
 
     def _fits(self, size_bytes: int) -> bool:
         """Return True if the memory budget has room for a reply, in case its client does not read it."""
         if size_bytes <= SMALL_BYTES:
             return True
-        return size_bytes <= self._storage.max_reply_bytes and self._storage.gateway.claim_memory().fits(size_bytes)
+        return size_bytes <= self._storage.max_reply_bytes and self._storage.gateway.new_claim().fits(size_bytes)
 
     async def _write_together(self) -> None:
         writes, self._writes = self._writes, {}
@@ -218,7 +218,7 @@ class _Round:
 
     async def _transact_together(self) -> None:
         runs, self._transactions = self._transactions, []
-        transactions = [Transaction(run.operations, self._storage.max_reply_bytes) for run in runs]
+        transactions = [Batch(run.operations, self._storage.max_reply_bytes) for run in runs]
         requests = [
             transaction.build_request(self._grant.name, run.connection.requester)
             for run, transaction in zip(runs, transactions, strict=True)

@@ -107,9 +107,9 @@ class Server:
                 connection.check_timeouts(now)
 
     async def _drain(self) -> None:
-        """Wait until the commands that have arrived have their replies."""
+        """Wait until the commands that have arrived have their replies, and the connections have closed."""
         for connection in tuple(self._connections):
             connection.stop()
 
-        while any(connection.owes_replies for connection in self._connections):
+        while self._connections:
             await asyncio.sleep(0.01)  # how soon the node stops after the last reply

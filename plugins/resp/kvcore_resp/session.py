@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
-from kvcore.plugin import Grant, KvcoreError, RequestError, UnauthenticatedError
+from kvcore.plugin import Grant, KvcoreError, UnauthenticatedError
 from kvcore_resp.commands import KeyCommand, SessionCommand
 from kvcore_resp.metrics import Metrics
 from kvcore_resp.operations import Operation, arity_error
@@ -59,7 +60,7 @@ class Session:
         self._metrics = metrics
         self._thread_lock = thread_lock
 
-    def take_run(self, calls: Sequence[Call], grant: Grant) -> tuple[list[Operation], bool]:
+    def admit_run(self, calls: Sequence[Call], grant: Grant) -> tuple[list[Operation], bool]:
         """Return the operations of the first calls that can run together, and whether they need a transaction.
 
         If the first call is a read, the run ends before the first write. Otherwise it includes reads too, because a
@@ -109,7 +110,7 @@ class Session:
 
         try:
             command = self._admit(call, caller.grant)
-            runs_in_multi = isinstance(command, SessionCommand) and command.in_multi == "run"
+            runs_in_multi = isinstance(command, SessionCommand) and command.in_multi == "reply-now"
             if self.state.multi.is_open and not runs_in_multi:
                 await self._queue(call, command, caller)
                 return "QUEUED"
@@ -130,6 +131,13 @@ class Session:
         if grant is NO_TOKEN and not (isinstance(command, SessionCommand) and command.is_open):
             raise UnauthenticatedError("Authentication required.")
 
+        # A transaction is one request. `SELECT` and `MULTI` are never limited, because the rest of a pipeline would
+        # then run in the wrong database, or without its transaction.
+        is_request = call.name == b"exec" if self.state.multi.is_open else command is None or command.kind is not None
+        if not call.is_admitted and (is_request or grant is NO_TOKEN or call.size_bytes > _LARGE_BYTES):
+            self._storage.gateway.check_rate(None if grant is NO_TOKEN else grant, self.address)
+            call.is_admitted = True
+
         if command is None:
             self._metrics.count_unknown(call.name)
             arguments = "".join(f"{quote(word)} " for word in call.words[1:4])
@@ -140,12 +148,6 @@ class Session:
         if count != command.arity and not 0 < -command.arity <= count:
             raise arity_error(call.name.decode())
 
-        # A transaction is one request. `SELECT` and `MULTI` are never limited, because the rest of a pipeline would
-        # then run in the wrong database, or without its transaction.
-        is_request = call.name == b"exec" if self.state.multi.is_open else command.kind is not None
-        if not call.is_admitted and (is_request or grant is NO_TOKEN):
-            self._storage.gateway.check_rate(None if grant is NO_TOKEN else grant, self.address)
-            call.is_admitted = True
         return command
 
     def _refuse(self, call: Call, error: KvcoreError) -> KvcoreError:
@@ -164,6 +166,7 @@ class Session:
                 return await command.run(self.state, caller, *call.words[1:])
 
             operation = await self._build(call, command, caller.grant)
+            caller.claim.take(_key_bytes(operation))
             if command.kind != "read":
                 return await self._storage.write(operation, caller)
 
@@ -179,9 +182,11 @@ class Session:
         if isinstance(command, KeyCommand):
             try:
                 operation = await self._build(call, command, caller.grant)
-            except RequestError as error:  # as in Redis, a wrong argument fails only its own command, in `EXEC`
+            except CommandError as error:
+                # As in Redis, a wrong argument fails only its own command, in `EXEC`. But a limit of kvcore fails the
+                # whole transaction, because a program that was written for Redis expects the command to succeed.
                 operation = _replying(error.with_traceback(None))
-        elif command.in_multi == "queue":
+        elif command.in_multi == "hold-reply":
             operation = _replying(await self._run(call, command, caller))
         else:
             raise CommandError("Command not allowed inside a transaction")
@@ -192,8 +197,10 @@ class Session:
             raise CommandError(f"the commands of a transaction may have {max_bytes} bytes (limits.batch_bytes)")
 
         if not multi.has_failed:
+            multi.keys.update(key for key in operation.keys if key not in multi.watched)
+            self._storage.check_key_count(len(multi.keys) + len(multi.watched))
             multi.queued.append((operation, command.kind != "read"))
-            multi.size_bytes += CALL_BYTES + call.size_bytes
+            multi.size_bytes += CALL_BYTES + max(call.size_bytes, _key_bytes(operation))
 
     async def _build(self, call: Call, command: KeyCommand, grant: Grant) -> Operation:
         if call.size_bytes > _LARGE_BYTES:
@@ -204,6 +211,11 @@ class Session:
 
         authorize(grant, operation, command.kind != "read")
         return operation
+
+
+def _key_bytes(operation: Operation) -> int:
+    """Return the memory of the keys. With one emoji, a string takes 4 bytes for each of its characters."""
+    return sum(map(sys.getsizeof, operation.keys))
 
 
 def _replying(reply: Reply) -> Operation:

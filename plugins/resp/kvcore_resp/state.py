@@ -19,6 +19,7 @@ class Multi(msgspec.Struct):
         has_failed: A command could not be queued, so `EXEC` must fail.
         has_lost_watch: A `WATCH` has failed, so `EXEC` must assume that its keys have changed.
         queued: The operations, each with whether it writes.
+        keys: The keys of the queued operations that are not watched.
         watched: The versions that the watched keys had. None: the key did not exist.
         size_bytes: The memory of the queued commands and the watched keys.
     """
@@ -27,6 +28,7 @@ class Multi(msgspec.Struct):
     has_failed: bool = False
     has_lost_watch: bool = False
     queued: list[tuple[Operation, bool]] = []
+    keys: set[str] = set()
     watched: dict[str, Version | None] = {}
     size_bytes: int = 0
 

@@ -25,13 +25,15 @@ from kvcore.plugin import (
     unwrap,
 )
 from kvcore_resp.operations import Database, Operation, now_ms
-from kvcore_resp.replies import OK, CommandError, Reply, reply_bytes
+from kvcore_resp.replies import OK, CommandError, Reply, repeated_bytes, reply_bytes
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-__all__ = ("Caller", "ReadEntries", "Storage", "Transaction", "WatchError")
+__all__ = ("SMALL_BYTES", "Batch", "Caller", "ReadEntries", "Storage", "WatchError")
 
+SMALL_BYTES: Final = 64 << 10
+"""The node's memory budget always has room for a request of this size."""
 _ENTRY_BYTES: Final = 256
 """The memory of an entry, without its value."""
 
@@ -47,6 +49,14 @@ class WatchError(RequestError):
     """A watched key has changed."""
 
 
+class _UnclaimedMemoryError(RequestError):
+    """The replies of a batch repeat values, which the service has counted only once."""
+
+    def __init__(self, size_bytes: int) -> None:
+        super().__init__("the replies need more memory")
+        self.size_bytes = size_bytes
+
+
 class ReadEntries:
     """A `Draft` for the operations that only read."""
 
@@ -58,24 +68,30 @@ class ReadEntries:
         """Return the entry of a key, or None if the key does not exist."""
         return self._entries[key]
 
+    def exists(self, key: str) -> bool:
+        """Return True if a key exists."""
+        return self._entries[key] is not None
+
     def write(self, *writes: Write) -> None:
         """Refuse, because a command that writes runs in a transaction."""
         raise NotImplementedError
 
 
-class Transaction:
+class Batch:
     """Operations that run in order, and are stored together. An operation that fails does not affect the others.
 
     The transaction fails if the `watched` keys have other versions, or if its replies would exceed `max_bytes`.
 
     Attributes:
         replies: The reply of each operation, once the service has run the request without an error.
+        spare_bytes: The memory for repeated values. If the replies need more, nothing is written.
     """
 
     def __init__(
         self, operations: Sequence[Operation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
     ) -> None:
         self.replies: list[Reply] = []
+        self.spare_bytes = SMALL_BYTES
         self._operations = operations
         self._max_bytes = max_bytes
         self._watched = watched or {}
@@ -100,7 +116,10 @@ class Transaction:
             except RequestError as error:
                 replies.append(error.with_traceback(None))  # a traceback would keep all values in a reference cycle
 
-        _check_reply_size(reply_bytes(replies), self._max_bytes)
+        size_bytes = reply_bytes(replies)
+        _check_reply_size(size_bytes, self._max_bytes)
+        if size_bytes > self.spare_bytes and repeated_bytes(replies) > self.spare_bytes:
+            raise _UnclaimedMemoryError(size_bytes)
         self.replies = replies
 
 
@@ -195,18 +214,25 @@ class Storage:
     async def transact(
         self, operations: Sequence[Operation], caller: Caller, watched: Mapping[str, Version | None] | None = None
     ) -> list[Reply]:
-        """Run operations as one `Transaction`, and return their replies."""
-        transaction = Transaction(operations, self.max_reply_bytes, watched)
+        """Run operations as one `Batch`, and return their replies."""
+        transaction = Batch(operations, self.max_reply_bytes, watched)
         request = transaction.build_request(caller.grant.name)
         self.check_key_count(len(request.operations))
 
-        if request.operations:
+        if not request.operations:
+            transaction.compute(ReadEntries({}))
+            return transaction.replies
+
+        while True:
             async with self.gateway.turn("write", len(request.operations)):
                 (result,) = await self.service.transact_many([request])
-            unwrap(result)
-        else:
-            transaction.compute(ReadEntries({}))
-        return transaction.replies
+            if not isinstance(result, _UnclaimedMemoryError):
+                unwrap(result)
+                return transaction.replies
+
+            # Claim the memory before the commit. Afterwards, the only way to refuse would be to close the connection.
+            await caller.claim.wait_for(result.size_bytes)
+            transaction.spare_bytes += result.size_bytes
 
     async def write(self, operation: Operation, caller: Caller) -> Reply:
         """Run an operation that writes, in parts if it has too many keys and allows that."""

@@ -13,10 +13,10 @@ from kvcore_resp.operations import (
     Database,
     Operation,
     arity_error,
+    build_put,
     now_ms,
     parse_expiry,
     parse_integer,
-    put,
 )
 from kvcore_resp.replies import OK, CommandError, Reply
 
@@ -55,12 +55,12 @@ def strlen(database: Database, name: bytes) -> Operation:
 
 def set_(database: Database, name: bytes, value: bytes, *words: bytes) -> Operation:
     """`SET key value [NX | XX | IFEQ value] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`."""
-    return _set("set", database.write(name, value), _parse_options(words, _SET_OPTIONS))
+    return _set("set", database.build_write(name, value), _parse_options(words, _SET_OPTIONS))
 
 
 def setex(command: str, unit: bytes, database: Database, name: bytes, duration: bytes, value: bytes) -> Operation:
     """`SETEX key s value` and `PSETEX key ms value`."""
-    return _set(command, database.write(name, value), {unit: duration})
+    return _set(command, database.build_write(name, value), {unit: duration})
 
 
 def getset(database: Database, name: bytes, value: bytes) -> Operation:
@@ -83,7 +83,7 @@ def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
                 expires_at_ms = current.expires_at_ms
 
         if is_allowed:
-            draft.write(put(key, write, expires_at_ms, draft.now_ms))
+            draft.write(build_put(key, write, expires_at_ms, draft.now_ms))
 
         if b"GET" in options:
             return None if current is None else current.value
@@ -91,7 +91,7 @@ def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
 
     if is_blind:
         at_ms = now_ms()
-        return Operation([key], apply, blind_write=put(key, write, parse_expiry(command, options, at_ms), at_ms))
+        return Operation([key], apply, blind_write=build_put(key, write, parse_expiry(command, options, at_ms), at_ms))
 
     needs_value = b"GET" in options or b"IFEQ" in options
     return Operation([key], apply, [key] if needs_value else [])
@@ -150,7 +150,7 @@ def getex(database: Database, name: bytes, *words: bytes) -> Operation:
         expires_at_ms = parse_expiry("getex", options, draft.now_ms)
         removes_expiry = b"PERSIST" in options and current.expires_at_ms is not None
         if expires_at_ms is not None or removes_expiry:
-            draft.write(put(key, current, expires_at_ms, draft.now_ms))
+            draft.write(build_put(key, current, expires_at_ms, draft.now_ms))
         return current.value
 
     return Operation([key], apply, [key])
@@ -191,7 +191,7 @@ def _parse_pairs(command: str, database: Database, words: Sequence[bytes]) -> di
     """Return the last write of each key."""
     if len(words) % 2:
         raise arity_error(command)
-    return {write.key: write for write in map(database.write, words[::2], words[1::2])}
+    return {write.key: write for write in map(database.build_write, words[::2], words[1::2])}
 
 
 def _parse_options(words: Sequence[bytes], conflicts: Mapping[bytes, set[bytes]]) -> dict[bytes, bytes]:

@@ -54,6 +54,7 @@ async def watch(state: State, caller: Caller, *names: bytes) -> Reply:
     if prepared.is_open:
         raise CommandError("WATCH inside MULTI is not allowed")
 
+    state.storage.check_key_count(len(names))
     keys = list(set(map(state.database.key, names)).difference(prepared.watched))
     state.storage.check_key_count(len(prepared.watched) + len(keys))
     for key in keys:

@@ -135,7 +135,7 @@ def test_what_cannot_be_stored_gets_the_reason(redis: Wire) -> None:
     assert "NUL" in redis("GET", "a\0")
     assert "at most 65536" in redis("SET", "a" * 70_000, 1)
     assert "limits.max_value_bytes" in redis("MSET", "a", 1, "b", 2 * MEGABYTE)
-    assert "seconds from now" in redis("SET", "a", 1, "EX", 10**11)
+    assert "give it no expiry" in redis("SET", "a", 1, "EX", 10**11)
     assert redis("DBSIZE") == 0
 
 
@@ -187,7 +187,7 @@ def test_a_cursor_belongs_to_its_token_and_database(connect: Connect, redis: Wir
 def test_too_many_keys_run_in_parts_or_are_refused(redis: Wire) -> None:
     """Only the commands that must be atomic are refused."""
     assert "limits.batch_operations" in redis("MSETNX", *range(8))
-    assert "limits.batch_operations" in redis.pipeline(("MULTI",), ("MSET", *range(8)), ("EXEC",))[-1]
+    assert "limits.batch_operations" in redis.pipeline(("MULTI",), ("MSET", *range(8)), ("EXEC",))[1]
     assert redis("DBSIZE") == 0
 
     assert redis("MSET", *range(8)) == "+OK"
@@ -196,9 +196,9 @@ def test_too_many_keys_run_in_parts_or_are_refused(redis: Wire) -> None:
     assert redis("DEL", *range(8), 0) == 4
 
 
-def test_multi_refuses_listings(redis: Wire) -> None:
+def test_multi_refuses_listings_and_what_cannot_be_stored(redis: Wire) -> None:
     """The whole transaction is then discarded."""
-    for words in (("KEYS", "*"), ("SCAN", 0), ("DBSIZE",), ("FLUSHDB",), ("SELECT", 1)):
+    for words in (("KEYS", "*"), ("SCAN", 0), ("DBSIZE",), ("FLUSHDB",), ("SELECT", 1), ("SET", "b", 2 * MEGABYTE)):
         assert redis.pipeline(("MULTI",), ("INCR", "a"), words, ("EXEC",))[-1].startswith("-EXECABORT")
     assert redis("EXISTS", "a") == 0
 
@@ -263,10 +263,16 @@ def test_a_watched_key_is_not_read_from_a_stale_cache(redis: Wire, store: FakeSt
 def test_a_late_write_cannot_replace_a_newer_set(redis: Wire, store: FakeStore) -> None:
     """A plain write gets a new timestamp in a transaction. Only a write that has read its key follows that read."""
     redis("SET", "a", 1)
-    for words, is_blind in ((("SET", "a", 2), True), (("MSET", "a", 3), True), (("INCR", "a"), False)):
+    for words, is_blind in (
+        (("SET", "a", 2), True),
+        (("MSET", "a", 3), True),
+        (("INCR", "a"), False),
+        (("DEL", "a", "b"), True),
+    ):
         redis.pipeline(words, ("GET", "a"))
         version = store.entries["redis/0/a"].version
         assert (version == version_stamp(version)) == is_blind
+    assert store.entries["redis/0/b"].value is None
 
 
 def test_exec_fails_after_a_foreign_write_or_a_failed_watch(redis: Wire, http: httpx.Client) -> None:
@@ -329,6 +335,7 @@ def test_a_revoked_token_fails_on_its_open_connection(connect: Connect, redis: W
 
     http.delete("/admin/tokens", params={"name": "app"}).raise_for_status()
     assert client("EXEC").startswith("-NOAUTH")
+    assert client("AUTH", "root") == "+OK"
     assert redis("EXISTS", "a") == 0
 
 
@@ -345,6 +352,7 @@ def test_a_token_has_one_rate_limit_for_both_protocols(redis: Wire, http: httpx.
     assert redis("GET", "a") == refused
     assert redis.pipeline(*transaction) == ["+OK", "+OK", "+QUEUED", "+QUEUED", refused]
     assert metric(http, 'kvcore_http_limited_total{limit="token-rate"}') == 3
+    assert redis.pipeline(("ECHO", MEGABYTE), ("EVAL",)) == [refused, refused]
 
 
 @pytest.mark.parametrize(
@@ -377,6 +385,30 @@ def test_a_client_without_a_token_can_send_little(connect: Connect) -> None:
     """Both the size and the number of its commands are limited."""
     assert "before AUTH" in connect()("AUTH", bytes(20_000))
     assert connect().pipeline(*[("AUTH", "guess")] * 100)[-1] == ""
+
+
+def test_guesses_are_counted_and_limited_even_with_a_token(redis: Wire, http: httpx.Client) -> None:
+    """A valid token between the guesses does not help."""
+    assert redis.pipeline(*[("AUTH", "guess"), ("AUTH", "root")] * 100)[-1] == ""
+    assert metric(http, 'kvcore_http_request_duration_seconds_count{operation="none",status="401"}') == 64
+
+
+@pytest.mark.slow
+@with_settings(limits={"buffered_bytes": 32 << 20, "read_deadline_s": 1.0, "write_deadline_s": 5.0})
+def test_a_transaction_gets_the_memory_for_its_reply_before_it_commits(connect: Connect, redis: Wire) -> None:
+    """So each stored increment is acknowledged."""
+    redis("SET", "big", MEGABYTE)
+    clients = [connect("root") for _ in range(12)]
+    for client in clients:
+        client.pipeline(("MULTI",), ("INCR", "n"), ("MGET", *["big"] * 8))
+    for client in clients:
+        client.socket.sendall(pack("EXEC"))
+    for client in clients:
+        client.socket.recv(1, socket.MSG_PEEK)
+
+    replies = [client.read() for client in clients]
+    stored = [reply for reply in replies if isinstance(reply, list) and reply[1] == [MEGABYTE] * 8]
+    assert len(stored) == int(redis("GET", "n"))
 
 
 @with_settings(limits={"connections": 3})
@@ -420,6 +452,7 @@ def test_slow_clients_are_closed_but_idle_clients_are_not(connect: Connect, redi
     """Their memory becomes free."""
     redis("SET", "a", MEGABYTE)
     connect()
+    connect("root").pipeline(("MULTI",), ("SET", "a", MEGABYTE))
     connect("root").socket.sendall(pack("SET", "a", MEGABYTE)[:-9])
     connect("root").socket.sendall(pack("GET", "a") * 100)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import ssl
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -112,6 +113,23 @@ def test_a_stopping_node_finishes_its_commands(tmp_path: Path) -> None:
     for count in (2, 3):
         with running_node(settings), Wire(port) as client:
             assert client("INCR", "a") == count
+
+
+@pytest.mark.slow
+def test_a_stopping_node_does_not_reset_a_client_that_still_sends(tmp_path: Path) -> None:
+    """A reset would destroy the replies that the client has not read."""
+    port = free_port()
+    settings = {"plugins.resp.port": str(port), "store.sqlite.path": str(tmp_path / "kv.db")}
+    with running_node(settings) as node, Wire(port) as client:
+        for step in range(100):
+            client.socket.sendall((pack("INCR", "a") + pack("ECHO", bytes(1000))) * 10)
+            if step == 30:
+                node.signal(signal.SIGTERM)
+            time.sleep(0.02)  # the pace of the client
+        acknowledged = sum(isinstance(reply, int) for reply in iter(client.read, ""))
+
+    with running_node(settings), Wire(port) as client:
+        assert int(client("GET", "a")) == acknowledged
 
 
 @pytest.mark.slow

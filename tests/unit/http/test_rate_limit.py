@@ -156,12 +156,12 @@ def test_an_address_beyond_its_rate_is_refused() -> None:
 def test_a_token_beyond_its_rate_is_refused() -> None:
     """Other tokens are admitted, and so are requests without a token, which are not one caller."""
     limits, metrics = limiter(token_rate_per_s=0.01)
-    limits.check_token(Grant("one", frozenset()))
+    limits.check_token_rate(Grant("one", frozenset()))
     with pytest.raises(RateLimitedError):
-        limits.check_token(Grant("one", frozenset()))
+        limits.check_token_rate(Grant("one", frozenset()))
     assert limit_hit_once(metrics, "token-rate")
     for grant in (Grant("another", frozenset()), UNRESTRICTED, UNRESTRICTED, ANONYMOUS, ANONYMOUS):
-        limits.check_token(grant)
+        limits.check_token_rate(grant)
 
 
 def test_too_many_requests_in_progress_are_refused() -> None:

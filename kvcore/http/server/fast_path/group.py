@@ -90,7 +90,7 @@ class RequestGroup:
         """Refuse the requests that exceed the rate of their token. Return the others."""
         for request in requests:
             try:
-                self._middleware.limiter.check_token(grant)
+                self._middleware.limiter.check_token_rate(grant)
             except KvcoreError as error:
                 self.fail(request, error)
         return [request for request in requests if not request.response_started]
