@@ -112,8 +112,9 @@ def test_a_flood_neither_stalls_the_node_nor_exceeds_its_memory(node: NodeProces
 
     ended_at = time.monotonic()
     with make_client(node) as http:
-        for gauge in ("kvcore_resp_connections", "kvcore_http_buffered_bytes"):
-            wait_until(lambda gauge=gauge: metric(http, gauge) == 0, timeout_s=30, what=f"{gauge} is 0")  # type: ignore[misc]  # the default
+        wait_until(lambda: metric(http, "kvcore_resp_connections") == 0, timeout_s=30, what="the clients are gone")
+        # The request for the metrics counts too.
+        wait_until(lambda: metric(http, "kvcore_http_buffered_bytes") < 8192, timeout_s=30, what="all memory is free")
 
     peak_mib = int(re.findall(r"VmHWM:\s*(\d+)", status.read_text())[0]) // 1024
     recovery_s = time.monotonic() - ended_at

@@ -78,7 +78,7 @@ class Generator:
             lambda: (expire, key, self.expiry(unit), *self.options("NX XX GT LT GT LT GET")),
             lambda: pick(("PING",), ("PING", value), ("ECHO", value), ("UNWATCH",), ("NOSUCH", "a"), ("NOSUCH",)),
         )()
-        return pick(*[words] * 30, words[:-1] or words, (*words, "x"))
+        return self.random.choice([*[words] * 30, words[:-1] or words, (*words, "x")])
 
     def sequence(self) -> list[Words]:
         """Return commands after which the connection is not inside `MULTI`, and watches no key."""
