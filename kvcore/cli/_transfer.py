@@ -121,6 +121,10 @@ def import_keys(
     match: Annotated[
         str | None, typer.Option(metavar="GLOB", help="Import only the keys of Redis that match, as in SCAN.")
     ] = None,
+    raw: Annotated[
+        bool,
+        typer.Option("--raw", help="Keep the exact bytes of Redis's strings for Redis clients, and skip hashes."),
+    ] = False,
     keep_versions: Annotated[
         bool,
         typer.Option(
@@ -163,6 +167,7 @@ def import_keys(
     etcdctl get --prefix "" -w json | kvctl import - --prefix etcd/
     kvctl import backup.jsonl --resume
     kvctl import redis://127.0.0.1:6379/0 --match 'session:*' --dry-run
+    kvctl import redis://127.0.0.1:6379/0 --raw --prefix redis/0/
     """
     from kvcore.cli.transfer.importer import Importer, ImportOptions
     from kvcore.cli.transfer.reader import Source
@@ -176,12 +181,13 @@ def import_keys(
             failed=failed,
             resume=resume,
         )
-        _import_redis(connection, file, "*" if match is None else match, prefix, dry_run=dry_run, as_json=as_json)
+        pattern = "*" if match is None else match
+        _import_redis(connection, file, pattern, prefix, raw=raw, dry_run=dry_run, as_json=as_json)
         return
 
     if _ADDRESS.fullmatch(file) and not Path(file).exists():
         raise typer.BadParameter("there is no such file. For a Redis, use redis://HOST:PORT", param_hint="FILE|URL")
-    refuse_options("it needs the URL of a Redis", match=match)
+    refuse_options("it needs the URL of a Redis", match=match, raw=raw)
 
     with ExitStack() as stack:
         source = stack.enter_context(Source(file))
@@ -221,7 +227,9 @@ def import_keys(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _import_redis(connection: Connection, url: str, pattern: str, prefix: str, *, dry_run: bool, as_json: bool) -> None:
+def _import_redis(
+    connection: Connection, url: str, pattern: str, prefix: str, *, raw: bool, dry_run: bool, as_json: bool
+) -> None:
     """Import the keys of a Redis that match `pattern`, with `prefix` before their names, and print a summary."""
     if not find_spec("redis"):
         raise SettingsError(f"an import from Redis needs redis-py: {install_hint('redis')}")
@@ -242,9 +250,11 @@ def _import_redis(connection: Connection, url: str, pattern: str, prefix: str, *
     with closing(RedisConnection(url)) as redis:
         limits = _fetch_limits(connection, required=dry_run)
         max_value_bytes = limits.max_value_bytes if limits else _LARGEST_VALUE_BYTES
-        reader = RedisReader(redis, pattern=pattern, prefix=prefix, max_value_bytes=max_value_bytes)
+        reader = RedisReader(redis, pattern=pattern, prefix=prefix, raw=raw, max_value_bytes=max_value_bytes)
         for warning in reader.check_server():
             print_message(f"warning: {warning}")
+        if raw and not prefix:
+            print_message(f"warning: Redis clients need a prefix, such as --prefix redis/{redis.database}/")
 
         try:
             with (

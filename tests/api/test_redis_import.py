@@ -19,7 +19,7 @@ import redis
 from typer.testing import Result
 
 from deploy.servers.group import find_executable
-from deploy.servers.nodes import NodeProcess
+from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerProcess, wait_until
 from kvcore.cli.transfer.redis_connection import RedisConnection
@@ -134,6 +134,41 @@ def test_values_and_expiry_times_arrive(source: Any, target: Target) -> None:
     assert {key: to_unix_ms(value.expires_at) for key, value in values.items() if value.expires_at} == {
         "hash": expires_at_ms
     }
+
+
+def test_raw_strings_keep_their_bytes(source: Any, target: Target) -> None:
+    """Only what a node accepts as JSON gets that media type, and hashes are counted as skipped."""
+    documents = [b"41", b"-0", b"null", b'"tea"', b' {"a": 1}\n']
+    others = [b"", b"tea", b"007", b"1e999", b'{"a":1,"a":2}', b"\xff", b'"\xff"', b"\xef\xbb\xbf1"]
+    strings = {f"={value.hex()}": value for value in documents + others}
+    source.mset(strings)
+    source.hset("hash", "age", 36)
+
+    assert "skipped other types: 1 hash" in target.run(source, "--raw").stdout
+
+    values = target.read()
+    assert {key: value.data for key, value in values.items()} == strings
+    assert {value.data for value in values.values() if value.media_type == JSON} == set(documents)
+
+
+@pytest.mark.slow
+def test_a_redis_client_goes_on_after_a_raw_import(source: Any) -> None:
+    """The client finds its values, counters and expiry times under their old names."""
+    source.mset({"text": "tea", "quoted": '"tea"', "binary": b"\xff"})
+    source.set("visits", 41, ex=600)
+
+    port = free_port()
+    with running_node({"profile": "memory", "plugins.resp.port": str(port)}) as node, redis.Redis(HOST, port) as client:
+        Target(node.url, "redis/0/").run(source, "--raw")
+
+        assert client.mget("text", "quoted", "binary") == [b"tea", b'"tea"', b"\xff"]
+        assert client.incr("visits") == 42
+        assert 0 < client.ttl("visits") <= 600
+
+
+def test_raw_is_refused_for_a_file(target: Target) -> None:
+    """The option would have no effect."""
+    assert "needs the URL of a Redis" in target.run("keys.jsonl", "--raw", code=2).output
 
 
 def test_keys_that_fail_are_named(source: Any, target: Target) -> None:

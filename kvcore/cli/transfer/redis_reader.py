@@ -38,17 +38,21 @@ _NO_KEY: Final = -2
 class RedisReader:
     """Reads the keys that match the glob `pattern` as items, and puts `prefix` before their names.
 
+    With `raw`, each string keeps its bytes, and hashes are skipped.
+
     Attributes:
-        skipped_types: The number of keys of each type that kvcore does not have, such as "list".
+        skipped_types: The number of keys of each type that is not imported, such as "list".
 
     Raises:
         SettingsError: from all methods, if the connection fails or Redis refuses a command that the reader needs.
     """
 
-    def __init__(self, redis: RedisConnection, *, pattern: str, prefix: str, max_value_bytes: int) -> None:
+    def __init__(self, redis: RedisConnection, *, pattern: str, prefix: str, raw: bool, max_value_bytes: int) -> None:
         self._redis = redis
         self._pattern = pattern
         self._prefix = prefix
+        self._raw = raw
+        self._imported_types = {b"string"} if raw else set(_READ_COMMANDS)
         self._max_value_bytes = max_value_bytes
         self._expiry_command = ""
         self.skipped_types: Counter[str] = Counter()
@@ -81,7 +85,7 @@ class RedisReader:
             )
         if info_fields.get("master_link_status") == "down":
             warnings.append("this replica has no link to its master, so keys may be old or missing")
-        if re.search(
+        if not self._raw and re.search(
             r"(subexpiry|keys_with_volatile_items)=[1-9]", info_fields.get(database, "")
         ):  # Redis 7.4, Valkey 9
             warnings.append("some fields of hashes have their own TTL. In kvcore, they last as long as their key")
@@ -143,7 +147,7 @@ class RedisReader:
                 if not reply.is_denied:
                     raise reply
                 batch.append((name, reply))  # SCAN also returns the keys that the user's ACL does not cover
-            elif reply in _READ_COMMANDS:
+            elif reply in self._imported_types:
                 types[name] = reply
             elif reply == b"none":
                 batch.append((name, "expired"))
@@ -236,7 +240,7 @@ class RedisReader:
     def _convert_string(self, value: bytes) -> tuple[bytes, str]:
         """Return the value to store and its media type. JSON is never encoded again, so numbers keep all digits."""
         media_type = detect_media_type(value)
-        if media_type == JSON:
+        if self._raw or media_type == JSON:
             return value, media_type
 
         try:
