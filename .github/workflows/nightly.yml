@@ -49,7 +49,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: apt-get update && apt-get install -y --no-install-recommends redis-server rabbitmq-server postgresql nginx-light
+      - run: apt-get update && apt-get install -y --no-install-recommends redis-server rabbitmq-server postgresql nginx-light libnginx-mod-stream
       - run: ./test.sh -e plugins,cluster,deploy -- --slow -m "not nightly"
 
   compose:

@@ -32,7 +32,7 @@ console    {url}/
 API docs   {url}/docs
 health     {url}/health
 metrics    {url}/metrics
-settings   {config}
+{resp}settings   {config}
 logs       {logs}
 
 Write, read and delete a key through NGINX:
@@ -61,6 +61,7 @@ def main() -> None:
                 nodes=options.nodes,
                 workers=options.workers,
                 port=options.port,
+                resp_port=options.resp_port,
                 data=options.data,
                 cache_max_memory=max_memory,
                 settings={"cache.redis.max_keys": max_keys, **dict(options.set)},
@@ -84,12 +85,15 @@ def _parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("--data", type=_absolute_path, metavar="FOLDER", help="keep the database and the queues in this folder")
     add("--port", type=int, default=8080, help="the port of NGINX, or 0 for any free port (default: %(default)s)")
+    add("--resp-port", type=int, metavar="PORT", help="also serve Redis clients on this port of NGINX, such as 6380")
     add("--nodes", type=int, default=3, help="the number of API nodes (default: %(default)s)")
     add("--workers", type=int, default=2, help="the number of workers (default: %(default)s)")
     add("--set", type=_setting, action="append", default=[], metavar="SETTING=VALUE", help="can be repeated")
     options = parser.parse_args()
     if min(options.nodes, options.workers) < 1 or not 0 <= options.port < 2**16:
         parser.error("--nodes and --workers must be at least 1, and --port must be a TCP port")
+    if options.resp_port is not None and not 0 < options.resp_port < 2**16:
+        parser.error("--resp-port must be a TCP port, such as 6380")
     return options
 
 
@@ -135,7 +139,8 @@ def _describe(topology: Topology, data: Path | None) -> None:
     logs = " and ".join(f"{folder}/*/*/*.log" for folder in (topology.folder, data) if folder)
     fate = f"keeps the data in {data}" if data else "deletes all data. To keep the data, start with --data FOLDER"
     pids = {"master": master.pid, "node": service.nodes[0].pid}
-    _say(_READY.format(url=topology.proxy.url, config=service.config, logs=logs, fate=fate, **pids))
+    resp = f"Redis URL  {topology.resp_url}\n" if topology.resp_url else ""
+    _say(_READY.format(url=topology.proxy.url, resp=resp, config=service.config, logs=logs, fate=fate, **pids))
 
 
 def _report_exits(topology: Topology) -> NoReturn:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from deploy.nginx.configuration import render
+from deploy.nginx.configuration import render, render_resp
 from deploy.nginx.proxy import Proxy
 from deploy.servers import (
     MissingServerError,
@@ -35,6 +35,7 @@ class Topology(ServerGroup):
         nodes: The number of API nodes.
         workers: The number of workers.
         port: The port of NGINX. Default: a free port.
+        resp_port: The port on which NGINX serves the Redis protocol. Default: that protocol is off.
         data: An existing folder that keeps the database and the queues.
         cache_max_memory: The `maxmemory` of Redis.
         settings: Additional settings of nodes and workers, keyed by path. NGINX gets the same limits.
@@ -42,7 +43,7 @@ class Topology(ServerGroup):
 
     Raises:
         MissingServerError: servers are not installed. The message has the command that installs all of them.
-        ServerError: the port is in use, or a limit is invalid.
+        ServerError: a port is in use, or a limit is invalid.
     """
 
     kind = "local"
@@ -54,6 +55,7 @@ class Topology(ServerGroup):
         nodes: int = 3,
         workers: int = 2,
         port: int | None = None,
+        resp_port: int | None = None,
         data: Path | None = None,
         cache_max_memory: str = "100mb",
         settings: Mapping[str, SettingValue] | None = None,
@@ -62,6 +64,11 @@ class Topology(ServerGroup):
         port, settings = port or free_port(), settings or {}
         if not is_free(port):
             raise ServerError(f"cannot listen on {HOST}:{port}: choose another port with --port")
+        if "plugins.resp.port" in settings:
+            raise ServerError("the nodes cannot share plugins.resp.port: use --resp-port, which balances over them")
+        if resp_port:
+            self._check_resp_port(resp_port, port)
+
         table = {path.removeprefix("limits."): value for path, value in settings.items() if path.startswith("limits.")}
         try:
             limits = build_limits(table)
@@ -77,7 +84,19 @@ class Topology(ServerGroup):
             self.redis, self.rabbit, self.database, name="kvcore", database_name=self.database.database
         )
         defaults |= {"http.trusted_proxies": [HOST], "log.format": "text"}
-        self.service = Service({**defaults, **settings}, nodes=nodes, workers=workers, folder=self.folder / "kvcore")
+
+        resp_ports = {f"node-{number}": free_port() for number in range(1, nodes + 1)} if resp_port else {}
+        self.service = Service(
+            {**defaults, **settings},
+            nodes=nodes,
+            workers=workers,
+            folder=self.folder / "kvcore",
+            flags=lambda name: [f"--set=plugins.resp.port={resp_ports[name]}"] if name in resp_ports else [],
+        )
+        resp_nodes = [f"{HOST}:{node_port}" for node_port in resp_ports.values()]
+        stream = render_resp(resp_nodes, listen=f"{HOST}:{resp_port}") if resp_port else ""
+        self.resp_url = f"redis://{HOST}:{resp_port}/0" if resp_port else None
+
         folder = self.folder / "nginx"
         proxy = Proxy(
             nodes=tuple(node.address for node in self.service.nodes),
@@ -86,7 +105,7 @@ class Topology(ServerGroup):
             maintenance_file=str(folder / "maintenance"),
             limits=limits,
         )
-        self.proxy = NginxProxy(render(proxy), port=port, folder=folder)
+        self.proxy = NginxProxy(render(proxy), port=port, stream=stream, folder=folder)
         self._groups = (self.redis, self.rabbit, self.database, self.service, self.proxy)
         self.processes = tuple(process for group in self._groups for process in group.processes)
 
@@ -109,6 +128,15 @@ class Topology(ServerGroup):
                     group.stop()
         finally:
             super().stop()
+
+    @classmethod
+    def _check_resp_port(cls, resp_port: int, http_port: int) -> None:
+        """Raise an error if NGINX could not serve this port, before anything is created."""
+        if resp_port == http_port or not is_free(resp_port):
+            raise ServerError(f"cannot listen on {HOST}:{resp_port}: choose another port with --resp-port")
+
+        cls.check_installed()  # names all missing servers at once
+        NginxProxy.find_stream_module()
 
     def _start_processes(self) -> None:
         self._on_progress("Starting Redis with Sentinel, RabbitMQ and the database")

@@ -1,9 +1,10 @@
-"""Renders the configuration of NGINX from its template."""
+"""Renders the configuration of NGINX from its templates."""
 
 from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,7 @@ from kvcore.http.requests import body_limit
 from kvcore.http.server.reader import MAX_HEAD_BYTES
 from kvcore.model import Limits
 
-__all__ = ("render",)
+__all__ = ("render", "render_resp")
 
 _MAX_ATTEMPTS: Final = 7
 """NGINX allows ten internal redirects per request. Each attempt needs one, and three are needed for other purposes."""
@@ -29,11 +30,16 @@ _MAX_VERSION_WAIT_S: Final = 10.0
 """Maximum time that a read can wait for a version."""
 _MAX_POLL_S: Final = 60.0
 """Maximum time that a long poll can wait for a change."""
+_CIPHERS: Final = (
+    "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:ECDHE-ECDSA-AES256-GCM-SHA384:"
+    "ECDHE-RSA-AES256-GCM-SHA384:ECDHE-ECDSA-CHACHA20-POLY1305:ECDHE-RSA-CHACHA20-POLY1305"
+)
 
 
 def render(proxy: Proxy) -> str:
     """Return the configuration for the http context of NGINX 1.22 or later."""
-    return _load_template().render(
+    return _load_template("kvcore.conf.j2").render(
+        ciphers=_CIPHERS,
         proxy=proxy,
         max_retries=min(len(proxy.nodes), _MAX_ATTEMPTS) - 1,
         error_pages=ERROR_PAGES,
@@ -44,8 +50,27 @@ def render(proxy: Proxy) -> str:
     )
 
 
+def render_resp(nodes: Sequence[str], *, listen: str, tls_file: str = "", access_file: str = "") -> str:
+    """Return the `stream` block that balances the Redis protocol. The arguments are not validated.
+
+    Args:
+        nodes: The addresses on which the nodes serve that protocol, without TLS.
+        listen: A port, or an address with a port.
+        tls_file: A PEM file with the certificate and its key. Default: no TLS.
+        access_file: A file with `allow` and `deny` directives.
+    """
+    return _load_template("resp.conf.j2").render(
+        nodes=nodes,
+        listen=listen,
+        tls_file=tls_file,
+        access_file=access_file,
+        ciphers=_CIPHERS,
+        handshake_timeout=_seconds(HttpSettings().head_timeout_s),
+    )
+
+
 @functools.cache
-def _load_template() -> jinja2.Template:
+def _load_template(name: str) -> jinja2.Template:
     environment = jinja2.Environment(  # noqa: S701 - the output is not HTML, and `Proxy` validates all values
         loader=jinja2.FileSystemLoader(Path(__file__).parent),
         undefined=jinja2.StrictUndefined,
@@ -54,7 +79,7 @@ def _load_template() -> jinja2.Template:
         keep_trailing_newline=True,
     )
     environment.filters["quote"] = _quote
-    return environment.get_template("kvcore.conf.j2")
+    return environment.get_template(name)
 
 
 def _quote(text: bytes) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import re
 import signal
 import subprocess
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Final
 
 import psutil
 
-from deploy.servers.group import ServerGroup, find_executable
+from deploy.servers.group import MissingServerError, ServerGroup, find_executable
 from deploy.servers.ports import HOST, is_listening
 from deploy.servers.process import ServerProcess, clean_environment, run_tool, wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
@@ -22,7 +23,7 @@ _WORKERS: Final = 2
 # NGINX runs in the foreground, keeps all files in its folder, and has a shutdown timeout. Compression is on, as in
 # Debian's nginx.conf, so that tests notice if kvcore's configuration fails to turn it off.
 _CONF: Final = """\
-daemon off;
+{modules}daemon off;
 {user}worker_processes {workers};
 worker_shutdown_timeout 10s;
 pid nginx.pid;
@@ -42,7 +43,7 @@ http {{
     gzip_types *;
     include kvcore.conf;
 }}
-"""
+{stream}"""
 _RELOAD_TIMEOUT_S: Final = 30.0
 
 
@@ -53,6 +54,7 @@ class NginxProxy(ServerGroup):
         configuration: Directives for the http context. Must listen on `port` of 127.0.0.1. Paths are relative to the
             folder.
         port: The listening port.
+        stream: A `stream` block, for other protocols than HTTP.
         folder: See `ServerGroup`.
 
     Attributes:
@@ -62,14 +64,19 @@ class NginxProxy(ServerGroup):
 
     kind = "nginx"
 
-    def __init__(self, configuration: str, *, port: int, folder: Path | None = None) -> None:
+    def __init__(self, configuration: str, *, port: int, stream: str = "", folder: Path | None = None) -> None:
+        module = self.find_stream_module() if stream else None
         super().__init__(folder)
         self.port = port
         self.url = f"http://{HOST}:{port}"
         self.access_log = self.folder / "access.log"
         self._configuration = self.folder / "kvcore.conf"
         self._configuration.write_text(configuration, encoding="utf-8")
-        (self.folder / "nginx.conf").write_text(_CONF.format(user=_user_directive(), workers=_WORKERS))
+
+        modules = f'load_module "{module}";\n' if module else ""
+        main = _CONF.format(modules=modules, user=_user_directive(), workers=_WORKERS, stream=stream)
+        (self.folder / "nginx.conf").write_text(main, encoding="utf-8")
+
         self._command = [self._nginx, "-p", str(self.folder), "-e", "error.log", "-c", "nginx.conf"]
         self.process = ServerProcess(
             "nginx",
@@ -80,6 +87,30 @@ class NginxProxy(ServerGroup):
             stop_signal=signal.SIGQUIT,
         )
         self.processes = (self.process,)
+
+    @staticmethod
+    def read_build_options() -> dict[str, str]:
+        """Return the options with which NGINX was built, such as {"with-stream": "dynamic", "with-threads": ""}."""
+        output = subprocess.run([_find_nginx(), "-V"], capture_output=True, text=True, check=True).stderr
+        return dict(re.findall(r" --([\w-]+)=?(\S*)", output))
+
+    @classmethod
+    def find_stream_module(cls) -> Path | None:
+        """Return the file that NGINX must load for a `stream` block, or None if the module is built in.
+
+        Raises:
+            MissingServerError: NGINX or the module is not installed.
+        """
+        options = cls.read_build_options()
+        if "with-stream" in options and options["with-stream"] != "dynamic":
+            return None
+
+        folder = Path(options.get("prefix", "/usr/local/nginx"), options.get("modules-path", "modules"))
+        module = folder / "ngx_stream_module.so"
+        if not module.exists():
+            package = "libnginx-mod-stream"
+            raise MissingServerError(f"NGINX lacks its stream module (Debian: sudo apt install {package})", package)
+        return module
 
     @property
     def version(self) -> str:
@@ -108,7 +139,7 @@ class NginxProxy(ServerGroup):
         wait_until(lambda: self._is_replaced(old), timeout_s=_RELOAD_TIMEOUT_S, what="NGINX has new workers")
 
     def _find_executables(self) -> None:
-        self._nginx = find_executable("nginx", package="nginx-light", last="/usr/sbin")
+        self._nginx = _find_nginx()
 
     def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
         wait_until(
@@ -122,6 +153,10 @@ class NginxProxy(ServerGroup):
         is_old_serving = any(is_alive(worker) and _listens_on(worker, self.port) for worker in old)
         new = [worker for worker in self._workers() if worker not in old]
         return not is_old_serving and len(new) == _WORKERS
+
+
+def _find_nginx() -> str:
+    return find_executable("nginx", package="nginx-light", last="/usr/sbin")
 
 
 def _user_directive() -> str:

@@ -20,6 +20,7 @@ from deploy.local.data import claim_data_folder
 from deploy.local.topology import Topology
 from deploy.servers import RedisServers, ServerError
 from deploy.servers.nodes import split_settings
+from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
 from deploy.servers.redis import redis_command
 from kvcore.client import Client
@@ -35,9 +36,10 @@ def data() -> Iterator[Path]:
 
 
 @contextmanager
-def running_stack(data: Path, **variables: str) -> Iterator[tuple[Client, str]]:
+def running_stack(data: Path, *options: str, **variables: str) -> Iterator[tuple[Client, str]]:
     """Yield a client and the output of the start. Then stop the stack with Ctrl-C."""
     command = [sys.executable, "-m", "deploy.local", "--port=0", "--nodes=1", "--workers=1", f"--data={data}"]
+    command += options
     with subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, text=True) as stack:
         try:
             assert stack.stdout is not None
@@ -86,7 +88,7 @@ def test_a_node_gets_no_password_in_its_arguments() -> None:
 @pytest.mark.slow
 @pytest.mark.servers
 def test_stored_and_queued_writes_survive_a_restart(data: Path) -> None:
-    """The limits of the cache can change at each start. Other users can neither read files nor command a sentinel."""
+    """Limits and options can change at each start. Other users can neither read files nor command a sentinel."""
     required(Topology.check_installed)
 
     with running_stack(data) as (client, output):
@@ -102,9 +104,26 @@ def test_stored_and_queued_writes_survive_a_restart(data: Path) -> None:
         with pytest.raises(ServerError, match="Authentication required"):
             redis_command(int(re.findall(r"sentinel-1 +\S+:(\d+)", output)[0]), "SENTINEL", "MASTERS")
 
-    with running_stack(data, CACHE_MAX_MEMORY="50mb", CACHE_MAX_KEYS="7") as (client, output):
+    resp_port = free_port()
+    with running_stack(data, f"--resp-port={resp_port}", CACHE_MAX_MEMORY="50mb", CACHE_MAX_KEYS="7") as (
+        client,
+        output,
+    ):
         assert read_cache_limits(output) == ["50mb", "7"]
         wait_until(lambda: len(list(client.keys(""))) == 2, timeout_s=60, what="both keys are stored")
+
+        assert f"redis://127.0.0.1:{resp_port}/0" in output
+        redis_command(resp_port, "SET", "visits", "41")
+        assert client.get_json("redis/0/visits") == 41
+
+
+def test_a_port_for_redis_clients_cannot_be_shared() -> None:
+    """The error comes before any server starts, and names the option."""
+    port = free_port()
+    with pytest.raises(ServerError, match="use --resp-port"):
+        Topology(settings={"plugins.resp.port": port})
+    with pytest.raises(ServerError, match="another port with --resp-port"):
+        Topology(port=port, resp_port=port)
 
 
 def test_a_folder_serves_one_stack_at_a_time(data: Path) -> None:
