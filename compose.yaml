@@ -5,3 +5,5 @@ include:
       - deploy/compose/docker-compose.yml
       - deploy/compose/docker-compose.${KVCORE_DATABASE:-cockroach}.yml
       - deploy/compose/docker-compose.${KVCORE_TRANSPORT:-plain}.yml
+      # Compose cannot leave out one port, so KVCORE_RESP_PORT chooses between files.
+      - deploy/compose/resp/ports${KVCORE_RESP_PORT:+.${KVCORE_TRANSPORT:-plain}}.yml

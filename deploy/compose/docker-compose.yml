@@ -52,6 +52,7 @@ x-kvcore: &kvcore
   environment: &settings
     KVCORE_CACHE__REDIS__MAX_KEYS: ${CACHE_MAX_KEYS}
     KVCORE_HTTP__TRUSTED_PROXIES: '["${KVCORE_NETWORK}.10"]'
+    KVCORE_PLUGINS__RESP__PORT: "${KVCORE_RESP_PORT:+6380}" # NGINX uses the same port in its container
   volumes: ["kvcore-secrets:/run/secrets:ro"]
   cpus: 1.0
   mem_limit: ${KVCORE_MAX_MEMORY}
@@ -257,6 +258,7 @@ services:
     <<: *job
     profiles: [smoke-test]
     environment:
+      RESP_PORT: "${KVCORE_RESP_PORT:+6380}"
       TRANSPORT: ${KVCORE_TRANSPORT:-plain}
     volumes: ["admin-secrets:/secrets/admin:ro", "nginx:/nginx:ro"]
     entrypoint: [python, -m, deploy.compose.smoke]

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from deploy.compose.certificate import read_certificate
+from deploy.nginx.configuration import render_resp
 from kvcore.errors import SettingsError
 
 _SOURCE: Final = Path(__file__).parent
@@ -110,7 +111,8 @@ def _build_nginx_files(environment: Mapping[str, str], nodes: list[str]) -> dict
         raise SettingsError(
             "this stack has used TLS, but .env does not say so. Start it with --tls NAME, or with --plain"
         )
-    files = {"nginx.conf": (_SOURCE / "nginx.conf").read_bytes(), "access.conf": b""}
+    main_file = (_SOURCE / "nginx.conf").read_bytes() + _build_resp_block(environment, nodes).encode()
+    files = {"nginx.conf": main_file, "access.conf": b""}
     options = [f"--node={node}" for node in nodes]
     options += [f"--limits={environment['KVCORE_CONFIG']}", "--access-log=/dev/stdout"]
     options += ["--maintenance-file=/tmp/kvcore.maintenance"]
@@ -132,6 +134,20 @@ def _build_nginx_files(environment: Mapping[str, str], nodes: list[str]) -> dict
     except ValueError as error:
         raise SettingsError(f"KVCORE_NGINX_OPTIONS: {error}") from None
     return files | {"kvcore.conf": _run(sys.executable, "-m", "deploy.nginx", *options)}
+
+
+def _build_resp_block(environment: Mapping[str, str], nodes: list[str]) -> str:
+    """Return the configuration of NGINX for Redis clients, which is empty if the nodes do not serve them."""
+    port = environment["KVCORE_PLUGINS__RESP__PORT"]
+    if not port:
+        return ""
+
+    return render_resp(
+        [f"{node.partition(':')[0]}:{port}" for node in nodes],
+        listen=port,
+        tls_file="/etc/kvcore/tls.pem" if environment["TRANSPORT"] == "tls" else "",
+        access_file="/etc/kvcore/access.conf",
+    )
 
 
 def _build_server_files(nodes: list[str]) -> dict[str, bytes]:

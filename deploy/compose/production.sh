@@ -13,6 +13,7 @@ These options are saved in .env, and apply to later starts too:
   --open         serve http://localhost without tokens, for this machine only
   --tls NAME     serve https://NAME, with the certificate in deploy/compose/secrets
   --plain        serve HTTP with tokens (default)
+  --resp-port N  also serve Redis clients on this port, such as 6380, or "off" (default)
   --nodes N      run 3 to 8 nodes (default: 3)
   --workers N    run N workers (default: 2)
 
@@ -34,7 +35,7 @@ arguments=${1:+ $*}
 
 # Usage: check_number OPTION VALUE MIN MAX
 check_number() {
-    case $2 in '' | *[!0-9]* | 0* | ???*) ;; *) [ "$2" -lt "$3" ] || [ "$2" -gt "$4" ] || return 0 ;; esac
+    case $2 in '' | *[!0-9]* | 0* | ??????*) ;; *) [ "$2" -lt "$3" ] || [ "$2" -gt "$4" ] || return 0 ;; esac
     fail "$1 needs a number from $3 to $4"
 }
 
@@ -56,6 +57,11 @@ while [ $# -gt 0 ]; do
     up:--tls)
         case ${2:--} in -*) fail "--tls needs the name in the certificate, such as --tls kv.example.com" ;; esac
         export KVCORE_TRANSPORT=tls KVCORE_TLS_NAME="$2"
+        shift
+        ;;
+    up:--resp-port)
+        [ "${2-}" = off ] || check_number "$1" "${2-}" 1 65535
+        export KVCORE_RESP_PORT="${2#off}"
         shift
         ;;
     up:--nodes) check_number "$1" "${2-}" 3 8 && nodes=$2 && shift ;;
@@ -113,6 +119,8 @@ print_addresses() {
     address=$(ports | awk '$1 == "nginx" { print $2; exit }')
     [ "$address" != 0.0.0.0 ] || address=127.0.0.1
     url=http://$address:$(published_port nginx 8080)
+    resp_port=$(published_port nginx 6380)
+    resp_url="redis://:TOKEN@$address:$resp_port/0"
     token=$(in_setup cat api_token </dev/null)
     # Every user of the machine can see the arguments of a program. `export` and `echo` are parts of the shell.
     set_token="For the commands below: export KVCORE_TOKEN=$token
@@ -124,17 +132,20 @@ print_addresses() {
         url=http://localhost:$(published_port nginx 8080)
         url=${url%:80} curl=curl set_token='' token="none. Only this machine can connect. To require tokens: $script --plain"
         kvctl="${enter}docker compose exec api-1 kvctl"
+        resp_url=redis://127.0.0.1:$resp_port/0
         ;;
     tls) # --cacert and --resolve make the command work with a private CA, and before the name is in DNS
         authority=$(setting TLS_NAME):$(published_port nginx 8443)
         url=https://${authority%:443}
+        resp_url="rediss://:TOKEN@$(setting TLS_NAME):$resp_port/0"
         curl="$curl --cacert $(quote "$PWD/deploy/compose/secrets/tls_certificate") --resolve '$authority:$address'"
         ;;
     esac
     echo "
 Console      $url/
-API          $url/docs
-Token        $token
+API          $url/docs"
+    [ -z "$resp_port" ] || echo "Redis URL    $resp_url"
+    echo "Token        $token
 RabbitMQ     http://127.0.0.1:$(published_port rabbitmq-1 15672)/  user: kvcore, secret: rabbitmq_password"
     [ "$database" != cockroach ] ||
         echo "CockroachDB  https://127.0.0.1:$(published_port cockroach-1 8080)/  user: kvcore, secret: database_password"

@@ -12,7 +12,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+import redis
 from cryptography import x509
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 from urllib3.exceptions import InsecureRequestWarning
 
 from kvcore.client import Client
@@ -23,6 +26,7 @@ _TOKEN_FILE: Final = Path("/secrets/admin/api_token")
 _NODE_URL: Final = "http://api-1:8000"
 """The self-test needs /admin, which NGINX refuses to other containers."""
 _PREFIX: Final = "smoke-test/"
+_NO_RETRY: Final = Retry(NoBackoff(), 0)
 _TIMEOUT_S: Final = 120.0
 _SELF_TEST_TIMEOUT_S: Final = 180.0
 """A run takes seconds, unless its requests fail and are retried."""
@@ -53,6 +57,28 @@ def main() -> None:
     if os.environ["TRANSPORT"] != "open":
         with Client(url, ssl_context=context) as stranger:
             _wait_until(lambda: _is_refused(stranger, key), "a request without a token is refused")
+
+    if os.environ.get("RESP_PORT"):
+        _check_resp(token)
+
+
+def _check_resp(token: str) -> None:
+    """Check the port for Redis clients. The check writes no key, because every database may belong to a user."""
+    needs_token = os.environ["TRANSPORT"] != "open"
+    _wait_until(lambda: _can_read_by_resp(token if needs_token else None), "NGINX passes on a Redis command")
+    if needs_token:
+        _wait_until(lambda: not _can_read_by_resp(None), "a Redis command without a token is refused")
+
+
+def _can_read_by_resp(token: str | None) -> bool:
+    port = int(os.environ["RESP_PORT"])
+    has_tls = os.environ["TRANSPORT"] == "tls"  # with the certificate that `main` has checked
+    with redis.Redis("nginx", port, password=token, ssl=has_tls, ssl_cert_reqs="none", retry=_NO_RETRY) as client:
+        try:
+            client.exists(_PREFIX)
+        except redis.AuthenticationError:
+            return False
+    return True
 
 
 def _run_self_test() -> None:
@@ -114,7 +140,7 @@ def _wait_until(condition: Callable[[], object], what: str) -> None:
         try:
             if condition():
                 return
-        except (KvcoreError, OSError) as error:
+        except (KvcoreError, OSError, redis.RedisError) as error:
             reason = f": {error}"
         time.sleep(1)  # between two attempts
     sys.exit(f"this did not happen within {_TIMEOUT_S:.0f} s: {what}{reason}")

@@ -43,6 +43,7 @@ _COMPOSE_VARIABLES: Final = (
     "MAX_MEMORY",
     "NETWORK",
     "NGINX_OPTIONS",
+    "RESP_PORT",
     "TLS_NAME",
     "TLS_PORT",
     "TRANSPORT",

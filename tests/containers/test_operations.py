@@ -16,7 +16,9 @@ from pathlib import Path
 
 import httpx
 import pytest
+import redis
 
+from deploy.servers.ports import free_port, is_free
 from deploy.servers.process import wait_until
 from tests.containers.stack import Stack
 from tests.support.certificates import Authority, replace_file
@@ -226,6 +228,22 @@ def test_backup_and_restore(stack: Stack) -> None:
     assert "kvcore-test" not in stack.check("docker volume ls")
     stack.start("restore", "my backup")
     assert (read(), stack.output) == (("old", 404), output)
+
+
+def test_the_port_for_redis_clients_opens_and_closes(stack: Stack) -> None:
+    """The printed URL works with the printed token."""
+    port = free_port()
+    try:
+        stack.start("--resp-port", str(port))
+        url = stack.output.partition("Redis URL")[2].split()[0]
+        token = stack.output.partition("Token")[2].split()[0]
+        with redis.Redis.from_url(url.replace("TOKEN", token)) as client:
+            assert client.incr(str(uuid.uuid4())) == 1
+    finally:
+        stack.start("--resp-port", "off")
+
+    assert "Redis URL" not in stack.output
+    assert is_free(port)
 
 
 def test_open_serves_the_examples_to_this_machine_only(stack: Stack) -> None:

@@ -86,6 +86,7 @@ esac
         ("dwon", {}, "Usage"),
         ("--nodes 9", {}, "from 3 to 8"),
         ("--workers", {}, "from 1 to 16"),
+        ("--resp-port 65536", {}, "from 1 to 65535"),
         ("backup", {}, "needs a folder"),
         ("restore docs", {}, "is not a backup"),
     ],
@@ -162,6 +163,26 @@ def test_nodes_without_tokens_serve_only_the_names_of_the_stack(stack: dict[str,
     """Without `http.hosts`, a node would serve any name to a client that does not look like a browser."""
     hosts = json.loads(read("docker-compose.open.yml")["services"]["api-1"]["environment"]["KVCORE_HTTP__HOSTS"])
     assert set(hosts) == {name for name in stack["services"] if name.startswith(("api-", "nginx"))}
+
+
+@pytest.mark.parametrize("transport", ["plain", "tls", "open"])
+def test_redis_clients_get_the_same_protection_as_http(transport: str) -> None:
+    """Their port has the same address, access rules and TLS, and leads to every node."""
+    http_port, *_ = read(f"docker-compose.{transport}.yml")["services"]["nginx"]["ports"]
+    (resp_port,) = read(f"resp/ports.{transport}.yml")["services"]["nginx"]["ports"]
+    address, _, container_port = resp_port.split(":")
+    assert http_port.startswith(f"{address}:")
+
+    environment = {"TRANSPORT": transport, "KVCORE_PLUGINS__RESP__PORT": container_port}
+    block = prepare._build_resp_block(environment, prepare._list_nodes("api-4"))
+    assert re.findall(r"server api-(\d):6380", block) == ["1", "2", "3", "4"]
+    assert "include /etc/kvcore/access.conf;" in block
+    assert ("listen 6380 ssl" in block) == (transport == "tls")
+
+
+def test_the_redis_protocol_is_off_by_default(stack: dict[str, Any]) -> None:
+    """NGINX then needs no stream module."""
+    assert prepare._build_resp_block(stack["services"]["setup"]["environment"], ["api-1:8000"]) == ""
 
 
 def test_a_certificate_is_checked(tmp_path: Path) -> None:

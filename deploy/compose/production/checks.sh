@@ -108,6 +108,7 @@ check_ports() {
         case $ours in *":$port->"*) continue ;; esac
         case $service:$target in
         nginx:8080) variable=KVCORE_PORT ;;
+        nginx:6380) variable=KVCORE_RESP_PORT ;;
         nginx:*) variable=KVCORE_TLS_PORT ;;
         *-1:*) variable=$(echo "${service%-1}" | tr '[:lower:]' '[:upper:]')_CONSOLE_PORT ;;
         *) variable=$(echo "$service" | tr '[:lower:]' '[:upper:]')_PORT ;;
