@@ -34,8 +34,8 @@ def overlay(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     return render(request.param, tmp_path_factory.mktemp("overlay"))
 
 
-def render(name: str, folder: Path) -> list[Resource]:
-    """Build an overlay with its secrets, and add the gateway and the monitoring."""
+def render(name: str, folder: Path, more_lines: str = "") -> list[Resource]:
+    """Build an overlay with its secrets and more lines, and add the gateway and the monitoring."""
     copy = folder / "kubernetes"
     shutil.copytree(ROOT / "deploy/kubernetes", copy, ignore=shutil.ignore_patterns("secrets"))
     secrets = copy / "overlays/production/secrets"
@@ -43,6 +43,8 @@ def render(name: str, folder: Path) -> list[Resource]:
     for secret in ("redis", "rabbitmq", "database", "database-ca.crt", "backup-token"):
         (secrets / secret).write_text("secret", encoding="utf-8")
     (secrets / "tokens.toml").write_text("tokens = []", encoding="utf-8")
+    with (copy / "overlays" / name / "kustomization.yaml").open("a", encoding="utf-8") as kustomization:
+        kustomization.write(more_lines)
     kubectl = require_tool("kubectl")
     command = [kubectl, "kustomize", str(copy / "overlays" / name)]
     text = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
@@ -67,6 +69,31 @@ def pods(resources: list[Resource]) -> Iterator[Resource]:
 @pytest.mark.slow
 def test_kubernetes_accepts_the_resources(overlay: list[Resource], tmp_path: Path) -> None:
     """Each resource has only fields that the oldest and the newest Kubernetes know."""
+    check_schemas(overlay, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", OVERLAYS)
+def test_the_component_opens_a_port_for_redis_clients(name: str, tmp_path: Path) -> None:
+    """With the line of the guide, the Service and the network policy lead to the port on which the nodes listen."""
+    (line,) = re.findall(r"(?m)^components: .*", (ROOT / "docs/deploy/kubernetes.md").read_text(encoding="utf-8"))
+    resources = render(name, tmp_path, line)
+    check_schemas(resources, tmp_path)
+    specs = {(item["kind"], item["metadata"]["name"]): item["spec"] for item in resources if "spec" in item}
+
+    (node,) = specs["Deployment", "kvcore-node"]["template"]["spec"]["containers"]
+    assert {"name": "KVCORE_PLUGINS__RESP__PORT", "value": "6380"} in node["env"]
+    assert {port["name"]: port["containerPort"] for port in node["ports"]} == {"http": 8000, "resp": 6380}
+
+    service_ports = {port["port"]: port["targetPort"] for port in specs["Service", "kvcore"]["ports"]}
+    assert service_ports == {80: "http", 6380: "resp"}
+
+    (rule,) = (rule for rule in specs["NetworkPolicy", "kvcore"]["ingress"] if {"port": "resp"} in rule["ports"])
+    assert rule["from"] == [{"namespaceSelector": {"matchLabels": {"kvcore-client": "true"}}}]
+
+
+def check_schemas(overlay: list[Resource], tmp_path: Path) -> None:
+    """Validate the resources that Kubernetes itself defines."""
     file = tmp_path / "all.yaml"
     file.write_text(yaml.safe_dump_all(resource for resource in overlay if not is_custom(resource)), encoding="utf-8")
     for version in (["-k", MIN_VERSION], []):
