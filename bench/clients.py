@@ -51,7 +51,7 @@ def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs:
     def warm(get: Callable[[str], object]) -> Sample:
         for key in KEYS * 2:  # fills the near cache
             get(key)
-        return _run_sync(get, context.seconds)
+        return run_sync(get, context.seconds)
 
     node.load(HOT_KEYS)
     turn = partial(_run_async, partial(AsyncClient, node.url), _get, context.seconds)
@@ -59,7 +59,7 @@ def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs:
     yield from compare(node, "AsyncClient.get, 64 tasks ÷ redis-py", runs, turn, reference)
 
     with Client(node.url) as client, redis.Redis.from_url(redis_url) as direct:
-        turn, reference = (partial(_run_sync, get, context.seconds) for get in (client.get, direct.get))
+        turn, reference = (partial(run_sync, get, context.seconds) for get in (client.get, direct.get))
         yield from compare(node, "Client.get ÷ redis-py", runs, turn, reference)
 
     with Client(node.url, cache_prefixes=["user"]) as client, redis.Redis.from_url(redis_url) as direct:
@@ -74,7 +74,7 @@ def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs:
 
     plain = _open_django_cache("kvcore.contrib.django.KvcoreCache", node.url, {})
     with closing(plain._client):
-        turn, reference = (partial(_run_sync, _get_from(cache), context.seconds) for cache in (plain, rival))
+        turn, reference = (partial(run_sync, _get_from(cache), context.seconds) for cache in (plain, rival))
         yield from compare(node, "Django's cache.get ÷ Django's Redis backend", runs, turn, reference)
 
 
@@ -107,8 +107,8 @@ def _proxy_cases(
         return sample
 
     for case, reference, load in (
-        ("Client.get", partial(_run_sync, direct.get), partial(_run_sync, client.get)),
-        ("Client.put", partial(_run_sync, partial(_set, direct)), partial(_run_sync, partial(_put, client))),
+        ("Client.get", partial(run_sync, direct.get), partial(run_sync, client.get)),
+        ("Client.put", partial(run_sync, partial(_set, direct)), partial(run_sync, partial(_put, client))),
         ("AsyncClient.get, 64 tasks", partial(_run_async, open_redis, _get), partial(_run_async, open_client, _get)),
         ("AsyncClient.put, 64 tasks", partial(_run_async, open_redis, _set), partial(_run_async, open_client, _put)),
     ):
@@ -153,7 +153,7 @@ class _Tally:
         return Sample(figures, self.calls - self.succeeded)
 
 
-def _run_sync(call: Callable[[str], object], seconds: float) -> Sample:
+def run_sync(call: Callable[[str], object], seconds: float) -> Sample:
     """Make one call after the other."""
     call(KEYS[0])  # connects
     tally = _Tally(seconds)

@@ -168,4 +168,5 @@ def compare(system: System, case: str, runs: range, turn: Turn, reference: Turn)
         rates = {"per_s": ours["per_s"], "reference_per_s": theirs["per_s"], "ratio": ours["per_s"] / theirs["per_s"]}
         sample.figures = rates | compare_cpu(ours["cpu_us"], theirs["cpu_us"])
         sample.errors += before.errors + after.errors
+        sample.notes += [f"{note} of the reference" for note in {*before.notes, *after.notes}]
         yield sample.with_labels(system, case, run)

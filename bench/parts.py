@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Final, NamedTuple
 
-from bench import bulk, clients, comparison, queueing, rates, rivals, stores
+from bench import bulk, clients, comparison, queueing, rates, resp, rivals, stores
 from bench.context import BenchContext
 from bench.measure import Sample
 
@@ -29,6 +29,7 @@ class Part(NamedTuple):
 
 PARTS: Final = {
     "bulk": Part(bulk.bulk, seconds=0),
+    "resp": Part(resp.resp),
     "rivals": Part(rivals.rivals),
     "clients": Part(clients.clients, seconds=1),
     "rates": Part(rates.rates, runs=1, seconds=30),
