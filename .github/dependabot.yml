@@ -14,7 +14,7 @@ updates:
       - dependency-name: pymdown-extensions # later versions need Python 3.11.5, and Debian 12 has 3.11.2
 
   - package-ecosystem: npm
-    directories: [/scripts/codemirror, /tests/api/typescript]
+    directories: [/scripts/codemirror, /tests/api/typescript, /tests/plugins/resp/programs]
     schedule: {interval: monthly}
     cooldown: {default-days: 7}
     commit-message: {prefix: deps}

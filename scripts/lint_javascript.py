@@ -11,7 +11,13 @@ from typing import Final
 from urllib.parse import unquote
 
 ROOT: Final = Path(__file__).parents[1]
-FOLDERS: Final = ("clients/typescript/src", "kvcore/http/static/console", "scripts/codemirror", "tests/api/typescript")
+FOLDERS: Final = (
+    "clients/typescript/src",
+    "kvcore/http/static/console",
+    "scripts/codemirror",
+    "tests/api/typescript",
+    "tests/plugins/resp/programs",
+)
 ADDED_RULES: Final = ("eqeqeq", "no-eval", "no-self-compare", "no-sparse-arrays", "no-throw-literal", "no-undef")
 EXCLUDED_RULES: Final = (
     "no-control-regex",  # the console shows the control characters in keys

@@ -56,6 +56,7 @@ _DEBIAN_PACKAGES: Final = {
     "javac": "default-jdk-headless",
     "mvn": "maven",
     "node": "nodejs",
+    "php": "php-cli",
     "promtool": "prometheus",
     "shasum": "perl",
     "systemd-analyze": "systemd",

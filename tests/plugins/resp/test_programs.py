@@ -1,0 +1,168 @@
+"""Unchanged programs use a node as their Redis, with a token for one database, as the guide configures them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+import flask
+import pytest
+import redis
+from django.core.cache.backends.redis import RedisCache
+from flask_session import Session  # type: ignore[import-untyped]  # it has no types
+
+from deploy.servers.group import find_executable
+from deploy.servers.nodes import running_node
+from deploy.servers.ports import HOST, free_port
+from tests.support import typescript
+from tests.support.fixtures import require_tool, required, skip_or_fail
+from tests.support.kvctl import kvctl
+
+PROGRAMS: Final = Path(__file__).with_name("programs")
+
+
+@pytest.fixture(scope="module")
+def shared_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Provide the Redis URL of a node on SQLite."""
+    folder, port = tmp_path_factory.mktemp("node"), free_port()
+    tokens = str(folder / "tokens.toml")
+    created = kvctl("token", "create", "shop", "--scope=read", "--scope=write", "--prefix=redis/3/", "--file", tokens)
+
+    settings = {"store.sqlite.path": str(folder / "kvcore.db"), "auth.file": tokens, "plugins.resp.port": str(port)}
+    with running_node(settings):
+        yield f"redis://:{created.stdout.strip()}@{HOST}:{port}/3"
+
+
+@pytest.fixture
+def url(shared_url: str) -> str:
+    """Provide the URL of an empty database."""
+    with redis.Redis.from_url(shared_url) as client:
+        client.flushdb()
+    return shared_url
+
+
+def run(*command: str, stdin: str = "", **variables: str) -> str:
+    """Run a program that must succeed, and return what it prints."""
+    environment = os.environ | variables
+    result = subprocess.run(command, input=stdin, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+def require_library(package: str, program: str, *check: str) -> None:
+    """Skip the test, or fail it if `CI` is set, unless a program succeeds with the arguments `check`."""
+    if subprocess.run([require_tool(program), *check], capture_output=True, check=False).returncode:
+        skip_or_fail(f"{package} is not installed (Debian: sudo apt install {package})")
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_redis_py(url: str, protocol: int) -> None:
+    """Its pipelines, transactions and iterators work."""
+
+    def double(pipeline: Any) -> None:
+        visits = int(pipeline.get("visits"))
+        pipeline.multi()
+        pipeline.set("visits", 2 * visits, keepttl=True)
+
+    with redis.Redis.from_url(url, protocol=protocol) as client:
+        client.set("bytes", b"\x00\xff\r\n")
+        assert client.pipeline().incr("visits", 21).expire("visits", 600).execute() == [21, True]
+        client.transaction(double, "visits")
+
+        assert client.mget("bytes", "visits", "missing") == [b"\x00\xff\r\n", b"42", None]
+        assert sorted(client.scan_iter(count=1)) == [b"bytes", b"visits"]
+
+
+def test_the_redis_cache_of_django(url: str) -> None:
+    """Each method of the backend works."""
+    cache: Any = RedisCache(url, {})
+    with cache._cache.get_client().connection_pool:  # Django never closes its connections
+        assert cache.add("user", {"name": "Ada"})
+        assert not cache.add("user", "other")
+        assert cache.touch("user", None)
+        assert cache.get("user") == {"name": "Ada"}
+
+        cache.set_many({"a": 1, "b": None, "c": 3}, timeout=600)
+        assert cache.incr("a", 41) == 42
+        assert cache.delete("c")
+        assert cache.get_many(["a", "b", "c"]) == {"a": 42, "b": None}
+
+        cache.clear()
+        assert not cache.has_key("user")
+
+
+def test_flask_session(url: str) -> None:
+    """A session lasts across requests, and has an expiry."""
+    app = flask.Flask("shop")
+
+    @app.get("/")
+    def visit() -> str:
+        flask.session["visits"] = flask.session.get("visits", 0) + 1
+        return str(flask.session["visits"])
+
+    with redis.Redis.from_url(url) as client:
+        app.config.update(TESTING=True, SESSION_TYPE="redis", SESSION_REDIS=client)
+        Session(app)
+        browser = app.test_client()
+        assert [browser.get("/").text for _ in range(3)] == ["1", "2", "3"]
+
+        (key,) = client.scan_iter("session:*")
+        assert client.ttl(key) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.servers
+@pytest.mark.parametrize("protocol", ["-2", "-3"])
+def test_redis_cli(url: str, protocol: str) -> None:
+    """Commands, `--pipe` and `--scan` work."""
+    program = required(lambda: find_executable("redis-cli", package="redis-tools"))
+    parts = urlsplit(url)
+
+    def cli(*arguments: str, stdin: str = "") -> str:
+        options = [protocol, "-p", str(parts.port), "-n", "3"]
+        return run(program, *options, *arguments, stdin=stdin, REDISCLI_AUTH=parts.password or "")
+
+    assert cli(stdin="SET visits 40\nINCR visits\n") == "OK\n41\n"
+    assert "errors: 0, replies: 1" in cli("--pipe", stdin="*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n")
+    assert cli("GET", "visits") == "42\n"
+    assert cli("--scan") == "visits\n"
+
+
+@pytest.fixture(scope="module")
+def node_programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Provide a copy of the programs with their npm packages."""
+    folder = typescript.copy_sources("tests/plugins/resp/programs", tmp_path_factory.mktemp("npm") / "programs")
+    typescript.run("npm ci", folder)
+    return folder
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["connect-redis", "ioredis"])
+def test_a_program_for_node_js(url: str, node_programs: Path, name: str) -> None:
+    """Its assertions hold, and its client prints no warning."""
+    assert typescript.run(f"node --no-deprecation {name}.js 2>&1", node_programs, REDIS_URL=url) == ""
+
+
+@pytest.mark.slow
+def test_the_cache_of_rails(url: str) -> None:
+    """The checks of the program hold."""
+    require_library("ruby-activesupport", "ruby", "-e", "gem 'activesupport'")
+    require_library("ruby-redis", "ruby", "-e", "gem 'redis'")
+
+    run("ruby", str(PROGRAMS / "rails_cache.rb"), REDIS_URL=url)
+
+
+@pytest.mark.slow
+def test_the_sessions_of_php(url: str) -> None:
+    """A session lasts across processes, until the program destroys it."""
+    require_library("php-redis", "php", "--ri", "redis")
+    parts = urlsplit(url)
+    path = f"tcp://{HOST}:{parts.port}?auth={parts.password}&database=3"
+    settings = ["-ddisplay_errors=1", "-dsession.save_handler=redis", "-dsession.save_path=${SAVE_PATH}"]
+
+    visits = [run("php", *settings, str(PROGRAMS / "session.php"), "ada", SAVE_PATH=path) for _ in range(4)]
+    assert visits == ["1", "2", "3", "1"]
