@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol, final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -92,6 +92,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
         return Entry(version, self.value, self.media_type, expires_at_ms)
 
 
+@final
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a write: its version, and whether it counts as stored (status 200) or as accepted (202)."""
 

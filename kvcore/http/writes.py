@@ -116,7 +116,7 @@ def build_delete(
 
 
 def build_write_response(
-    key: str, condition: Condition | None, result: WriteResult | KvcoreError, *, is_put: bool
+    key: str, condition: Condition | None, result: WriteResult | KvcoreError, is_put: bool
 ) -> Response:
     """Return the response to a write or a delete."""
     if not isinstance(result, WriteResult):
@@ -129,10 +129,10 @@ def build_write_response(
         b"stored" if result.stored else b"queued",
     )
     headers = b'etag: "%s"\r\ncontent-type: application/json\r\ncontent-length: %d\r\n' % (version, len(body))
-    return Response(write_status(condition, result, is_put=is_put), headers, body)
+    return Response(write_status(condition, result, is_put), headers, body)
 
 
-def write_status(condition: Condition | None, result: WriteResult, *, is_put: bool) -> Literal[200, 201, 202]:
+def write_status(condition: Condition | None, result: WriteResult, is_put: bool) -> Literal[200, 201, 202]:
     """Return the status of a write. It is 201 if a put had the condition that the key does not exist."""
     if is_put and condition is not None and not condition.exists:
         return 201

@@ -11,6 +11,7 @@ import asyncio
 import copy
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence, Sized
 from contextvars import Context
+from dataclasses import dataclass, field
 from itertools import repeat, takewhile
 from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
@@ -53,7 +54,7 @@ async def linger(batch: Sized, max_size: int) -> None:
         await asyncio.sleep(0)  # one iteration
 
 
-class _Ticket(msgspec.Struct, eq=False):
+class _Ticket(msgspec.Struct, eq=False, gc=False):
     """The place of an item in the waiting list. `argument` is what the bulk call gets for the item."""
 
     item: Any
@@ -63,13 +64,14 @@ class _Ticket(msgspec.Struct, eq=False):
     reply: Any = _PENDING
 
 
-class _Waiter(msgspec.Struct, eq=False):
+@dataclass(slots=True, eq=False)
+class _Waiter:
     """A task that waits for the replies to its tickets. `crash` is an unexpected exception, which the task raises."""
 
     context: RequestContext
     pending_count: int
     wakeup: asyncio.Future[None] | None = None
-    tickets: list[_Ticket] = []
+    tickets: list[_Ticket] = field(init=False)
     is_waiting: bool = True
     crash: BaseException | None = None
 
@@ -256,7 +258,7 @@ class Batcher(Generic[Item, Reply]):
 
     def _leave(self, waiter: _Waiter) -> None:
         waiter.is_waiting = False
-        waiter.tickets.clear()  # they refer to the waiter, and only a garbage collection would free that cycle
+        waiter.tickets.clear()  # they refer to the waiter, and the garbage collector cannot see that cycle
         self._deadlines.pop(waiter, None)
 
     def _start_call(self) -> None:

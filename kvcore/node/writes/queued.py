@@ -62,7 +62,7 @@ class QueuedWriter:
     async def accept(self, items: Sequence[WriteItem], deadline_at: float) -> Iterable[tuple[WriteItem, SendResult]]:
         """Publish writes and make them visible. Return each with its result. `deadline_at` is a time of the loop."""
         results: dict[WriteItem, SendResult] = dict(await self._batcher.send(items, deadline_at))
-        queued = [item for item in items if isinstance(results[item], WriteResult)]
+        queued = [item for item, result in results.items() if isinstance(result, WriteResult)]
         self._metrics.by_destination["queue"].value += len(queued)
 
         from_store = await self._make_visible(queued, deadline_at)

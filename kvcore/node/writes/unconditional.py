@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from operator import attrgetter
 from typing import Final
 
 from kvcore.backends.hook_arguments import ProposedWrite
@@ -51,8 +50,6 @@ _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
 
 _Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult | KvcoreError]]]
-_get_key: Final = attrgetter("write.key")
-_get_requester: Final = attrgetter("requester")
 
 
 class WritePath:
@@ -130,7 +127,7 @@ class WritePath:
         queued_writer = self._queued_writer if ack == "accepted" and not _has_large_value(items) else None
 
         try:
-            leases = await self._cache_writer.reserve(map(_get_key, items))
+            leases = await self._cache_writer.reserve([item.write.key for item in items])
         except OverloadedError as error:
             for item in items:
                 _fail(item, copy_error(error))
@@ -157,11 +154,13 @@ class WritePath:
         """
         traceparent = REQUEST_CONTEXT.get().traceparent
         current_requester = get_requester()
+        requesters = set()
         for item in items:
             item.requester = item.write.requester or current_requester
+            requesters.add(item.requester)
 
         now_ms = self._clock.now_ms()
-        poll_requesters(set(map(_get_requester, items)))  # after reading the clock: see `kvcore.node.requester`
+        poll_requesters(requesters)  # after reading the clock: see `kvcore.node.requester`
 
         stamped = []
         for item in items:
@@ -196,23 +195,19 @@ class WritePath:
             if mutation.lease_id and not isinstance(reply, KvcoreError):
                 leases.open.discard(mutation.key)  # the writer has updated the slot, which ends the lease
 
-            if not isinstance(reply, ApplyResult):
-                if isinstance(reply, WriteResult):  # the queue has accepted the write
-                    item.finish(reply)
-                else:
-                    _fail(item, reply)
-                continue
-
-            item.may_be_queued = used_queue
-            if reply.status is _APPLIED or self._has_lost_to_concurrent_write(item, reply):
+            if type(reply) is WriteResult:  # the queue has accepted the write
+                item.finish(reply)
+            elif not isinstance(reply, ApplyResult):
+                _fail(item, reply)
+            elif reply.status is _APPLIED or self._has_lost_to_concurrent_write(item, reply):
                 item.finish(WriteResult(mutation.entry.version, stored=True))
-            elif reply.status is ApplyStatus.REJECTED:
-                _fail(item, RejectedByStoreError(f"the store refuses this write: {reply.reason}"))
-            elif reply.status is ApplyStatus.UNKNOWN:
-                _fail(item, UnavailableError("the write may have been applied, and overwritten or deleted since"))
             else:
-                item.superseded_by = reply.version
-                superseded.append(item)
+                item.may_be_queued = used_queue
+                if reply.status is ApplyStatus.SUPERSEDED:
+                    item.superseded_by = reply.version
+                    superseded.append(item)
+                else:
+                    _fail(item, _describe_unapplied(reply))
         return superseded
 
     def _has_lost_to_concurrent_write(self, item: WriteItem, result: ApplyResult) -> bool:
@@ -290,7 +285,13 @@ class WritePath:
 
 
 def _has_large_value(items: list[WriteItem]) -> bool:
-    return any(len(item.write.value or b"") > LARGE_VALUE_BYTES for item in items)
+    return max([len(item.write.value or b"") for item in items]) > LARGE_VALUE_BYTES
+
+
+def _describe_unapplied(result: ApplyResult) -> KvcoreError:
+    if result.status is ApplyStatus.REJECTED:
+        return RejectedByStoreError(f"the store refuses this write: {result.reason}")
+    return UnavailableError("the write may have been applied, and overwritten or deleted since")
 
 
 def _fail(item: WriteItem, error: KvcoreError) -> None:

@@ -116,7 +116,7 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
             return [False] * len(installs)
 
         visible: list[bool] = []
-        for chunk in _chunks(installs, lambda request: _size_bytes(request.key, request.entry)):
+        for chunk in _chunks(installs, _size_bytes):
             arguments: list[Argument] = []
             for request in chunk:
                 arguments += (_encode(request.entry), request.lease_id, request.ttl_ms)
@@ -138,7 +138,7 @@ class RedisCache(Cache, AcceptedWrites, Reports, Status):
             return [False] * len(refreshes)
 
         stale: list[bool] = []
-        for chunk in _chunks(refreshes, lambda request: _size_bytes(request.key, request.entry)):
+        for chunk in _chunks(refreshes, _size_bytes):
             arguments: list[Argument] = []
             # If there is no entry to write, a faster script only drops leases and older entries.
             if all(request.entry is None and request.version != ZERO for request in chunk):
@@ -263,9 +263,10 @@ def _chunks(items: Sequence[T], size_bytes: Callable[[T], int]) -> Iterator[Sequ
         yield items[start:]
 
 
-def _size_bytes(key: str, entry: Entry | None) -> int:
+def _size_bytes(request: InstallRequest | RefreshRequest) -> int:
+    entry = request.entry
     value = entry.value if entry else None
-    return len(key) + len(value or b"")
+    return len(request.key) + len(value or b"")
 
 
 def _parse_reservation(reply: int | bytes) -> Reservation:

@@ -32,8 +32,8 @@ class _RespondingWrite(WriteItem, kw_only=True):
 
     def finish(self, result: WriteResult | KvcoreError) -> None:
         write = self.write
-        response = build_write_response(write.key, write.condition, result, is_put=write.value is not None)
-        self.group.respond(self.request, response)
+        is_put = write.value is not None
+        self.group.respond(self.request, build_write_response(write.key, write.condition, result, is_put))
 
 
 async def serve_writes(group: RequestGroup, requests: list[FastRequest], grant: Grant) -> None:
