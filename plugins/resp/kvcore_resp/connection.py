@@ -14,8 +14,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
-from kvcore.plugin import Claim, Grant, KvcoreError, OverloadedError, Requester, UnauthenticatedError
+from kvcore.plugin import Grant, KvcoreError, OverloadedError, Requester, UnauthenticatedError
 from kvcore_resp.commands import COMMANDS
+from kvcore_resp.memory import TINY_BYTES, ConnectionMemory
 from kvcore_resp.metrics import Metrics
 from kvcore_resp.parser import Parser, ProtocolError
 from kvcore_resp.replies import CommandError, Reply, encode
@@ -30,10 +31,6 @@ __all__ = ("Connection",)
 
 logger = logging.getLogger(__name__)
 
-_TINY_BYTES: Final = 8 << 10
-"""A connection may hold this much input, and this much output, without counting it."""
-_INPUT_COPIES: Final = 2
-"""Words are in memory twice: as they have arrived, and as keys or as what the store gets."""
 _MAX_BYTES_BEFORE_AUTH: Final = 10 << 10
 _MAX_AUTH_FAILURES: Final = 64
 """Wrong tokens, and other errors before `AUTH`. A valid token does not reset the count, or it would allow guessing."""
@@ -60,7 +57,8 @@ class Connection(asyncio.Protocol):
         calls: The commands that are parsed and have no reply yet.
         is_busy: See the docstring of the module.
         is_closing: The connection takes no more commands.
-        active_at: When the client last made progress, by `time.monotonic`. The timeouts count from this time.
+        waiting_since: When the node began to wait for the client to send, read or close, by `time.monotonic`. The
+            timeouts count from this time, and progress of the client moves it forward.
     """
 
     session: Session
@@ -71,7 +69,7 @@ class Connection(asyncio.Protocol):
         self.calls: list[Call] = []
         self.is_busy = False
         self.is_closing = False
-        self.active_at = time.monotonic()
+        self.waiting_since = time.monotonic()
 
         self._server = server
         self._gateway = server.storage.gateway
@@ -81,11 +79,9 @@ class Connection(asyncio.Protocol):
         self._is_reading = True
         self._is_blocked = False  # the client has not read its replies
         self._auth_failures = 0
-        self._lacks_token_since = self.active_at
+        self._lacks_token_since = self.waiting_since
 
-        self._input = self._gateway.new_claim()
-        self._upload = self._gateway.new_claim()
-        self._output = self._gateway.new_claim()
+        self._memory = ConnectionMemory(self._gateway)
         self._call_bytes = 0
         self._received_bytes = 0  # since the last check of the timeouts
         self._unread_bytes = 0
@@ -109,21 +105,21 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Keep the data for the next round."""
         if self._is_last_input:  # the node stops, and must not reset a client that may not have read all replies
-            self.active_at = time.monotonic()
+            self.waiting_since = time.monotonic()
             return
         if self.is_closing:
             return
 
         buffer = self._parser.buffer
         if not (buffer or self._parser.partial_bytes or self.is_busy or self._is_blocked):
-            self.active_at = time.monotonic()  # a command begins
+            self.waiting_since = time.monotonic()  # a command begins
         buffer += data
         self._received_bytes += len(data)
         self._needs_input = len(buffer) < self._parser.awaited_bytes
 
         if not self.is_busy:
             self.proceed()
-        elif len(buffer) > _TINY_BYTES:
+        elif len(buffer) > TINY_BYTES:
             self._limit_input()
 
     def eof_received(self) -> bool:
@@ -142,15 +138,15 @@ class Connection(asyncio.Protocol):
         """Go on, because the client has read everything."""
         self._is_blocked = False
         self._unread_bytes = 0
-        self._output.release()
-        self.active_at = time.monotonic()
+        self._memory.output.release()
+        self.waiting_since = time.monotonic()
         if not self.is_busy:
             self.proceed()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Free all that the connection holds. Commands in progress keep their memory until they end."""
         self.is_closing = self.requester.is_gone = True
-        self._output.release()
+        self._memory.output.release()
         self._server.remove(self)
         if not self.is_busy:
             self._drop_input()
@@ -183,19 +179,19 @@ class Connection(asyncio.Protocol):
                 hint = "; before AUTH, only short commands are allowed" if grant is NO_TOKEN else ""
                 self.close("protocol", CommandError(f"Protocol error: {error}{hint}"))
 
-        if self._call_bytes > _TINY_BYTES:
+        if self._call_bytes > TINY_BYTES:
             self._limit_input()
 
     @property
     def needs_memory(self) -> bool:
         """Whether a large value begins to arrive, so that `wait_for_memory` should be called."""
-        return self._parser.awaited_bytes > SMALL_BYTES and not self._upload.size_bytes
+        return self._parser.awaited_bytes > SMALL_BYTES and not self._memory.upload.size_bytes
 
     async def wait_for_memory(self) -> None:
         """Wait until the value fits into the budget. Otherwise a burst of large values would all fail halfway."""
         self._set_reading(False)
         try:
-            await self._upload.wait_for(_INPUT_COPIES * self._parser.awaited_bytes + _TINY_BYTES)
+            await self._memory.reserve_upload(self._parser.awaited_bytes)
         except OverloadedError as error:
             self.close("memory", error)
 
@@ -204,7 +200,7 @@ class Connection(asyncio.Protocol):
         protocol = self.session.state.protocol
         self._write(b"".join([encode(reply, protocol) for reply in replies]))
 
-        self.active_at = now = time.monotonic()
+        self.waiting_since = now = time.monotonic()
         counts = self._server.metrics.commands
         for call, reply in zip(self.calls, replies):  # noqa: B905 - a keyword makes this hot call slower
             self._call_bytes -= CALL_BYTES + call.size_bytes
@@ -221,8 +217,8 @@ class Connection(asyncio.Protocol):
         del self.calls[: len(replies)]
         if self._auth_failures >= _MAX_AUTH_FAILURES:
             self.close("no-token")
-        if self._upload.size_bytes:
-            self._upload.release()
+        if self._memory.upload.size_bytes:
+            self._memory.upload.release()
 
     def take_lone_get(self) -> bytes | None:
         """Return the key of a lone `GET`, as `rounds` describes it. Then call `reply_to_get` or `keep_get`."""
@@ -238,7 +234,7 @@ class Connection(asyncio.Protocol):
     def reply_to_get(self, value: bytes | None, grant: Grant, started_at: float, now: float) -> None:
         """Do what `reply` does, for a lone `GET`."""
         self._write(encode(value, self.session.state.protocol))
-        self.active_at = now
+        self.waiting_since = now
         self._server.metrics.commands[b"get"] += 1
         self._gateway.count_request("read", grant, self.session.address, now - started_at, None)
 
@@ -261,7 +257,7 @@ class Connection(asyncio.Protocol):
             self._server.schedule(self)
 
         held_bytes = len(self._parser.buffer) + self._parser.partial_bytes + state.multi.size_bytes
-        if held_bytes > _TINY_BYTES or self._input.size_bytes or not self._is_reading:
+        if held_bytes > TINY_BYTES or self._memory.input.size_bytes or not self._is_reading:
             self._limit_input()
 
     # --- memory -------------------------------------------------------------------------------------------------------
@@ -273,9 +269,8 @@ class Connection(asyncio.Protocol):
 
         buffered_bytes = len(self._parser.buffer)
         word_bytes = self._parser.partial_bytes + self._call_bytes + self.session.state.multi.size_bytes
-        size_bytes = buffered_bytes + _INPUT_COPIES * word_bytes - self._upload.size_bytes
         try:
-            self._resize(self._input, size_bytes if size_bytes > _TINY_BYTES else 0)
+            self._memory.count_input(buffered_bytes, word_bytes)
         except OverloadedError as error:
             # While a command is in progress, the client would take the error for the reply to that command.
             self.close("memory", None if self.is_busy and self.calls else error)
@@ -283,18 +278,9 @@ class Connection(asyncio.Protocol):
 
         # Many clients send a whole pipeline before they read any reply. If the node stopped reading from such a client
         # because of the unread replies, both would wait for each other.
-        max_bytes = self._server.settings.limits.buffered_bytes // 8 if self._is_blocked else _TINY_BYTES
+        max_bytes = self._server.settings.limits.buffered_bytes // 8 if self._is_blocked else TINY_BYTES
         is_starved = self._needs_input and not self.is_busy
         self._set_reading(is_starved or buffered_bytes <= max_bytes)
-
-    def _resize(self, claim: Claim, size_bytes: int) -> None:
-        growth_bytes = size_bytes - claim.size_bytes
-        if growth_bytes <= 0:
-            claim.add(growth_bytes)
-        elif self._gateway.is_memory_exhausted:
-            raise OverloadedError("other requests use all the memory (limits.buffered_bytes)")
-        else:
-            claim.take(growth_bytes)
 
     def _set_reading(self, is_reading: bool) -> None:
         if is_reading != self._is_reading and not self._transport.is_closing():
@@ -310,19 +296,19 @@ class Connection(asyncio.Protocol):
             return
 
         self._transport.write(data)
-        if len(data) > _TINY_BYTES and self._transport.get_write_buffer_size():
+        if len(data) > TINY_BYTES and self._transport.get_write_buffer_size():
             self._is_blocked = True
             self._unread_bytes = self._transport.get_write_buffer_size()
             if self._gateway.is_memory_exhausted:
                 self.abort("memory")
-            self._output.add(len(data))
+            self._memory.output.add(len(data))
 
     def _drop_input(self) -> None:
         self._parser = Parser()
         self.calls = []
         self.session.state.multi = Multi()
-        self._input.release()
-        self._upload.release()
+        self._memory.input.release()
+        self._memory.upload.release()
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
@@ -340,7 +326,7 @@ class Connection(asyncio.Protocol):
             if error is not None:
                 self._write(encode(error, self.session.state.protocol))
             self.is_closing = True
-            self.active_at = time.monotonic()
+            self.waiting_since = time.monotonic()
 
             if self.requester.is_gone or self._transport.is_closing():
                 self._transport.close()
@@ -371,15 +357,15 @@ class Connection(asyncio.Protocol):
 
         # A client gains time for the bytes that it has sent or read, but never more than a full timeout.
         progress_bytes = self._received_bytes + max(0, self._unread_bytes - unread_bytes)
-        self.active_at = min(now, self.active_at + progress_bytes / http.min_bytes_per_s)
+        self.waiting_since = min(now, self.waiting_since + progress_bytes / http.min_bytes_per_s)
         self._received_bytes = 0
         self._unread_bytes = unread_bytes
-        waited_s = now - self.active_at
+        waited_s = now - self.waiting_since
         has_large_multi = self.session.state.multi.size_bytes > SMALL_BYTES
         is_incomplete = bool(self._parser.buffer or self._parser.partial_bytes) or has_large_multi
 
         if self.is_busy:
-            self.active_at = now
+            self.waiting_since = now
         elif unread_bytes:
             if waited_s >= http.send_timeout_s:
                 self._abort_slow_reader()

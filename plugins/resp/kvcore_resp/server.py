@@ -97,7 +97,9 @@ class Server:
                 return oldest
 
         idle_since = time.monotonic() - _EVICTION_GRACE_S
-        return next((other for other in self._connections if not other.is_busy and other.active_at < idle_since), None)
+        return next(
+            (other for other in self._connections if not other.is_busy and other.waiting_since < idle_since), None
+        )
 
     async def _enforce_timeouts(self) -> None:
         while True:
