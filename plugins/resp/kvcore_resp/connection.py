@@ -183,6 +183,11 @@ class Connection(asyncio.Protocol):
             self._limit_input()
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether more than a few short commands wait to be parsed."""
+        return len(self._parser.buffer) > _USUAL_CALL_BYTES
+
+    @property
     def needs_memory(self) -> bool:
         """Whether a large value begins to arrive, so that `wait_for_memory` should be called."""
         return self._parser.awaited_bytes > SMALL_BYTES and not self._memory.upload.size_bytes

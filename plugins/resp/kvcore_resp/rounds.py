@@ -41,7 +41,7 @@ _MAX_RUN_CALLS: Final = 256
 _MAX_ROUND_CALLS: Final = 2048
 """The connections of a round share this many commands, so that long pipelines do not hold the event loop."""
 _MAX_PARSING_S: Final = 0.02
-"""After this time, the remaining connections go to the next round."""
+"""After this time, connections with a backlog go to the next round. The others must not wait behind them."""
 _FEW_KEYS: Final = 10
 """A transaction with more keys waits for its turn, like a batch over HTTP."""
 
@@ -121,7 +121,7 @@ class _Round:
         deadline_at = self._started_at + _MAX_PARSING_S
         is_late = False
         for connection in connections:
-            if is_late or connection.is_closing:
+            if (is_late and connection.has_backlog) or connection.is_closing:
                 connection.proceed()
             elif self._grant is not NO_TOKEN and (name := connection.take_lone_get()):
                 self._add_get(connection, name)
