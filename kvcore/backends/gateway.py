@@ -54,9 +54,15 @@ class Gateway(Protocol):
         """Whether the whole memory budget is in use. If so, close a connection that needs more memory."""
 
     def listen(
-        self, port: int, build_protocol: Callable[[], asyncio.Protocol], drain: Callable[[], Awaitable[None]]
+        self,
+        scheme: str,
+        port: int,
+        build_protocol: Callable[[], asyncio.Protocol],
+        drain: Callable[[], Awaitable[None]],
     ) -> AbstractAsyncContextManager[int]:
         """Accept connections on `http.host` inside the context, with TLS if the node has TLS.
+
+        The node prints a URL with `scheme`, to which it adds "s" for TLS.
 
         The context yields how many connections you may keep open. A protocol gets its connection before the TLS
         handshake, so that its timeouts cover the handshake, and what it writes before the first data is dropped.

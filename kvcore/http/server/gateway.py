@@ -66,7 +66,11 @@ class NodeGateway:
 
     @asynccontextmanager
     async def listen(
-        self, port: int, build_protocol: Callable[[], asyncio.Protocol], drain: Callable[[], Awaitable[None]]
+        self,
+        scheme: str,
+        port: int,
+        build_protocol: Callable[[], asyncio.Protocol],
+        drain: Callable[[], Awaitable[None]],
     ) -> AsyncIterator[int]:
         """Accept connections inside the context, and yield how many may be open."""
         settings = self._node.settings
@@ -85,7 +89,8 @@ class NodeGateway:
         except OSError as error:
             raise SettingsError(f"cannot listen on {host}:{port}: {error.strerror}; choose another port") from None
 
-        announce(f"{'plugin':8} listens on {host}, port {port}{'' if tls is None else ', with TLS'}")
+        url_host = f"[{host}]" if ":" in host else host
+        announce(f"{scheme:8} {scheme}{'' if tls is None else 's'}://{url_host}:{port}")
         self._drains[server] = drain
         try:
             yield raise_file_limit_for_port(settings.limits.connections)

@@ -52,7 +52,9 @@ async def _log_in(state: State, password: bytes) -> None:
         return
 
     if not _is_token(password) or await gateway.authenticate(password.decode()) is None:
-        raise WrongPasswordError("invalid username-password pair or user is disabled.")
+        raise WrongPasswordError(
+            "invalid username-password pair or user is disabled. Use a kvcore token: redis://:TOKEN@HOST"
+        )
     state.token = password.decode()
 
 

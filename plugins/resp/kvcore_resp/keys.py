@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 from kvcore.plugin import Draft, Write
-from kvcore_resp.operations import Database, Operation, arity_error, build_put, parse_integer, resolve_expiry
+from kvcore_resp.operations import Database, Operation, arity_error, build_put, now_ms, parse_integer, resolve_expiry
 from kvcore_resp.replies import OK, CommandError, Reply, quote
 
 __all__ = ("delete", "delex", "exists", "expire", "persist", "rename", "ttl", "type_")
@@ -82,6 +82,7 @@ def expire(command: str, unit: bytes, database: Database, name: bytes, time: byt
     key = database.key(name)
     options = _parse_expire_options(words)
     amount = parse_integer(time)
+    resolve_expiry(command, unit, amount, now_ms())  # so that `MULTI` refuses an expiry beyond kvcore's limit
 
     def apply(draft: Draft) -> Reply:
         new_ms = resolve_expiry(command, unit, amount, draft.now_ms)

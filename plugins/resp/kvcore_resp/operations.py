@@ -52,6 +52,11 @@ class Operation(msgspec.Struct):
     blind_write: Write | None = None
     for_part: Callable[[Sequence[str]], Operation] | None = None
 
+    @property
+    def is_blind(self) -> bool:
+        """Whether the command writes its keys whatever they have, as a plain `SET`, `MSET` and `DEL` do."""
+        return self.blind_write is not None or self.for_part is not None
+
 
 class Database(msgspec.Struct, frozen=True):
     """A numbered database of Redis, which is a prefix of kvcore. `check_entry` is `Gateway.check_entry`."""

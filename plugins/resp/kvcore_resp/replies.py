@@ -103,7 +103,7 @@ def _describe(error: KvcoreError) -> str:
     if isinstance(error, UnauthenticatedError):
         return f"WRONGPASS {message}" if isinstance(error, WrongPasswordError) else f"NOAUTH {message}"
     if isinstance(error, ForbiddenError):
-        return f"NOPERM {message}"
+        return f"NOPERM {message.replace('GET /whoami', 'kvctl whoami')}; check the number of the database too"
 
     prefix = "TRYAGAIN" if isinstance(error, UnavailableError) else "ERR"
     return f"{prefix} {message}; nothing was changed"

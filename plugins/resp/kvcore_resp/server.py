@@ -53,7 +53,9 @@ class Server:
             raise SettingsError(f"plugins.resp.prefix: {error}") from None
 
         self._context.metrics.register(self.metrics)
-        async with self.storage.gateway.listen(port, lambda: Connection(self), self._drain) as self._max_connections:
+        async with self.storage.gateway.listen(
+            "redis", port, lambda: Connection(self), self._drain
+        ) as self._max_connections:
             self._context.start_task(self._enforce_timeouts)
             try:
                 yield

@@ -69,6 +69,7 @@ class Session:
         operations: list[Operation] = []
         has_writes = False
         key_count = 0
+        read_keys: set[str] = set()
         multi = self.state.multi
         if multi.is_open or multi.watched:
             return operations, has_writes
@@ -93,6 +94,13 @@ class Session:
             key_count += len(operation.keys)
             if key_count > self._storage.max_keys or (has_writes and self._has_history(operation)):
                 break
+
+            # After a read of its key, a write would be ordered like a conditional write: see `Draft.get`.
+            if not operation.is_blind:
+                read_keys.update(operation.keys)
+            elif not read_keys.isdisjoint(operation.keys):
+                break
+
             operations.append(operation)
             has_writes |= is_write
 
@@ -134,7 +142,9 @@ class Session:
         # A transaction is one request. `SELECT` and `MULTI` are never limited, because the rest of a pipeline would
         # then run in the wrong database, or without its transaction.
         is_request = call.name == b"exec" if self.state.multi.is_open else command is None or command.kind is not None
-        if not call.is_admitted and (is_request or grant is NO_TOKEN or call.size_bytes > _LARGE_BYTES):
+        # Only the first large command of a transaction counts, or the transaction could never pass a low limit.
+        is_first_large = call.size_bytes > _LARGE_BYTES >= self.state.multi.size_bytes
+        if not call.is_admitted and (is_request or grant is NO_TOKEN or is_first_large):
             self._storage.gateway.check_rate(None if grant is NO_TOKEN else grant, self.address)
             call.is_admitted = True
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -89,9 +90,10 @@ def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
             return None if current is None else current.value
         return OK if is_allowed else None
 
+    at_ms = now_ms()
+    expires_at_ms = parse_expiry(command, options, at_ms)  # so that `MULTI` refuses an expiry beyond kvcore's limit
     if is_blind:
-        at_ms = now_ms()
-        return Operation([key], apply, blind_write=build_put(key, write, parse_expiry(command, options, at_ms), at_ms))
+        return Operation([key], apply, blind_write=build_put(key, write, expires_at_ms, at_ms))
 
     needs_value = b"GET" in options or b"IFEQ" in options
     return Operation([key], apply, [key] if needs_value else [])
@@ -141,6 +143,8 @@ def getex(database: Database, name: bytes, *words: bytes) -> Operation:
     """`GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`."""
     key = database.key(name)
     options = _parse_options(words, _GETEX_OPTIONS)
+    with suppress(CommandError):  # check only kvcore's limit now, because Redis first looks for the key
+        parse_expiry("getex", options, now_ms())
 
     def apply(draft: Draft) -> Reply:
         current = draft.get(key)

@@ -198,7 +198,17 @@ def test_too_many_keys_run_in_parts_or_are_refused(redis: Wire) -> None:
 
 def test_multi_refuses_listings_and_what_cannot_be_stored(redis: Wire) -> None:
     """The whole transaction is then discarded."""
-    for words in (("KEYS", "*"), ("SCAN", 0), ("DBSIZE",), ("FLUSHDB",), ("SELECT", 1), ("SET", "b", 2 * MEGABYTE)):
+    for words in (
+        ("KEYS", "*"),
+        ("SCAN", 0),
+        ("DBSIZE",),
+        ("FLUSHDB",),
+        ("SELECT", 1),
+        ("SET", "b", 2 * MEGABYTE),
+        ("SET", "b", 1, "NX", "EX", 2**32),
+        ("EXPIRE", "a", 2**32),
+        ("GETEX", "a", "EX", 2**32),
+    ):
         assert redis.pipeline(("MULTI",), ("INCR", "a"), words, ("EXEC",))[-1].startswith("-EXECABORT")
     assert redis("EXISTS", "a") == 0
 
@@ -269,7 +279,7 @@ def test_a_late_write_cannot_replace_a_newer_set(redis: Wire, store: FakeStore) 
         (("INCR", "a"), False),
         (("DEL", "a", "b"), True),
     ):
-        redis.pipeline(words, ("GET", "a"))
+        redis.pipeline(("EXPIRE", "a", 99), words, ("GET", "a"))
         version = store.entries["redis/0/a"].version
         assert (version == version_stamp(version)) == is_blind
     assert store.entries["redis/0/b"].value is None
