@@ -5,6 +5,7 @@ from __future__ import annotations
 import binascii
 import logging
 import re
+import time
 from typing import Any, Final, Literal
 
 from litestar.handlers import BaseRouteHandler
@@ -13,7 +14,7 @@ from litestar.utils.path import normalize_path
 
 from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Authenticator, Grant
 from kvcore.config.settings import AuthSettings
-from kvcore.errors import KvcoreError, UnauthenticatedError
+from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
 from kvcore.http.browsers import PageGuard, is_from_browser, may_be_cross_origin
 from kvcore.http.problems import ProgramUnauthenticatedError
 from kvcore.http.routing import RouteTable
@@ -54,6 +55,8 @@ _BASIC: Final = re.compile(rb"basic +([a-z0-9+/]+=*)", re.IGNORECASE)
 _COOKIE: Final = re.compile(rb"(?:^|; ?)kvcore_token=([^;]*)")
 _MAX_TOKEN_CHARS: Final = 8192
 _READ_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
+_MIN_WAIT_S: Final = 0.01
+"""A request that has taken less time is not authorized again, because a plugin's authenticator may be costly."""
 
 
 class RequestAuthorizer:
@@ -87,6 +90,20 @@ class RequestAuthorizer:
 
         scope[_GRANT] = grant  # type: ignore[typeddict-unknown-key]  # applications may add keys
         return grant
+
+    async def authorize_after_wait(self, scope: HTTPScope, started_at: float) -> None:
+        """Check the token of an authorized request again, if it has waited since `started_at` (`time.perf_counter`).
+
+        Call this after a wait whose length the client chooses. Otherwise a client could begin requests in advance, and
+        use them after its token was revoked. The errors are those of `authorize`.
+        """
+        if isinstance(self._checker, PageGuard) or time.perf_counter() - started_at < _MIN_WAIT_S:
+            return
+
+        grant = await self._authenticate(self._checker, scope)
+        if grant != get_grant(scope):  # the handler checks keys with the earlier grant
+            message = "the permissions of the token changed during the request: send the request again"
+            raise UnavailableError(message, outcome="not-applied")
 
     async def _authenticate(self, authenticator: Authenticator, scope: HTTPScope) -> Grant:
         """Return what the token of a request allows, if that satisfies the access rule of the route."""

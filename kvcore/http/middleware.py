@@ -95,7 +95,7 @@ class Middleware:
                     waited_s = await self._wait_for_events(scope, receive, sender)
                     sender.status = sender.status or _CLIENT_CLOSED
                 else:
-                    metered_receive = self._track_upload(meter_receive(claim, scope, receive), scope["path"])
+                    metered_receive = self._track_upload(meter_receive(claim, scope, receive), scope)
                     await self._app(scope, metered_receive, meter_send(claim, scope, sender))
         except asyncio.CancelledError:  # the node stops without waiting for its requests
             if not sender.status:
@@ -166,12 +166,14 @@ class Middleware:
 
         return None if handler else self._routes.respond_without_handler(scope["method"], scope["path"])
 
-    def _track_upload(self, receive: Receive, path: str) -> Receive:
+    def _track_upload(self, receive: Receive, scope: HTTPScope) -> Receive:
         """Return a `receive` that counts the request in `awaiting_body` while it waits.
 
         Such a request does not count for the concurrency limit, so the limit is checked again when its body is
-        complete. `receive` then raises `OverloadedError` if too many requests are being served.
+        complete. `receive` then raises `OverloadedError` if too many requests are being served. The token is checked
+        again too, so `receive` can also raise the errors of the authorizer.
         """
+        started_at = time.perf_counter()
         more_body = True
 
         async def receive_body() -> Any:
@@ -187,7 +189,8 @@ class Middleware:
 
             more_body = bool(event.get("more_body"))
             if not more_body and event["type"] == "http.request":
-                self.limiter.check_concurrency(path, self.monitor.active_requests)
+                self.limiter.check_concurrency(scope["path"], self.monitor.active_requests)
+                await self.authorizer.authorize_after_wait(scope, started_at)
             return event
 
         return receive_body

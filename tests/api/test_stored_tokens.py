@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -14,6 +15,8 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import AsyncClient, Client
 from kvcore.errors import RequestError
+from kvcore.model import version_at
+from kvcore.node.clock import now_ms
 from tests.api.calls import make_client
 from tests.support.encrypted_nodes import new_key
 from tests.support.intercepting_proxy import Forward, intercepting_proxy
@@ -139,3 +142,35 @@ def test_tokens_survive_a_new_encryption_key_and_can_be_reset_after_damage(tmp_p
         run(node, "token reset --yes")
         run(node, "token create shop --scope read")
         assert json.loads(node.get("/health")[1])["status"] == "healthy"
+
+
+@pytest.mark.slow
+async def test_requests_that_wait_do_not_outlast_a_revocation(tmp_path: Path) -> None:
+    """That holds for the fast path, for handlers, and for the routes of plugins."""
+    settings = {"profile": "memory", "auth.file": str(write_token_file(tmp_path, operator=OPERATOR))}
+    revoked = asyncio.Event()
+
+    async def send_body() -> AsyncIterator[bytes]:
+        yield b"{"
+        await revoked.wait()
+        yield b"}"
+
+    with running_node(settings | {"plugins.store_encryption.keys": new_key()}) as node:
+        token = run(node, "token create shop --scope read --scope write --scope admin")
+        headers = bearer(token) | {"Content-Type": "application/json"}
+        read = f"/raw/a?min_version={version_at(now_ms())}&wait=10000"
+
+        async with httpx.AsyncClient(base_url=node.url, headers=headers, trust_env=False, timeout=30) as http:
+            responses = asyncio.gather(
+                http.get(read),
+                http.get(read, headers={"Range": "bytes=0-1"}),
+                http.put("/raw/b", content=send_body(), headers={"Content-Length": "2"}),
+                http.post("/admin/encryption/rewrite", content=send_body()),
+            )
+            await asyncio.wait([responses], timeout=0.5)
+            assert not responses.done()
+
+            run(node, "token revoke shop")
+            run(node, "put a secret")
+            revoked.set()
+            assert [response.status_code for response in await responses] == [401] * 4

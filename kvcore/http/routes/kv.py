@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import time
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final, cast
 
 import msgspec
 from litestar import Controller
@@ -17,7 +17,7 @@ from msgspec import Raw
 
 from kvcore.backends.authenticator import Grant, Scope
 from kvcore.errors import ConditionFailedError, KvcoreError
-from kvcore.http.auth import get_grant, set_request_key
+from kvcore.http.auth import RequestAuthorizer, get_grant, set_request_key
 from kvcore.http.bodies import Body
 from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import http_date, if_match_holds, parse_read_headers, parse_write_headers, split_if_match
@@ -25,7 +25,7 @@ from kvcore.http.problems import KEY_NOT_FOUND, problem
 from kvcore.http.ranges import select_range
 from kvcore.http.requests import RAW_PREFIX, AnyRequest, parse_patch, parse_put
 from kvcore.http.responses import Response, make_response
-from kvcore.http.scope import IS_HEAD
+from kvcore.http.scope import DEPENDENCIES, IS_HEAD
 from kvcore.http.writes import (
     build_delete,
     build_json_write,
@@ -326,12 +326,17 @@ async def _read(
     conditions = parse_read_headers(headers)
     _authorize(scope, "read", key)
 
+    started_at = time.perf_counter()
     (result,) = await service.read(
         [key],
         min_version=Version(query.min_version or ZERO),
         wait_s=query.wait / 1000,
         from_store=conditions.from_store,
     )
+    if query.min_version:
+        authorizer: RequestAuthorizer = cast("Any", scope)[DEPENDENCIES]["authorizer"]
+        await authorizer.authorize_after_wait(scope, started_at)
+
     if isinstance(result, KvcoreError):
         raise result
 

@@ -13,6 +13,7 @@ import pytest
 
 from kvcore.backends import Capability
 from kvcore.errors import DamagedStoreError
+from kvcore.http import auth
 from kvcore.model import TOKENS_ROW, Entry, Limits, version_at
 from kvcore.node.auth import token_admin
 from kvcore.node.auth.authentication import explain_missing_tokens
@@ -323,3 +324,26 @@ async def test_a_node_without_these_tokens_names_the_remedy() -> None:
     assert response.status_code == 501
     assert "auth.file" in response.text
     assert "provider" in explain_missing_tokens("jwt")
+
+
+@pytest.mark.parametrize(("change", "status"), [("none", 200), ("revoke", 401), ("narrow", 503)])
+async def test_a_token_is_checked_again_when_a_body_ends(
+    api: Api, store: FakeStore, monkeypatch: pytest.MonkeyPatch, change: str, status: int
+) -> None:
+    """A client could otherwise hold a request open, and choose its operations after the revocation."""
+    monkeypatch.setattr(auth, "_MIN_WAIT_S", 0)
+    token = await api.create("shop", scopes=["write"])
+
+    async def send_body() -> AsyncIterator[bytes]:
+        yield b'{"operations": ['
+        if change != "none":
+            await asyncio.create_task(api.revoke("shop"))
+        if change == "narrow":
+            await asyncio.create_task(api.create("shop", scopes=["write"], prefixes=["shop/"], token=token))
+        yield b'{"op": "put", "key": "a", "value": 1}]}'
+
+    headers = bearer(token) | {"Content-Type": "application/json"}
+    response = await api.http.post("/batch", content=send_body(), headers=headers)
+
+    assert response.status_code == status
+    assert ("a" in store.entries) == (change == "none")

@@ -95,6 +95,10 @@ class RequestGroup:
                 self.fail(request, error)
         return [request for request in requests if not request.response_started]
 
+    def authorize_after_wait(self, request: FastRequest) -> Awaitable[None]:
+        """Check the token of the group again, if one of its requests has waited."""
+        return self._middleware.authorizer.authorize_after_wait(self.scope, request.started_at)
+
     def claim_for(self, requests: Sized) -> MemoryClaim:
         """Return an empty memory claim for requests that are served together."""
         return MemoryClaim(self.node.memory, is_group=len(requests) > 1)

@@ -91,6 +91,7 @@ async def _read_one(group: RequestGroup, request: FastRequest) -> Response:
     (result,) = await group.node.service.read(
         [request.key], min_version=request.min_version, wait_s=request.wait_s, from_store=group.key.from_store
     )
+    await group.authorize_after_wait(request)
 
     found = unwrap(result)
     headers = request.read_headers
