@@ -24,7 +24,7 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
 
     Attributes:
         name: Identifies the caller. Grants with the same name share their idempotency keys and rate limits. It appears
-            in logs and metrics, so it must not reveal the token.
+            in logs and in `kvctl status`, so it must not reveal the token.
         scopes: The allowed scopes.
         prefixes: A key is allowed if it begins with one of these. The prefix "" allows all keys.
     """

@@ -7,7 +7,7 @@ from typing import get_args
 from msgspec.structs import asdict, replace
 
 from kvcore.backends.authenticator import Scope
-from kvcore.errors import ForbiddenError, UnauthenticatedError, UnreadableValueError, UnsupportedError
+from kvcore.errors import ForbiddenError, UnauthenticatedError, UnreadableValueError
 from kvcore.model import to_datetime, to_unix_ms
 from kvcore.node.auth.token_row import MAX_TIME_MS, TokenRecord, TokenRow, encoded_size
 from kvcore.node.auth.token_store import TokenStore, describe_damage
@@ -42,7 +42,7 @@ class TokenAdministration:
         await self._store.shared_refresh.fresh()
 
         tokens = [self._describe(token, self._local_source(token.name)) for token in self._local]
-        tokens += [self._describe(token, "store") for token in self._store.authenticator.stored or ()]
+        tokens += [self._describe(token, "store") for token in self._store.authenticator.stored]
         tokens.sort(key=lambda token: token.name)
 
         row = self._store.row
@@ -54,9 +54,7 @@ class TokenAdministration:
         Raises:
             ForbiddenError: the token would have more scopes than the caller's token, or would outlast it.
             InvalidRequestError: the expiry has passed, the name or the token is in use, or the row is full.
-            UnsupportedError: the store cannot hold the row.
         """
-        self._check_supported()
         expires_at_ms = to_unix_ms(request.expires_at)
         if expires_at_ms is not None and not self._now_ms < expires_at_ms <= MAX_TIME_MS:
             raise InvalidRequestError("expires_at must be in the future, and before the year 10000")
@@ -74,9 +72,7 @@ class TokenAdministration:
 
         Raises:
             InvalidRequestError: the store has no token with this name.
-            UnsupportedError: the store cannot hold the row.
         """
-        self._check_supported()
         before, _ = await self._store.update(lambda row: self._remove(row, name))
 
         revoked = next(token for token in before.tokens if token.name == name)
@@ -87,7 +83,6 @@ class TokenAdministration:
 
         Raises:
             InvalidRequestError: the row is intact and has tokens.
-            UnsupportedError: the store cannot hold the row.
         """
 
         def clear(row: TokenRow) -> tuple[TokenRecord, ...]:
@@ -95,7 +90,6 @@ class TokenAdministration:
                 raise _conflict("the stored tokens are not damaged, so nothing was reset: revoke them one by one")
             return ()
 
-        self._check_supported()
         await self._store.update(clear)
 
     def _add(self, row: TokenRow, wanted: TokenRecord) -> tuple[TokenRecord, ...]:
@@ -152,10 +146,6 @@ class TokenAdministration:
             if token.digest == self._caller_digest and not token.has_expired(self._now_ms):
                 return token
         raise UnauthenticatedError("the token has expired or was revoked")
-
-    def _check_supported(self) -> None:
-        if not self._store.is_supported:
-            raise UnsupportedError("the keys of this store are too short to hold tokens: use `kvctl token` with --file")
 
     def _local_source(self, name: str) -> str:
         return "configuration" if name in self._store.authenticator.configured_names else "file"

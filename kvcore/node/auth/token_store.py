@@ -57,7 +57,7 @@ class TokenStore:
         self.row: TokenRow | None = None
         self.read_error: UnavailableError | None = None
         self._backend = store.backend
-        authenticator.set_stored(None)
+        authenticator.forget_stored()
 
         store = store.without_breaker()
         self._get = store.guarded("read_tokens", store.backend.get, deadline_s=_READ_TIMEOUT_S, results_for="all")
@@ -78,11 +78,6 @@ class TokenStore:
         )
         self.shared_refresh = SharedCall(self.refresh)
         self._turn = asyncio.Lock()
-
-    @property
-    def is_supported(self) -> bool:
-        """Whether the store takes a key as long as the name of the row."""
-        return self._backend.limits.max_key_bytes >= len(TOKENS_ROW.encode())
 
     @property
     def max_bytes(self) -> int:
@@ -116,7 +111,7 @@ class TokenStore:
         try:
             is_current = only_if_changed and await self._is_current(known)
             if not is_current:
-                (entry,) = await self._get([TOKENS_ROW]) if self.is_supported else [None]
+                (entry,) = await self._get([TOKENS_ROW])
                 self._adopt(decode_row(entry), known)
         except UnavailableError as error:
             if self.read_error is None:
@@ -143,23 +138,23 @@ class TokenStore:
         """
         known = self.row
         requester = get_requester()
-        attempts: list[tuple[TokenRow, TokenRow | KvcoreError]] = []
+        before = TokenRow()
+        result: TokenRow | KvcoreError = before
 
         def decide(snapshot: Snapshot) -> Commit:
+            nonlocal before, result
             before = decode_row(snapshot.entries.get(TOKENS_ROW))
             try:
                 check_requester(requester)  # an abandoned creation must not bring back a token that was revoked since
-                after = TokenRow(_next_version(before), change(before))
+                result = TokenRow(_next_version(before), change(before))
             except KvcoreError as error:  # passed through the store, it would count as a failure of the store
-                attempts.append((before, error))
+                result = error
                 return Commit()
 
-            attempts.append((before, after))
-            return Commit([encode_row(after)])
+            return Commit([encode_row(result)])
 
         await self._transact(decide)
 
-        before, result = attempts[-1]
         self._adopt(before if isinstance(result, KvcoreError) else result, known)
         return before, unwrap(result)
 
@@ -188,7 +183,7 @@ class TokenStore:
         logger.error("%s", describe_damage(row))
         # The known tokens are still right if their own version has become unreadable. Another version may revoke some.
         if current is None or row.version != current.version:
-            self.authenticator.set_stored(None)
+            self.authenticator.forget_stored()
 
 
 def describe_damage(row: TokenRow) -> str:

@@ -51,7 +51,7 @@ class TokenAuthenticator:
 
     Attributes:
         configured_names: The names of the tokens in the configuration.
-        stored: The tokens of the store, or None if they are not known.
+        stored: The tokens of the store, as far as they are known.
     """
 
     def __init__(
@@ -71,7 +71,8 @@ class TokenAuthenticator:
         self._clock = clock
         self._file = None if file is None else ReloadedFile(file, _make_parser(static_tokens, file), on_error=on_error)
         self.configured_names = frozenset(token.name for token in static_tokens)
-        self.stored: tuple[TokenRecord, ...] | None = ()
+        self.stored: tuple[TokenRecord, ...] = ()
+        self._knows_stored = True
 
         self._local = _to_records(static_tokens) if self._file is None else self._file.content()
         if not self._local:
@@ -96,7 +97,7 @@ class TokenAuthenticator:
         is_unexpired = self._clock() < credential.expires_at
         # Unlike `and`, `&` takes the same steps whether or not the token matches.
         grant = credential.grant if matches & is_unexpired else None
-        if self.stored is None and grant is None and token:
+        if not self._knows_stored and grant is None and token:
             raise self._build_refusal()
         return grant
 
@@ -105,11 +106,17 @@ class TokenAuthenticator:
         self._follow_file()
         return self._local
 
-    def set_stored(self, tokens: tuple[TokenRecord, ...] | None) -> None:
-        """Replace the tokens of the store. None: they are not known."""
+    def set_stored(self, tokens: tuple[TokenRecord, ...]) -> None:
+        """Replace the tokens of the store."""
         self.stored = tokens
+        self._knows_stored = True
         self._build_table()
         self.interrupt_invalid()
+
+    def forget_stored(self) -> None:
+        """Treat the tokens of the store as unknown, so that they are neither accepted nor reported as invalid."""
+        self.set_stored(())
+        self._knows_stored = False
 
     @asynccontextmanager
     async def while_valid(self, token: str) -> AsyncIterator[None]:
@@ -147,7 +154,7 @@ class TokenAuthenticator:
         return self._clock() < self._table.get(digest, _UNKNOWN).expires_at
 
     def _build_refusal(self) -> UnauthenticatedError | UnavailableError:
-        if self.stored is None:
+        if not self._knows_stored:
             message = "the token cannot be checked, because this node could not read the stored tokens: see GET /health"
             return UnavailableError(message, outcome="not-applied")
         return UnauthenticatedError("this needs a valid token, but the token has expired or was revoked")
@@ -160,8 +167,7 @@ class TokenAuthenticator:
 
     def _build_table(self) -> None:
         """Index all tokens by digest. A local token wins over a stored token with the same name or digest."""
-        stored = self.stored or ()
-        shadowed_names = {token.name for token in stored} & {token.name for token in self._local}
+        shadowed_names = {token.name for token in self.stored} & {token.name for token in self._local}
         for name in sorted(shadowed_names - self._shadowed_names):
             logger.warning(
                 "the stored token %r is ignored while the token file or the configuration has a token with the same"
@@ -170,7 +176,7 @@ class TokenAuthenticator:
             )
         self._shadowed_names = shadowed_names
 
-        usable = [token for token in stored if token.name not in shadowed_names]
+        usable = [token for token in self.stored if token.name not in shadowed_names]
         self._table = {token.digest: _to_credential(token) for token in (*usable, *self._local)}
 
 

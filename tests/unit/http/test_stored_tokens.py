@@ -304,15 +304,10 @@ async def test_no_operation_on_keys_touches_the_row(api: Api, store: FakeStore) 
     assert await api.status(await api.create("after-the-fences")) == 200
 
 
-async def test_a_store_needs_no_capability_but_keys_of_17_bytes(file: Path, store: FakeStore) -> None:
-    """With shorter keys, only the file works."""
+async def test_a_store_needs_no_capability(file: Path, store: FakeStore) -> None:
+    """Reads and transactions are enough."""
     vars(store)["capabilities"] = frozenset[Capability]()
-    store.limits = Limits(max_key_bytes=16, max_value_bytes=1000)
     async with serve(file, store) as api:
-        assert await api.status(new_token()) == 401
-        assert (await api.post("shop")).status_code == 501
-
-        store.limits = Limits(max_key_bytes=17, max_value_bytes=1000)
         assert await api.status(await api.create("shop")) == 200
 
 
