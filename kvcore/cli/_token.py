@@ -230,6 +230,7 @@ def revoke(
         _remove_token(document, names.index(name))
 
     show({"name": name, "file": str(path), "remaining": len(names) - 1}, f"revoked {name}", as_json=as_json)
+    print_message(f"removed {name} from {path} only. If the store has a token with this name, revoke it with --url")
 
 
 def _revoke_in_store(connection: Connection, name: str, *, as_json: bool) -> None:

@@ -82,10 +82,15 @@ class TokenAdministration:
         """Replace a damaged row with an empty row.
 
         Raises:
+            ForbiddenError: the row is damaged, so it cannot confirm that the caller's stored token is still valid.
             InvalidRequestError: the row is intact and has tokens.
         """
 
         def clear(row: TokenRow) -> tuple[TokenRecord, ...]:
+            if row.damage and all(token.digest != self._caller_digest for token in self._local):
+                raise ForbiddenError("the stored tokens are damaged, so a reset needs a token from the token file")
+
+            self._find_caller(row)
             if row.tokens:
                 raise _conflict("the stored tokens are not damaged, so nothing was reset: revoke them one by one")
             return ()
@@ -93,6 +98,9 @@ class TokenAdministration:
         await self._store.update(clear)
 
     def _add(self, row: TokenRow, wanted: TokenRecord) -> tuple[TokenRecord, ...]:
+        if row.damage:
+            raise UnreadableValueError(f"nothing was created, because {describe_damage(row)}")
+
         caller = self._find_caller(row)
         _check_delegation(caller, wanted)
 
@@ -120,6 +128,12 @@ class TokenAdministration:
         raise _conflict(f"the stored tokens may have {max_bytes} bytes together: revoke some, or use fewer prefixes")
 
     def _remove(self, row: TokenRow, name: str) -> tuple[TokenRecord, ...]:
+        if row.damage:
+            raise UnreadableValueError(
+                f"nothing was revoked, because {describe_damage(row)}. Until then, nodes may still accept {name!r}."
+                " To block it now, create a token with the same name in the token file of each node"
+            )
+
         self._find_caller(row)
 
         remaining = tuple(token for token in row.tokens if token.name != name)
@@ -134,15 +148,13 @@ class TokenAdministration:
         raise _conflict(f"the token {name!r} is in the configuration: remove it there, and restart the nodes")
 
     def _find_caller(self, row: TokenRow) -> TokenRecord:
-        """Return the caller's token, if the row is readable and the token is still valid.
+        """Return the caller's token, if it is still valid.
 
         The request was authenticated with tokens that may be a second old. Without this check in the transaction, an
         administrator who was just revoked could use that second to create a new token through another node.
         """
-        if row.damage:
-            raise UnreadableValueError(describe_damage(row))
-
-        for token in (*self._local, *row.tokens):
+        unshadowed = [token for token in row.tokens if token.name not in self._local_names]
+        for token in (*self._local, *unshadowed):
             if token.digest == self._caller_digest and not token.has_expired(self._now_ms):
                 return token
         raise UnauthenticatedError("the token has expired or was revoked")

@@ -121,6 +121,9 @@ class TokenStore:
             self.read_error = None
 
     async def _is_current(self, known: TokenRow | None) -> bool:
+        if self.read_error is not None:  # the version may be readable although the row is not
+            return False
+
         # An unreadable row can become readable without a new version, when the node gets a missing encryption key.
         if known is None or known.version == ZERO or known.damage:
             return False

@@ -167,17 +167,25 @@ class TokenAuthenticator:
 
     def _build_table(self) -> None:
         """Index all tokens by digest. A local token wins over a stored token with the same name or digest."""
-        shadowed_names = {token.name for token in self.stored} & {token.name for token in self._local}
-        for name in sorted(shadowed_names - self._shadowed_names):
-            logger.warning(
-                "the stored token %r is ignored while the token file or the configuration has a token with the same"
-                " name: revoke one of the two",
-                name,
-            )
-        self._shadowed_names = shadowed_names
-
-        usable = [token for token in self.stored if token.name not in shadowed_names]
+        self._update_shadowed_names()
+        usable = [token for token in self.stored if token.name not in self._shadowed_names]
         self._table = {token.digest: _to_credential(token) for token in (*usable, *self._local)}
+
+    def _update_shadowed_names(self) -> None:
+        """Find the stored tokens that have the name of a local token, and warn of each change."""
+        stored_names = {token.name for token in self.stored}
+        local_names = {token.name for token in self._local}
+        shadowed_names = stored_names & local_names
+
+        for name in sorted(stored_names & (shadowed_names ^ self._shadowed_names)):
+            if name in shadowed_names:
+                state = "is ignored while the token file or the configuration has a token with the same name"
+            else:
+                state = "is no longer ignored, because its name has left the token file"
+            message = "the stored token %r %s. To revoke the stored token, run `kvctl token revoke %s --url URL`"
+            logger.warning(message, name, state, name)
+
+        self._shadowed_names = shadowed_names
 
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -176,7 +176,10 @@ def test_changing_the_file_keeps_everything_else() -> None:
     assert (after.st_mode, after.st_uid, after.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
     assert after.st_ino != before.st_ino  # it was replaced, so that no node reads half of it
     assert (tokens()[0], names()) == (first, ["one", "two"])
-    assert kvctl("token", "revoke", "two", "--file", link).exit_code == 0
+    revoked = kvctl("token", "revoke", "two", "--file", link)
+    assert revoked.exit_code == 0
+    assert revoked.stdout == "revoked two\n"
+    assert "from link.toml only" in revoked.stderr
     assert kvctl("token", "revoke", "two", "--file", link).exit_code == 1
     assert (tokens(), link.is_symlink()) == ([first], True)
 

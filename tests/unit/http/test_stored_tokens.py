@@ -7,12 +7,13 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
 
 from kvcore.backends import Capability
-from kvcore.errors import DamagedStoreError
+from kvcore.errors import DamagedStoreError, UnauthenticatedError
 from kvcore.http import auth
 from kvcore.model import TOKENS_ROW, Entry, Limits, version_at
 from kvcore.node.auth import token_admin
@@ -114,13 +115,18 @@ async def test_a_caller_grants_no_more_than_it_has(api: Api) -> None:
     assert (await api.post("a", caller=lead, expires_at=EXPIRY)).json()["data"]["created_by"] == "lead"
 
 
-async def test_a_revoked_administrator_cannot_use_a_node_that_is_behind(api: Api, file: Path, store: FakeStore) -> None:
+@pytest.mark.parametrize(
+    ("path", "body"), [("/admin/tokens", {"name": "backdoor", "scopes": ["read"]}), ("/admin/tokens/reset", {})]
+)
+async def test_a_revoked_administrator_cannot_use_a_node_that_is_behind(
+    api: Api, file: Path, store: FakeStore, path: str, body: object
+) -> None:
     """It could otherwise keep its access with a new token."""
     lead = await api.create("lead", scopes=["read", "admin"])
     async with serve(file, store) as other:
         await api.revoke("lead")
         assert await other.status(lead) == 200
-        assert (await other.post("backdoor", caller=lead)).status_code == 401
+        assert (await other.http.post(path, json=body, headers=bearer(lead))).status_code == 401
 
 
 async def test_invalid_and_conflicting_changes_are_refused(api: Api) -> None:
@@ -167,6 +173,16 @@ async def test_the_file_wins_a_name(api: Api, file: Path, caplog: pytest.LogCapt
     assert await api.status(local) == 200
     assert "'shop' is ignored" in caplog.text
     assert [token["source"] for token in (await api.listing())["data"] if token["shadowed"]] == ["store"]
+    assert "kvctl token revoke shop --url" in caplog.text
+
+    assert api.node.token_store is not None
+    with pytest.raises(UnauthenticatedError):  # as for a request that was authorized before the file changed
+        await token_admin.TokenAdministration(api.node.token_store, stored).revoke("shop")
+
+    write_token_file(file.parent, operator=OPERATOR)
+    reload_all()
+    assert await api.status(stored) == 200
+    assert "'shop' is no longer ignored" in caplog.text
 
 
 async def test_an_outage_keeps_known_tokens_and_leaves_others_undecided(api: Api, file: Path, store: FakeStore) -> None:
@@ -218,11 +234,13 @@ async def test_a_damaged_row_can_be_reset(
 
 async def test_a_running_node_reports_damage_and_keeps_its_intact_copy(api: Api, store: FakeStore) -> None:
     """The version is the same, so no token was revoked."""
-    token = await api.create("shop")
+    token = await api.create("shop", scopes=["admin"])
     store.entries[TOKENS_ROW] = Entry(store.entries[TOKENS_ROW].version, b"\xc1")
     await asyncio.sleep(61)
 
     assert "damaged" in (await api.node.health()).detail
+    assert "nothing was revoked" in (await api.revoke("shop")).text
+    assert (await api.http.post("/admin/tokens/reset", json={}, headers=bearer(token))).status_code == 403
     assert await api.status(token) == 200
 
 
@@ -342,3 +360,20 @@ async def test_a_token_is_checked_again_when_a_body_ends(
 
     assert response.status_code == status
     assert ("a" in store.entries) == (change == "none")
+
+
+async def test_a_failed_read_stays_in_the_health(file: Path, store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A readable version does not show that the row is readable."""
+    get = AsyncMock(wraps=store.get)
+    monkeypatch.setattr(store, "get", get)
+
+    async with serve(file, store) as api:
+        await api.create("shop")
+        get.side_effect = DamagedStoreError("repair it")
+        await api.listing()
+        await asyncio.sleep(3)
+        assert "cannot read the stored tokens" in (await api.node.health()).detail
+
+        get.side_effect = None
+        await asyncio.sleep(3)
+        assert "stored tokens" not in (await api.node.health()).detail
