@@ -85,12 +85,18 @@ class Connection:
 
     @cached_property  # a command may open two clients, but a pipe can be read only once
     def token(self) -> str | None:
-        """The token. Raises SettingsError if its file cannot be read, or does not contain text."""
+        """The token. Raises SettingsError if its file cannot be read, or has other content."""
         if self.token_file is None:
             return os.environ.get(TOKEN_VARIABLE) or None
 
         try:
-            return decode_text(self.token_file.read_bytes()).encode("ascii").decode().strip()
+            text = decode_text(self.token_file.read_bytes())
+            if "[[tokens]]" in text:
+                raise SettingsError(
+                    f"{self.token_file} has the hashes of a node's tokens, but --token-file needs your own token."
+                    " To manage the tokens in this file, use `kvctl token` with --file"
+                )
+            return text.encode("ascii").decode().strip()
         except OSError as error:
             raise SettingsError(f"cannot read the token file {self.token_file}: {error.strerror}") from None
         except UnicodeError:

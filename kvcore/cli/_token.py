@@ -78,14 +78,17 @@ def create(
     if "" in (prefixes or ()):  # such as a shell variable that is not set
         raise typer.BadParameter("it is empty; leave the option out to allow all keys", param_hint="--prefix")
 
+    _check_name(name)
     _check_scopes(scopes)
+    _warn_of_patterns(prefixes or ())
+
     entry: dict[str, Any] = {"name": name, "scopes": scopes, "prefixes": prefixes or [""]}
     if expires is not None:
         entry["expires"] = _parse_expiry(expires)
 
     url = _choose_node(url, file, profile, config, overrides)
     if url is None:
-        path, configured = _load_token_sources(file, profile, config, overrides)
+        path, configured = _load_token_sources(connection, file, profile, config, overrides)
         _create_in_file(path, configured, entry, as_json=as_json)
     else:
         _create_in_store(replace(connection, url=url), entry, as_json=as_json)
@@ -149,7 +152,7 @@ def list_tokens(
         _list_through_node(replace(connection, url=url), as_json=as_json)
         return
 
-    path, configured = _load_token_sources(file, profile, config, overrides)
+    path, configured = _load_token_sources(connection, file, profile, config, overrides)
     sources = [(token, "the configuration") for token in configured]
     sources += [(token, str(path)) for token in (_read_tokens(path) if path else ())]
 
@@ -167,6 +170,8 @@ def list_tokens(
         print_message(
             "the configuration has no tokens and no token file. Choose a file with --file, or a node with --url"
         )
+    elif file is None and os.environ.get(URL_VARIABLE):
+        print_message(f'this list leaves out the tokens in the store. To see them, add --url "${URL_VARIABLE}"')
 
 
 def _list_through_node(connection: Connection, *, as_json: bool) -> None:
@@ -212,12 +217,13 @@ def revoke(
     as_json: AsJson = False,
 ) -> None:
     """Revoke a token: remove it from the store (--url) or the token file. Nodes refuse it within 2 seconds."""
+    _check_name(name)
     url = _choose_node(url, file, profile, config, overrides)
     if url is not None:
         _revoke_in_store(replace(connection, url=url), name, as_json=as_json)
         return
 
-    path, configured = _load_token_sources(file, profile, config, overrides)
+    path, configured = _load_token_sources(connection, file, profile, config, overrides)
     if any(token.name == name for token in configured):
         raise SettingsError(f"the token {name!r} is in the configuration file. Remove it there, and restart the nodes")
     if path is None:
@@ -281,11 +287,15 @@ def _choose_node(
 
 
 def _load_token_sources(
-    file: Path | None, profile: str | None, config: Path | None, overrides: list[str] | None
+    connection: Connection, file: Path | None, profile: str | None, config: Path | None, overrides: list[str] | None
 ) -> tuple[Path | None, tuple[Token, ...]]:
     """Return the token file, and the tokens in the configuration. With --file, the configuration is not read."""
     from kvcore.config.settings import AUTH_TOKENS
     from kvcore.system.extras import require_server
+
+    if connection.token_file is not None:
+        message = "it holds your own token for a node, so it needs --url. To manage the tokens in a file, use --file"
+        raise typer.BadParameter(message, param_hint="--token-file")
 
     if file is not None:
         require_server()
@@ -296,6 +306,21 @@ def _load_token_sources(
     if auth.mode not in (None, AUTH_TOKENS):
         print_message(f"nodes with this configuration do not use these tokens, because auth.mode is {auth.mode!r}")
     return None if auth.file is None else Path(auth.file), auth.tokens
+
+
+def _check_name(name: str) -> None:
+    from kvcore.wire.tokens import check_name_is_no_secret
+
+    try:
+        check_name_is_no_secret(name)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="NAME") from None
+
+
+def _warn_of_patterns(prefixes: Sequence[str]) -> None:
+    for prefix in prefixes:
+        if "*" in prefix:
+            print_message(f"warning: a prefix is not a pattern, so {prefix!r} allows only keys with a literal *")
 
 
 def _check_scopes(scopes: list[str]) -> None:

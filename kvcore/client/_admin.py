@@ -32,7 +32,7 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.history import ErasedPage
 from kvcore.wire.kv import Data
 from kvcore.wire.problems import Problem
-from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, new_token
+from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, check_name_is_no_secret, new_token
 
 __all__ = ("Admin", "AdminOperations", "AsyncAdmin", "EntryToRestore", "RestoreOutcome")
 
@@ -106,7 +106,7 @@ class AdminOperations:
             UnavailableError: if `outcome` is "unknown", revoke the name before you use it again.
         """
         body = {
-            "name": to_str("name", name),
+            "name": _to_token_name(name),
             "scopes": _to_strings("scopes", scopes),
             "prefixes": _to_strings("prefixes", prefixes),
             "expires_at": to_expiry(expires_at),
@@ -120,7 +120,7 @@ class AdminOperations:
         The result is None if a response was lost, and the client's retry has found the token gone.
 
         Raises:
-            RequestError: there is no such token, or it is in the node's file or configuration.
+            RequestError: no token has this name, or the token is in the node's file or configuration.
         """
 
         def parse(response: ReceivedResponse) -> TokenInfo | None:
@@ -128,7 +128,7 @@ class AdminOperations:
                 return None
             return json_parser(Data[TokenInfo])(response).data
 
-        target = f"/admin/tokens{build_query(name=to_str('name', name))}"
+        target = f"/admin/tokens{build_query(name=_to_token_name(name))}"
         call = Call(method="DELETE", target=target, is_write=True, parse=parse)
         attempts = self._retrier.begin(call)
         return (yield from self._retrier.run(call, attempts))
@@ -388,6 +388,16 @@ def _build_post(path: str, body: Any, parse: Callable[[ReceivedResponse], T]) ->
         wait_s=_SLOW_OPERATION_TIMEOUT_S,
         parse=parse,
     )
+
+
+def _to_token_name(name: str) -> str:
+    """Refuse a token in place of its name before it is sent, because proxies log URLs."""
+    name = to_str("name", name)
+    try:
+        check_name_is_no_secret(name)
+    except ValueError as error:
+        raise RequestError(str(error)) from None
+    return name
 
 
 def _to_strings(name: str, argument: Iterable[str]) -> list[str]:

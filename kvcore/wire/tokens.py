@@ -11,7 +11,16 @@ from msgspec import Meta
 
 from kvcore.wire.kv import Timestamp
 
-__all__ = ("CreatedToken", "TokenInfo", "TokenList", "TokenQuery", "TokenRequest", "check_token_name", "new_token")
+__all__ = (
+    "CreatedToken",
+    "TokenInfo",
+    "TokenList",
+    "TokenQuery",
+    "TokenRequest",
+    "check_name_is_no_secret",
+    "check_token_name",
+    "new_token",
+)
 
 _NAME: Final = "[A-Za-z0-9][A-Za-z0-9._@-]{0,99}"
 _PREFIX: Final = "kvc_"
@@ -40,6 +49,18 @@ def check_token_name(name: str) -> None:
         )
 
 
+def check_name_is_no_secret(name: str) -> None:
+    """Raise `ValueError` if a name contains a token, because names appear in logs and URLs.
+
+    This is not a part of `check_token_name`, because a token file of 0.1.0 with such a name must stay valid.
+    """
+    if re.search(_TOKEN, name):
+        raise ValueError(
+            "this looks like a token, not like the name of a token."
+            " To find the name, run `kvctl whoami` with the token in KVCORE_TOKEN"
+        )
+
+
 class TokenRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A token to create. The prefix "" allows all keys. Without `expires_at`, the token never expires.
 
@@ -55,6 +76,7 @@ class TokenRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     def __post_init__(self) -> None:
         """Check the name and the token."""
+        check_name_is_no_secret(self.name)
         check_token_name(self.name)
         if self.token is not None and not re.fullmatch(_TOKEN, self.token):
             raise ValueError("token must be kvc_ and 32 random bytes in base64url; leave it out to get a new token")
@@ -67,6 +89,7 @@ class TokenQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     def __post_init__(self) -> None:
         """Check the name."""
+        check_name_is_no_secret(self.name)
         check_token_name(self.name)
 
 

@@ -21,6 +21,7 @@ from kvcore.config.settings import Token
 from kvcore.node.auth.tokens import hash_token, parse_tokens
 from kvcore.registry import load_plugins
 from tests.support.kvctl import kvctl
+from tests.support.tokens import new_token, write_token_file
 
 
 @pytest.fixture(autouse=True)
@@ -244,3 +245,27 @@ def test_the_list_shows_what_tokens_allow_but_not_the_tokens() -> None:
     assert all(name in text for name in ("one", "read", "a/", "two", "2020"))
     first, second = json.loads(document)
     assert (first["prefixes"], first["expired"], second["expired"]) == (["a/"], False, True)
+
+
+@pytest.mark.parametrize(
+    ("command", "exit_code", "advice"),
+    [
+        ("revoke {token}", 2, "whoami"),
+        ("create {token} --scope read", 2, "whoami"),
+        ("create shop --scope read --prefix shop/*", 0, "not a pattern"),
+        ("list", 0, "--url"),
+        ("list --token-file {file}", 2, "use --file"),
+        ("list --token-file {file} --url 127.0.0.1:1", 1, "with --file"),
+    ],
+)
+def test_a_likely_mistake_with_tokens_gets_advice(tmp_path: Path, command: str, exit_code: int, advice: str) -> None:
+    """The advice never repeats a token."""
+    token = new_token()
+    file = write_token_file(tmp_path, operator=token)
+    arguments = [word.format(token=token, file=file) for word in command.split()]
+
+    result = kvctl("token", *arguments, KVCORE_AUTH__FILE=str(file), KVCORE_URL="127.0.0.1:1")
+
+    assert result.exit_code == exit_code
+    assert advice in result.stderr
+    assert token not in result.output

@@ -13,7 +13,8 @@ import httpx
 import pytest
 
 from kvcore.backends import Capability
-from kvcore.errors import DamagedStoreError, UnauthenticatedError
+from kvcore.client import AsyncClient
+from kvcore.errors import DamagedStoreError, RequestError, UnauthenticatedError
 from kvcore.http import auth
 from kvcore.model import TOKENS_ROW, Entry, Limits, version_at
 from kvcore.node.auth import token_admin
@@ -377,3 +378,16 @@ async def test_a_failed_read_stays_in_the_health(file: Path, store: FakeStore, m
         get.side_effect = None
         await asyncio.sleep(3)
         assert "stored tokens" not in (await api.node.health()).detail
+
+
+async def test_a_token_is_refused_as_a_name(api: Api, caplog: pytest.LogCaptureFixture) -> None:
+    """Neither the response nor the log repeats it, and the client does not send it."""
+    caplog.set_level("INFO", "kvcore")
+    for response in (await api.post(OPERATOR), await api.revoke(OPERATOR)):
+        assert response.status_code == 400
+        assert "whoami" in response.text
+        assert OPERATOR not in response.text + caplog.text
+
+    async with AsyncClient("http://127.0.0.1:1") as client:
+        with pytest.raises(RequestError, match="whoami"):
+            await client.admin.revoke_token(f"Bearer {OPERATOR}")
