@@ -104,6 +104,8 @@ class Instance:
         self.authenticator = components.authenticator
         self.token_store = components.token_store
         self.token_usage = TokenUsage(self.settings.limits, self.metrics)
+        if isinstance(self.authenticator, TokenAuthenticator):
+            self.authenticator.on_expired = self.token_usage.log_expired
         self.tracer = components.tracer
         self.tasks = components.tasks
         self._migration = components.migration

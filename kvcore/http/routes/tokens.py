@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvcore.backends.authenticator import Grant
+from kvcore.config.settings import LogSettings
 from kvcore.errors import UnsupportedError
 from kvcore.http.auth import extract_token
 from kvcore.http.endpoint import endpoint
@@ -10,6 +11,7 @@ from kvcore.http.requests import AnyRequest
 from kvcore.http.routes.admin import AdminController, audit_log
 from kvcore.node.auth.authentication import explain_missing_tokens
 from kvcore.node.auth.token_admin import TokenAdministration
+from kvcore.node.logs import hash_key
 from kvcore.node.runtime import Node
 from kvcore.wire.admin import Nothing
 from kvcore.wire.kv import Data
@@ -40,7 +42,7 @@ class TokenController(AdminController):
         """
         with audit_log(grant, f"create the token {data.name!r}") as audit:
             created = await _administer(node, request).create(data)
-            audit.result = f"done, with the scopes {', '.join(created.scopes)}"
+            audit.result = f"done, {_describe_for_log(created, node.settings.log)}"
         return Data(created)
 
     @endpoint("DELETE", "/admin/tokens", operation_id="revokeToken", access="admin")
@@ -67,3 +69,11 @@ def _administer(node: Node, request: AnyRequest) -> TokenAdministration:
     if node.token_store is None:
         raise UnsupportedError(explain_missing_tokens(node.settings.auth.mode))
     return TokenAdministration(node.token_store, extract_token(request.scope))
+
+
+def _describe_for_log(token: TokenInfo, settings: LogSettings) -> str:
+    """Return what a token allows. A prefix can be a whole key, so `log.keys` applies to it."""
+    prefixes = [repr(prefix) if settings.keys == "plain" else hash_key(prefix) for prefix in token.prefixes]
+    keys = "all keys" if "" in token.prefixes else f"the prefixes {', '.join(prefixes)}"
+    expiry = f"until {token.expires_at.isoformat()}" if token.expires_at else "without expiry"
+    return f"with the scopes {', '.join(token.scopes)}, for {keys}, {expiry}"

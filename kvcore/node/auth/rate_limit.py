@@ -47,6 +47,10 @@ class RateLimit:
         self._full_at.move_to_end(caller)
         return 0.0
 
+    def refill(self, caller: str) -> None:
+        """Make the bucket of a caller full again."""
+        self._full_at.pop(caller, None)
+
     def _evict_buckets(self, now: float) -> None:
         """Forget up to two buckets for each new one, so that their number falls again after a peak."""
         for _ in range(2):

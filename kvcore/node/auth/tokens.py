@@ -47,11 +47,12 @@ _UNKNOWN: Final = _Credential(bytes(32), -math.inf, None)
 class TokenAuthenticator:
     """Authenticates requests with the tokens of the configuration, the token file and the store.
 
-    It takes the same steps for valid, expired and unknown tokens, so the time that it takes reveals nothing about them.
+    It compares only digests, so the time that it takes reveals nothing about the tokens that a caller does not have.
 
     Attributes:
         configured_names: The names of the tokens in the configuration.
         stored: The tokens of the store, as far as they are known.
+        on_expired: Is called with the name of a token whenever that token is refused because it has expired.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class TokenAuthenticator:
         self._clock = clock
         self._file = None if file is None else ReloadedFile(file, _make_parser(static_tokens, file), on_error=on_error)
         self.configured_names = frozenset(token.name for token in static_tokens)
+        self.on_expired: Callable[[str], None] = lambda _: None
         self.stored: tuple[TokenRecord, ...] = ()
         self._knows_stored = True
 
@@ -96,10 +98,14 @@ class TokenAuthenticator:
         matches = hmac.compare_digest(digest, credential.digest)
         is_unexpired = self._clock() < credential.expires_at
         # Unlike `and`, `&` takes the same steps whether or not the token matches.
-        grant = credential.grant if matches & is_unexpired else None
-        if not self._knows_stored and grant is None and token:
+        if matches & is_unexpired:
+            return credential.grant
+
+        if credential.grant is not None:
+            self.on_expired(credential.grant.name)
+        if token and not self._knows_stored:
             raise self._build_refusal()
-        return grant
+        return None
 
     def local_tokens(self) -> tuple[TokenRecord, ...]:
         """Return the tokens of the configuration and the token file."""

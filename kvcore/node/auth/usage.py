@@ -71,15 +71,23 @@ class TokenUsage:
         if name not in self._current:
             self._add_name(name)
         self._current[name].refusals += 1
+        self._log_refusal(name, f"{problem} (logged once a minute; `kvctl status` shows the rate)")
 
-        was_logged_recently = self._lines_per_token.take(f"{problem} {name}") > 0
+    def log_expired(self, name: str) -> None:
+        """Log once a minute that a request was refused because its token has expired."""
+        self._log_refusal(name, "expired (logged once a minute)")
+
+    def _log_refusal(self, name: str, reason: str) -> None:
+        bucket = f"{reason} {name}"
+        was_logged_recently = self._lines_per_token.take(bucket) > 0
         if was_logged_recently:
             return
 
         is_log_busy = self._all_lines.take("") > 0
-        if not is_log_busy:
-            message = "refused a request of the token %r: %s (logged once a minute; `kvctl status` shows the rate)"
-            logger.warning(message, name, problem, extra=log_fields(token=name))
+        if is_log_busy:
+            self._lines_per_token.refill(bucket)  # so that the token's next refusal can be logged
+        else:
+            logger.warning("refused a request of the token %r: %s", name, reason, extra=log_fields(token=name))
 
     def begin_interval(self, *, keep: int) -> None:
         """Begin a new interval of counting, and forget all but the last `keep` intervals before it."""

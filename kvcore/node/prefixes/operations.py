@@ -22,6 +22,7 @@ error of a later page.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
@@ -34,6 +35,7 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
 from kvcore.node.commits.committer import Committer
 from kvcore.node.history.deletions import Deletions, UndoResult
+from kvcore.node.logs import log_fields
 from kvcore.node.prefixes.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
@@ -43,6 +45,8 @@ from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("DeletionPosition", "DeletionResult", "PrefixOperations")
+
+logger = logging.getLogger(__name__)
 
 _PREFIX_TIMEOUT_S: Final = 2.0
 """The timeout of each call that prepares a deletion by prefix."""
@@ -129,6 +133,8 @@ class PrefixOperations:
                 self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
 
             if after is None:
+                target = "the keys with a prefix" if prefix else "all keys"
+                logger.info("%r has asked to delete %s", caller, target, extra=log_fields(key=prefix, token=caller))
                 deletion_id, may_have_deleted = await self._begin(
                     prefix, caller, idempotency_key, keeps_values=keeps_values
                 )
@@ -237,6 +243,9 @@ class PrefixOperations:
 
     async def undo(self, deletion_id: str, *, after: str | None, dry_run: bool, caller: str) -> UndoResult:
         """Bring back the keys of one page of a deletion. See `KeyValueService.undo`."""
+        if after is None and not dry_run:
+            logger.info("%r has asked to undo the deletion %s", caller, deletion_id, extra=log_fields(token=caller))
+
         with outcome_unknown_if(after is not None and not dry_run):
             page = await self._deletions.find_page(deletion_id, after)
             lost = await self._deletions.find_lost_pages(deletion_id) if page.after is None else ()

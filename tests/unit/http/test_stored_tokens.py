@@ -19,6 +19,8 @@ from kvcore.http import auth
 from kvcore.model import TOKENS_ROW, Entry, Limits, version_at
 from kvcore.node.auth import token_admin
 from kvcore.node.auth.authentication import explain_missing_tokens
+from kvcore.node.auth.rate_limit import RateLimit
+from kvcore.node.logs import hash_key
 from kvcore.node.runtime import Node
 from kvcore.system.reloading import reload_all
 from tests.support.fake_plugins import FakePlugin, FakeStore
@@ -391,3 +393,37 @@ async def test_a_token_is_refused_as_a_name(api: Api, caplog: pytest.LogCaptureF
     async with AsyncClient("http://127.0.0.1:1") as client:
         with pytest.raises(RequestError, match="whoami"):
             await client.admin.revoke_token(f"Bearer {OPERATOR}")
+
+
+async def test_the_log_names_who_creates_deletes_and_undoes(api: Api, caplog: pytest.LogCaptureFixture) -> None:
+    """Later pages and dry runs add no line, and no message shows a prefix."""
+    caplog.set_level("INFO", "kvcore")
+    await api.create("shop", prefixes=["cart/"], expires_at=EXPIRY)
+    for key in ("cart/1", "cart/2"):
+        (await api.http.put(f"/kv/{key}", content=b"1")).raise_for_status()
+
+    page = (await api.http.delete("/keys?prefix=cart/&limit=1")).json()
+    (await api.http.delete(f"/keys?prefix=cart/&cursor={page['cursor']}")).raise_for_status()
+    for dry_run in (True, False):
+        (await api.http.post("/undo", json={"id": page["data"]["deletion_id"], "dry_run": dry_run})).raise_for_status()
+
+    creation, deletion, undo = (vars(record) for record in caplog.records if "has asked" in record.message)
+    assert f"{hash_key('cart/')}, until 2100-01-01" in creation["message"]
+    assert deletion["fields"] == {"key": "cart/", "token": "operator"}
+    assert undo["fields"] == {"token": "operator"}
+    assert "cart/" not in caplog.text
+
+
+async def test_the_log_names_an_expired_token_once(
+    api: Api, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the log is busy with other tokens, a later refusal gets the line."""
+    monkeypatch.setattr(token_admin, "now_ms", lambda: 0)
+    token = await api.create("shop", expires_at="2000-01-01T00:00:00Z")
+    monkeypatch.setattr(api.node.token_usage, "_all_lines", RateLimit(1, clock=asyncio.get_running_loop().time))
+    api.node.token_usage.count_refusal("other", "forbidden")
+
+    for line_count in (0, 1, 1):
+        assert await api.status(token) == 401
+        assert caplog.text.count("'shop': expired") == line_count
+        await asyncio.sleep(1.1)
