@@ -23,6 +23,8 @@ from tests.support.intercepting_proxy import Forward, intercepting_proxy
 from tests.support.kvctl import kvctl
 from tests.support.tokens import bearer, new_token, write_token_file
 
+pytestmark = pytest.mark.slow
+
 OPERATOR = new_token()
 
 
@@ -117,7 +119,6 @@ def test_the_log_and_the_status_name_a_busy_token(guarded: NodeProcess) -> None:
     assert token not in "".join(guarded.lines)
 
 
-@pytest.mark.slow
 def test_tokens_survive_a_new_encryption_key_and_can_be_reset_after_damage(tmp_path: Path) -> None:
     """A rewrite includes their row, or removing the old key would lock every client out."""
     keys, database = tmp_path / "keys", tmp_path / "kv.db"
@@ -145,7 +146,6 @@ def test_tokens_survive_a_new_encryption_key_and_can_be_reset_after_damage(tmp_p
         assert json.loads(node.get("/health")[1])["status"] == "healthy"
 
 
-@pytest.mark.slow
 async def test_requests_that_wait_do_not_outlast_a_revocation(tmp_path: Path) -> None:
     """That holds for the fast path, for handlers, and for the routes of plugins."""
     settings = {"profile": "memory", "auth.file": str(write_token_file(tmp_path, operator=OPERATOR))}
@@ -159,13 +159,13 @@ async def test_requests_that_wait_do_not_outlast_a_revocation(tmp_path: Path) ->
     with running_node(settings | {"plugins.store_encryption.keys": new_key()}) as node:
         token = run(node, "token create shop --scope read --scope write --scope admin")
         headers = bearer(token) | {"Content-Type": "application/json"}
-        read = f"/raw/a?min_version={version_at(now_ms())}&wait=10000"
+        read = f"/kv/a?min_version={version_at(now_ms())}&wait=10000"
 
         async with httpx.AsyncClient(base_url=node.url, headers=headers, trust_env=False, timeout=30) as http:
             responses = asyncio.gather(
                 http.get(read),
                 http.get(read, headers={"Range": "bytes=0-1"}),
-                http.put("/raw/b", content=send_body(), headers={"Content-Length": "2"}),
+                http.put("/kv/b", content=send_body(), headers={"Content-Length": "2"}),
                 http.post("/admin/encryption/rewrite", content=send_body()),
             )
             await asyncio.wait([responses], timeout=0.5)

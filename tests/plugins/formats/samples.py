@@ -12,7 +12,8 @@ Each release has a folder of samples beside this module::
     secrets.json          the tokens and the encryption key, which protect nothing but these samples
     migrations.json       the SHA-256 of each migration
 
-Each database has its keys twice: under `plain/`, and with encrypted values under `encrypted/`.
+Each database has its keys twice: under `plain/`, and with encrypted values under `encrypted/`. After 0.1.0, it
+also has a stored token, whose secret is in the JSON file of the database.
 
 The JSON files contain results of the functions below. So do not change what a function returns; add a function instead.
 """

@@ -282,3 +282,19 @@ def test_accepts_the_tokens(release: Path, open_node: OpenNode, tmp_path: Path) 
             assert (caller.name, set(caller.scopes), set(caller.prefixes)) == (name, *grants[name])
 
     assert "2100-01-01T00:00:00" in run_kvctl("token", "list", "--json", "--file", file)
+
+
+def test_accepts_the_stored_token(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
+    """The token keeps its grant."""
+    if release.name == "0.1.0":
+        return  # this release stored no tokens
+
+    store = _sqlite_store(_unpack(release / "sqlite.db.gz", tmp_path))
+    token = _read_json(release / "sqlite.json")["stored_token"]
+    auth = {"file": shutil.copyfile(release / "tokens.toml", str(tmp_path / "tokens.toml"))}
+
+    with open_node(store, plugins=_encryption(release), auth=auth) as url, Client(url, token=token) as client:
+        caller = client.whoami()
+
+    assert list(caller.scopes) == ["read"]
+    assert list(caller.prefixes) == ["größe/"]

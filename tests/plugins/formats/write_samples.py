@@ -144,6 +144,9 @@ def _filled_node(store_settings: dict[str, str], expected_file: Path, token: str
         _write_values(client, "encrypted/")
         expected["encrypted/"] = _write_past(client, "encrypted/")
 
+        stored = client.admin.create_token("stored", scopes=["read"], prefixes=["größe/"], expires_at=EXPIRES_AT)
+        expected["stored_token"] = stored.token
+
         expected["keys"] = describe_keys(client)
         expected["changes"] = describe_changes(client, expected["cursor"])
         _write_json(expected_file, expected)
