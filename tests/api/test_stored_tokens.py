@@ -132,7 +132,8 @@ def test_tokens_survive_a_new_encryption_key_and_can_be_reset_after_damage(tmp_p
     keys.write_text(f"{new}\n{old}")
     with running_node(settings) as node:
         run(node, "encryption rewrite")
-    assert any("asked to rewrite" in line and "token=" in line for line in node.lines)
+        node.stop()  # so that the log is complete
+        assert any("asked to rewrite" in line and "token=" in line for line in node.lines)
     keys.write_text(new)
     with running_node(settings) as node:
         assert "shop" in run(node, "whoami", token=token)
