@@ -106,9 +106,9 @@ def save(console: Console, name: str, *, full_page: bool = False) -> None:
 
 
 def show_cluster(console: Console) -> None:
-    """Open the cluster, and wait until it is healthy."""
-    console.open("cluster")
-    expect(console.page.locator("#cluster-summary")).to_have_text("The cluster is healthy.")
+    """Open the Status view, and wait until the cluster is healthy."""
+    console.open("status")
+    expect(console.verdict.get_by_role("heading")).to_have_text("The cluster is healthy")
 
 
 def embedded(folder: Path) -> None:
@@ -199,20 +199,17 @@ def cluster(_: Path) -> None:
         with open_console(browser, url, PHONE) as console:
             console.page.wait_for_timeout(12_000)  # the figures cover ten seconds
             show_cluster(console)
-            save(console, "cluster-phone", full_page=True)
+            save(console, "cluster-phone")
         with open_console(browser, url, DESKTOP) as console:
-            console.open("live")
-            console.page.wait_for_timeout(62_000)  # the charts cover a minute
-            save(console, "live", full_page=True)
-            console.open("health")
-            expect(console.page.get_by_role("article")).to_have_count(3)
-            save(console, "health")
+            console.page.wait_for_timeout(32_000)  # the charts fill
             show_cluster(console)
             save(console, "cluster", full_page=True)
             topology.redis.current_master().kill()
-            expect(console.page.locator("#cluster-changes")).to_contain_text(re.compile("replica .* → master up"))
+            expect(console.page.locator("#changes")).to_contain_text(re.compile("replica .* → master up"))
             console.page.wait_for_timeout(5000)  # the nodes and the other replica follow
-            save(console, "cluster-failover", full_page=True)
+            console.page.emulate_media(color_scheme="dark")
+            console.page.set_viewport_size({"width": 1200, "height": 1100})
+            save(console, "cluster-failover")
 
 
 def main() -> None:

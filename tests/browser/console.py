@@ -15,7 +15,7 @@ from tests.support.installation import require_editor
 
 __all__ = ("VIEWS", "Console", "ConsoleFactory", "collect_errors", "get_text")
 
-VIEWS: Final = ("keys", "deletions", "cluster", "live", "health", "dead-letters", "settings")
+VIEWS: Final = ("keys", "deletions", "status", "dead-letters", "settings")
 
 
 class Console:
@@ -25,6 +25,7 @@ class Console:
         self.page = page
         self.url = url
         self.status = page.locator("#badge")
+        self.verdict = page.get_by_role("region", name="Summary")
         self.watch_status = page.locator("#watching")
         self.search_status = page.locator("#search-status")
         self.notice = page.locator("#newer-text")

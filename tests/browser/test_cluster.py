@@ -1,7 +1,8 @@
-"""The cluster view: every process and server in one picture."""
+"""The cluster in the Status view."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,7 +10,7 @@ from playwright.sync_api import Route, expect
 
 from tests.browser.console import ConsoleFactory
 from tests.support.cluster_views import RATES
-from tests.support.poison_node import PoisonNode
+from tests.support.poison_node import PoisonNode, poison_node
 
 
 @pytest.mark.slow
@@ -25,10 +26,10 @@ def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node
         ]
         route.fulfill(json=document)
 
-    console = open_console(node.url, "health", polls_fast=True)
+    console = open_console(node.url, "deletions", polls_fast=True)
     page = console.page
     page.route("**/admin/cluster", with_redis)
-    console.open("cluster")
+    console.open("status")
     expect(page.get_by_role("region", name="Nodes").get_by_role("listitem")).to_contain_text([node.url.split("/")[2]])
     servers = page.get_by_role("region", name="Cache").get_by_role("listitem")
     expect(servers).to_contain_text(["master", "replica"])
@@ -36,14 +37,14 @@ def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node
     expect(servers).to_contain_text(["down", "master"])
     expect(page.get_by_role("table", name="Changes")).to_contain_text("replica up → master up")
     page.route("**/admin/cluster", lambda route: route.abort())
-    expect(page.get_by_role("main").get_by_role("status")).to_contain_text("last known state")
+    expect(console.verdict).to_contain_text("last known state")
     expect(servers).to_have_count(2)
 
 
 def test_the_badge_speaks_for_the_cluster_or_says_that_it_cannot(
     open_console: ConsoleFactory, node: PoisonNode
 ) -> None:
-    """The node itself is healthy all the time, and the Cluster view is not open."""
+    """The node itself is healthy all the time. The badge leads to the reason."""
 
     def without_worker(route: Route) -> None:
         document: Any = route.fetch().json()
@@ -55,8 +56,12 @@ def test_the_badge_speaks_for_the_cluster_or_says_that_it_cannot(
     console.page.route("**/admin/cluster", without_worker)
     expect(console.status).to_have_text("Cluster degraded")
     expect(console.status).to_have_class("degraded")
+    console.status.click()
+    expect(console.verdict.get_by_role("heading")).to_have_text("The cluster is degraded")
+    expect(console.verdict).to_contain_text("No worker.")
     console.page.route("**/admin/cluster", lambda route: route.fulfill(status=403))
     expect(console.status).to_have_text("This node: healthy")
+    expect(console.verdict).to_contain_text("cannot read /admin/cluster")
 
 
 @pytest.mark.slow
@@ -69,9 +74,9 @@ def test_a_rate_has_few_digits(open_console: ConsoleFactory, node: PoisonNode) -
         document["data"]["metrics"]["requests_per_s"] = rates
         route.fulfill(json=document)
 
-    console = open_console(node.url, "health", polls_fast=True)
+    console = open_console(node.url, "deletions", polls_fast=True)
     console.page.route("**/admin/cluster", with_rates)
-    console.open("cluster")
+    console.open("status")
     for rates["reads"], text in RATES:
         expect(console.get_property("Requests", parent=console.page.get_by_role("main"))).to_have_text(text)
 
@@ -86,7 +91,35 @@ def test_the_lag_is_not_blank_while_no_worker_runs(open_console: ConsoleFactory,
         document["data"]["metrics"] |= {"workers": 0, "queue_lag_s": None}
         route.fulfill(json=document)
 
-    console = open_console(node.url, "health", polls_fast=True)
+    console = open_console(node.url, "deletions", polls_fast=True)
     console.page.route("**/admin/cluster", with_backlog)
-    console.open("cluster")
+    console.open("status")
     expect(console.get_property("Queue lag", parent=console.page.get_by_role("main"))).to_have_text("no worker")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("address", ["cluster", "live", "health"])
+def test_an_old_link_leads_to_all_that_it_showed(open_console: ConsoleFactory, node: PoisonNode, address: str) -> None:
+    """Version 0.1.0 had three views instead of the Status view."""
+    page = open_console(node.url, address).page
+    traffic = ["Requests", "Errors", "Latency, p99", "Hit rate", "Cache staleness", "Queue lag", "Waiting messages"]
+    totals = ["Nodes", "Workers", "Memory", "Connections"]
+    tier = ["From this node", "Ping", "Circuit breaker", "Server"]
+    this_node = ["Version", "Node", "Profile", "Largest key", "Largest value"]
+
+    expect(page).to_have_title("Status · kvcore")
+    expect(page.get_by_role("term")).to_have_text(traffic + totals + 3 * tier + this_node)
+    expect(page.get_by_role("figure")).to_have_count(6)
+    expect(page.get_by_role("region", name="Nodes")).to_contain_text("1 of 1 healthy")
+
+
+@pytest.mark.slow
+def test_the_summary_mentions_dead_letters(open_console: ConsoleFactory, tmp_path: Path) -> None:
+    """Every server is up, but something is wrong."""
+    with poison_node(tmp_path) as node:
+        console = open_console(node.url, "status", polls_fast=True)
+        expect(console.verdict).to_have_text("The cluster is healthy All tiers are up.")
+
+        node.dead_letter("a", 1, "refused")
+        console.verdict.get_by_role("link", name="Show the dead letters").click()
+        expect(console.page.get_by_role("rowheader")).to_have_text(["a"])

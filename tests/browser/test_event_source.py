@@ -41,7 +41,7 @@ def test_it_resumes_after_a_restart(page: Page, tmp_path: Path, end: Callable[[N
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")}
     events = page.locator("output")
     with running_node(settings) as first, Client(first.url) as client:
-        page.goto(f"{first.url}/#health")
+        page.goto(f"{first.url}/#status")
         assert page.evaluate(LISTEN)
         client.put("elsewhere", 0)
         client.put("config/a", 1)
@@ -60,7 +60,7 @@ def test_it_sends_the_token_in_a_cookie(page: Page, tmp_path: Path) -> None:
     token, file = new_token(), tmp_path / "tokens.toml"
     file.write_text(f'[[tokens]]\nname = "app"\nsha256 = "{hash_token(token).hex()}"\nscopes = ["read", "write"]\n')
     with running_node({"profile": "memory", "auth.file": str(file)}) as node, Client(node.url, token=token) as client:
-        page.goto(f"{node.url}/#health")
+        page.goto(f"{node.url}/#status")
         assert not page.evaluate(LISTEN)
         page.evaluate(f"document.cookie = 'kvcore_token={token}; Path=/changes; SameSite=Strict; Secure'")
         assert page.evaluate(LISTEN)

@@ -34,37 +34,35 @@ def test_an_outage_is_shown_without_a_reload(
     database = tmp_path / "kvcore.db"
     settings = {"profile": profile, "store.backend": "sqlite", "store.sqlite.path": str(database)}
     with running_node(settings) as node:
-        console = open_console(node.url, "health", polls_fast=True)
-        store, cache = (
-            console.page.get_by_role("article").filter(has=console.page.get_by_role("heading", name=tier))
-            for tier in ("store", "cache")
-        )
+        console = open_console(node.url, "status", polls_fast=True)
+        store, cache = (console.page.get_by_role("region", name=tier) for tier in ("Store", "Cache"))
         expect(console.status).to_have_text("Healthy")
-        expect(console.get_property("Backend", parent=store)).to_have_text("sqlite")
+        expect(store.locator(".heading .note")).to_have_text("sqlite")
         with outage(database):
             expect(console.status).to_have_text(status)
-            expect(console.get_property("Status", parent=store)).to_have_text("down")
+            expect(console.get_property("From this node", parent=store)).to_have_text("down")
             expect(store).to_contain_text("another program holds a lock on the database")
-            expect(console.get_property("Status", parent=cache)).to_have_text("up")
+            expect(console.get_property("From this node", parent=cache)).to_have_text("up")
             expect(store).to_contain_text("Writes fail.")  # a queue in memory takes no writes for a durable store
+            expect(console.verdict.get_by_text("The store is down.")).to_contain_text("Writes fail.")
         expect(console.status).to_have_text("Healthy")
-        expect(console.get_property("Status", parent=store)).to_have_text("up")
+        expect(console.get_property("From this node", parent=store)).to_have_text("up")
     expect(console.status).to_have_text("Unreachable")
 
 
 def test_each_tier_is_shown(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """Each has its status and its backend."""
-    console = open_console(node.url, "health", polls_fast=True)
+    console = open_console(node.url, "status", polls_fast=True)
     expect(console.status).to_have_text("Healthy")
-    expect(console.page.get_by_role("article").get_by_role("heading")).to_have_text(["Cache", "Queue", "Store"])
-    store = console.page.get_by_role("article", name="Store")
-    expect(console.get_property("Backend", parent=store)).to_have_text("rejecting")
+    expect(console.page.locator(".group:has(.connection) h3")).to_have_text(["Cache", "Queue", "Store"])
+    store = console.page.get_by_role("region", name="Store")
+    expect(store.locator(".heading .note")).to_have_text("rejecting")
 
 
 @pytest.mark.slow
 def test_slow_health_checks_do_not_make_the_node_unreachable(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """One timeout changes nothing. If checks keep failing but other requests succeed, the page says so."""
-    console = open_console(node.url, "health", polls_fast=True)
+    console = open_console(node.url, "status", polls_fast=True)
     expect(console.status).to_have_text("Healthy")
     with console.page.expect_event("requestfailed", lambda request: request.url.endswith("/health")):
         console.page.route("**/health", lambda route: None, times=1)
@@ -95,18 +93,18 @@ def test_writes_wait_in_the_queue_only_if_that_is_the_default(
     open_console: ConsoleFactory, node: PoisonNode, fields: dict[str, str], text: str
 ) -> None:
     """The default of this node is `stored`."""
-    console = open_console(node.url, "health", polls_fast=True)
+    console = open_console(node.url, "status", polls_fast=True)
     report_store(console, {"status": "down"}, **fields)
-    expect(console.page.get_by_role("article", name="Store")).to_contain_text(text)
+    expect(console.page.get_by_role("region", name="Store")).to_contain_text(text)
 
 
 @pytest.mark.slow
 def test_an_address_does_not_break_in_its_port(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """That holds at any width, also for a host that is longer than a line."""
-    console = open_console(node.url, "health", polls_fast=True)
+    console = open_console(node.url, "status", polls_fast=True)
     text = f"Server 15.8 at 127.0.0.1:54321, [::1]:54321 or {'database.' * 8}example:54321"
     report_store(console, {"server": text, "detail": text, "warnings": [text]}, detail=text)
-    expect(console.page.get_by_role("article", name="Store")).to_contain_text(text)
+    expect(console.page.get_by_role("region", name="Store")).to_contain_text(text)
     count_lines = """main => {
         const [walker, lines] = [document.createTreeWalker(main, NodeFilter.SHOW_TEXT), []];
         while (walker.nextNode())
@@ -120,5 +118,5 @@ def test_an_address_does_not_break_in_its_port(open_console: ConsoleFactory, nod
     }"""
     for width in range(320, 1300, 35):
         console.page.set_viewport_size({"width": width, "height": 800})
-        assert console.page.get_by_role("main").evaluate(count_lines) == [1] * 12, width
+        assert console.page.get_by_role("main").evaluate(count_lines) == [1] * 15, width
         assert console.page.evaluate("document.scrollingElement.scrollWidth - innerWidth") <= 0, width

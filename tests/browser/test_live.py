@@ -1,4 +1,4 @@
-"""The live view: what the node does at the moment."""
+"""The charts of the Status view."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def chart(console: Console, name: str) -> Locator:
 @pytest.mark.slow
 def test_the_charts_show_the_requests(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """A typo, a missing key and a failed condition do not count as errors."""
-    console = open_console(node.url, "live", polls_fast=True)
+    console = open_console(node.url, "status", polls_fast=True)
     expect(chart(console, "Requests")).to_contain_text("Reads")  # there is a first reading
     with httpx.Client(base_url=node.url) as client:
         assert client.get("/keys?limit=none").status_code == 400
@@ -53,12 +53,12 @@ def test_the_charts_show_the_requests(open_console: ConsoleFactory, node: Poison
 def test_tiers_that_a_node_lacks_are_not_shown(open_console: ConsoleFactory, tmp_path: Path) -> None:
     """Without a cache and a queue, there are no hits, lag, workers or dead letters."""
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db"), "cache.backend": "none"}) as node:
-        console = open_console(node.url, "live", polls_fast=True)
+        console = open_console(node.url, "status", polls_fast=True)
         page = console.page
         expect(page.get_by_role("figure").get_by_role("heading")).to_have_text(["Requests", "Latency", "Errors"])
-        expect(page.locator("#live-properties dt")).to_have_text(["Nodes", "Memory", "Connections"])
+        expect(page.locator("#totals dt")).to_have_text(["Nodes", "Memory", "Connections"])
         links = page.get_by_role("navigation").get_by_role("link")
-        expect(links).to_have_text(["Keys", "Deletions", "Cluster", "Live", "Health", "Settings"])
+        expect(links).to_have_text(["Keys", "Deletions", "Status", "Settings"])
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ def test_a_queue_without_workers_raises_an_alarm(open_console: ConsoleFactory, n
         response = route.fetch()
         route.fulfill(response=response, body=response.text().replace('"consumers":1', '"consumers":0'))
 
-    console = open_console(node.url, "live", polls_fast=True)
+    console = open_console(node.url, "status", polls_fast=True)
     queue = chart(console, "Queue")
     expect(queue).to_contain_text("Writes 0")
     expect(queue).not_to_contain_text("No worker")
@@ -79,7 +79,7 @@ def test_a_queue_without_workers_raises_an_alarm(open_console: ConsoleFactory, n
 
 @pytest.mark.slow
 def test_the_charts_collect_while_another_view_is_shown(open_console: ConsoleFactory, node: PoisonNode) -> None:
-    """Their lines have several points before the Live view is opened."""
+    """Their lines have several points before the Status view is opened."""
     console = open_console(node.url, "keys", polls_fast=True)
     for name in ("requests", "queue", "lag"):
         line = console.page.locator(f"[aria-labelledby=chart-{name}] .line").first

@@ -100,6 +100,6 @@ def test_a_problem_opens_its_explanation_below_a_path(open_console: ConsoleFacto
 def test_the_console_starts_without_a_final_slash(browser: Browser, proxy: NginxProxy, prefix: str) -> None:
     """The proxy or the page adds the slash, and the view stays."""
     with browser.new_page() as page:
-        page.goto(f"{proxy.url}/{prefix}#health", wait_until="commit")
-        expect(page.locator("#health-summary")).not_to_be_empty()
-        assert page.url == f"{proxy.url}/{prefix}/#health"
+        page.goto(f"{proxy.url}/{prefix}#status", wait_until="commit")
+        expect(page.locator("#headline")).to_contain_text("healthy")
+        assert page.url == f"{proxy.url}/{prefix}/#status"

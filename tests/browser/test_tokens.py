@@ -120,7 +120,7 @@ def test_a_read_only_token_is_offered_nothing_that_would_fail(auth_console: Cons
     enter_token(console, READER)
     expect(page.get_by_role("banner")).to_contain_text("read (read-only)")
     console.read("read/a", "1")
-    expect(page.get_by_role("navigation").get_by_role("link")).to_have_text(["Keys", "Deletions", "Live", "Health"])
+    expect(page.get_by_role("navigation").get_by_role("link")).to_have_text(["Keys", "Deletions", "Status"])
     expect(page.get_by_role("main").get_by_role("button")).to_have_text(
         ["Find", "Count all keys", "Export all keys", "History", "More"]
     )
@@ -175,6 +175,11 @@ def test_the_badge_covers_what_the_token_may_see(auth_console: Console, token: s
     enter_token(auth_console, token)
     expect(auth_console.page.locator("#caller")).not_to_be_empty()
     expect(auth_console.status).to_have_text(text)
+
+    auth_console.status.click()
+    expect(auth_console.page.get_by_role("region", name="Store")).to_contain_text("Circuit breaker")
+    expect(auth_console.page.locator("#figures")).to_contain_text("Hit rate")
+    expect(auth_console.page.get_by_role("region", name="Nodes")).to_have_count(int(token == ADMIN))
 
 
 def run_curl(command: str) -> str:

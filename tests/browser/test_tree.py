@@ -31,7 +31,7 @@ def test_colons_and_slashes_form_folders(
     """One request lists the folders, however many keys they have. New keys go to the right folder."""
     names = [f"{folder}{number}" for folder in ("a:", "b:x/", "c/x:") for number in range(250)]
     client.batch([Put(f"{key}/{name}", 1) for name in names], ack="stored")
-    console = open_console(node.url, "health")
+    console = open_console(node.url, "status")
     urls: set[str] = set()
     console.page.on("request", lambda request: urls.add(request.url))
     console.open(f"keys?prefix={key}/")

@@ -39,7 +39,7 @@ export class Chart {
     this.figure = element(
       "figure",
       { class: "panel", "aria-labelledby": id },
-      element("figcaption", {}, element("h2", { id }, title), element("p", { class: "note" }, description)),
+      element("figcaption", {}, element("h3", { id }, title), element("p", { class: "note" }, description)),
       element(
         "div",
         { class: "plot", "aria-hidden": "true" },

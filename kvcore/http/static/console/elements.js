@@ -48,6 +48,24 @@ export function setChildren(parent, ...children) {
 }
 
 /**
+ * Replace the children of an element, but keep the nodes that are unchanged, so that a text selection survives.
+ * A node that is kept also keeps its old listeners.
+ *
+ * @param {Node} parent
+ * @param {Node[]} children
+ */
+export function updateChildren(parent, children) {
+  const present = [...parent.childNodes];
+  present.slice(children.length).forEach((child) => child.remove());
+  children.forEach((child, index) => {
+    const old = present[index];
+    if (old === undefined) parent.appendChild(child);
+    else if (old.cloneNode().isEqualNode(child.cloneNode())) updateChildren(old, [...child.childNodes]);
+    else old.replaceWith(child);
+  });
+}
+
+/**
  * Set the text if it is different. A screen reader reads a live region again even if it gets the same text.
  *
  * @param {Element} parent
@@ -76,11 +94,17 @@ export function button(text, onClick, attributes = {}) {
  * @param {[string, ...Child[]][]} properties a term and its description
  */
 export function setProperties(list, properties) {
-  setChildren(
-    list,
-    ...properties.map(([term, ...description]) =>
-      element("div", {}, element("dt", {}, term), element("dd", {}, ...description)),
-    ),
+  setChildren(list, ...createProperties(properties));
+}
+
+/**
+ * Return the children of a definition list.
+ *
+ * @param {[string, ...Child[]][]} properties a term and its description
+ */
+export function createProperties(properties) {
+  return properties.map(([term, ...description]) =>
+    element("div", {}, element("dt", {}, term), element("dd", {}, ...description)),
   );
 }
 

@@ -161,6 +161,11 @@ export function formatNumber(value) {
   return value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
 }
 
+/** @param {number} perSecond */
+export function formatRate(perSecond) {
+  return `${formatNumber(perSecond)}/s`;
+}
+
 /** @param {number | null | undefined} seconds */
 export function formatDuration(seconds) {
   if (typeof seconds !== "number") return "–";
@@ -195,4 +200,18 @@ export function formatPercent(ratio) {
  */
 export function formatCount(count, noun) {
   return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+}
+
+/** @param {string} text */
+export function capitalize(text) {
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
+
+/**
+ * Return a message of the node with a capital letter and a full stop. An empty message stays empty.
+ *
+ * @param {string} message
+ */
+export function formatSentence(message) {
+  return message && capitalize(message).replace(/\.?$/, ".");
 }

@@ -1,12 +1,13 @@
 /**
- * The health of the node: the Health view, and the status that the badge starts from.
+ * The health of the node that responds, from `/health`.
  */
 
 import { Problem, hasSucceededSince, requestJson } from "./api.js";
-import { setNodeStatus } from "./badge.js";
-import { byId, element, setChildren, setProperties, setText } from "./elements.js";
-import { formatBytes, formatDuration, renderAddresses } from "./format.js";
+import { pollCluster } from "./cluster.js";
+import { byId, createProperties, setText, updateChildren } from "./elements.js";
+import { capitalize, formatBytes, formatSentence } from "./format.js";
 import { startPolling } from "./polling.js";
+import { logChange } from "./statuslog.js";
 
 /** @typedef {"cache" | "queue" | "store"} Kind */
 /**
@@ -36,11 +37,11 @@ import { startPolling } from "./polling.js";
 
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 3000;
-const MAX_CHANGES = 50;
-const STATUS = { healthy: "Healthy", degraded: "Degraded", unhealthy: "Unhealthy" };
 
 /** @type {Health | null} */
 let health = null;
+let nodeStatus = "";
+let failure = "";
 /** The last known state of the node and of each tier. @type {Map<string, string>} */
 const states = new Map();
 
@@ -69,6 +70,16 @@ export function currentHealth() {
   return health;
 }
 
+/** Return what the health check has found, such as "Healthy" or "Unreachable". Before the first check, return "". */
+export function getNodeStatus() {
+  return nodeStatus;
+}
+
+/** Return why the health is not current, or "". */
+export function getHealthFailure() {
+  return failure;
+}
+
 async function poll() {
   const [startedAt, previousFailureAt] = [performance.now(), failedCheckAt];
   failedCheckAt = null;
@@ -77,17 +88,17 @@ async function poll() {
     return true;
   } catch (error) {
     const { status, message } = /** @type {Problem} */ (error);
-    const lastKnown = health === null ? "" : " This is the last known state:";
+    const lastKnown = health === null ? "" : " This page shows the last known state.";
     if (status === 401 || status === 403) {
-      showStatus("Token needed", `${message}${lastKnown}`);
+      setStatus("Token needed", `${formatSentence(message)}${lastKnown}`);
       return true;
     }
     failedCheckAt = startedAt;
     // A single check can time out on a busy node or a slow network, so only the second failure in a row is shown.
     if (previousFailureAt === null) return false;
     if (hasSucceededSince(previousFailureAt))
-      showStatus("Health unknown", `The health check fails or is slow, but other requests succeed.${lastKnown}`);
-    else showStatus("Unreachable", `${message}${lastKnown}`);
+      setStatus("Health unknown", `The health check fails or is slow, but other requests succeed.${lastKnown}`);
+    else setStatus("Unreachable", `${formatSentence(message)}${lastKnown}`);
     return false;
   }
 }
@@ -109,101 +120,52 @@ function show(latest) {
   firstLoad.resolve();
   const { status, components, version, node, profile, limits } = latest;
   const tiers = /** @type {[Kind, Tier][]} */ (Object.entries(components));
-  showStatus(STATUS[status], formatSummary(tiers) + (latest.detail ? ` The node says: ${latest.detail}` : ""));
-  for (const [kind, tier] of tiers)
-    recordState(kind, tier.breaker === "closed" ? tier.status : `${tier.status}, circuit breaker ${tier.breaker}`);
-  byId("dead-letters-link").hidden = !components.queue;
-  setChildren(byId("tiers"), ...tiers.map(([kind, tier]) => createCard(kind, tier, components)));
-  setProperties(byId("node-properties"), [
+  for (const [kind, tier] of tiers) {
+    const state = tier.breaker === "closed" ? tier.status : `${tier.status}, circuit breaker ${tier.breaker}`;
+    recordState(`${capitalize(kind)}, from this node`, state);
+  }
+
+  const properties = createProperties([
     ["Version", version],
     ["Node", node],
     ["Profile", profile],
     ["Largest key", formatBytes(limits.max_key_bytes)],
     ["Largest value", formatBytes(limits.max_value_bytes)],
   ]);
+  updateChildren(byId("node-properties"), properties);
   setText(byId("node-name"), `kvcore ${version}, node ${node}, profile ${profile}`);
+  byId("dead-letters-link").hidden = !components.queue;
+  setStatus(capitalize(status));
 }
 
 /**
  * @param {string} status
- * @param {string} summary
+ * @param {string} reason why the check has failed
  */
-function showStatus(status, summary) {
-  const name = status.toLowerCase().replace(" ", "-");
-  recordState("node", status);
-  setNodeStatus(status);
-  if (byId("health-summary").textContent !== summary) setChildren(byId("health-summary"), ...renderAddresses(summary));
-  byId("health-summary").className = `summary ${name}`;
-  byId("tiers").classList.toggle("outdated", name === "unreachable" || name === "health-unknown");
+function setStatus(status, reason = "") {
+  if (status !== nodeStatus) pollCluster();
+  nodeStatus = status;
+  failure = reason;
+  recordState("This node", status);
+  document.dispatchEvent(new Event("statuschange"));
 }
 
 /**
- * @param {Kind} kind
- * @param {Tier} tier
- * @param {Tiers} tiers
- */
-function createCard(kind, { status, backend, server, breaker, ping_ms: ping, detail, warnings = [] }, tiers) {
-  const properties = element("dl", { class: "properties" });
-  setProperties(properties, [
-    ["Status", element("span", { class: status }, status)],
-    ["Backend", backend],
-    ["Server", ...renderAddresses(server || "–")],
-    ["Ping", formatDuration(ping / 1000)],
-    ["Circuit breaker", breaker],
-  ]);
-  return element(
-    "article",
-    { class: `panel tier ${status}${warnings.length > 0 ? " warned" : ""}`, "aria-labelledby": `tier-${kind}` },
-    element("h2", { id: `tier-${kind}` }, kind[0].toUpperCase() + kind.slice(1)),
-    properties,
-    detail ? element("p", { class: "down" }, ...renderAddresses(detail)) : null,
-    ...warnings.map((warning) => element("p", { class: "warning" }, "Warning: ", ...renderAddresses(warning))),
-    element("p", {}, (status === "up" ? UP_DESCRIPTIONS : DOWN_DESCRIPTIONS)[kind](tiers)),
-    status === "up"
-      ? null
-      : element(
-          "p",
-          {},
-          "To find the cause, run ",
-          element("code", {}, "kvctl doctor"),
-          " with the configuration of this node.",
-        ),
-  );
-}
-
-/**
- * Add a row to the table of changes if a state has changed.
- *
  * @param {string} name
  * @param {string} state
  */
 function recordState(name, state) {
-  const before = states.get(name);
+  logChange(name, states.get(name) ?? state, state);
   states.set(name, state);
-  if (before === state || before === undefined) return;
-  const rows = byId("changes").tBodies[0];
-  const now = new Date();
-  const time = element("time", { datetime: now.toISOString() }, now.toLocaleTimeString([], { hourCycle: "h23" }));
-  rows.prepend(
-    element("tr", {}, element("td", {}, time), element("td", {}, name), element("td", {}, `${before} → ${state}`)),
-  );
-  if (rows.children.length > MAX_CHANGES) rows.lastElementChild.remove();
-  byId("changes").hidden = false;
-  byId("no-changes").hidden = true;
 }
 
 // --- what the state of a tier means for reads and writes; the source is docs/understand/guarantees.md -----------------
 
-/** @param {[Kind, Tier][]} tiers */
-function formatSummary(tiers) {
-  const down = tiers.filter(([, { status }]) => status === "down").map(([kind]) => kind);
-  if (down.length > 0) return `The ${down.join(" and the ")} ${down.length === 1 ? "is" : "are"} down.`;
-  const withWarnings = tiers.filter(([, { warnings }]) => warnings?.length).map(([kind]) => kind);
-  if (withWarnings.length > 0)
-    return `All tiers are up, but see the warnings of the ${withWarnings.join(" and the ")}.`;
-  return tiers.some(([, { breaker }]) => breaker !== "closed")
-    ? "All tiers are up again. A circuit breaker still limits the calls to one of them."
-    : "All tiers are up.";
+/** @param {Kind} kind a tier that the node has */
+export function describeTier(kind) {
+  const tiers = health.components;
+  const descriptions = tiers[kind].status === "up" ? UP_DESCRIPTIONS : DOWN_DESCRIPTIONS;
+  return descriptions[kind](tiers);
 }
 
 /** @type {Record<Kind, (tiers: Tiers) => string>} */

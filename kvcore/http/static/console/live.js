@@ -1,12 +1,12 @@
 /**
- * The Live view: what the cluster does now, from `/metrics/cluster`, and the state of the queue.
+ * The charts of the Status view: what the cluster does now, from `/metrics/cluster`, and the state of the queue.
  */
 
 import { Problem, requestJson } from "./api.js";
 import { hasScope, loadCaller } from "./caller.js";
 import { Chart } from "./chart.js";
-import { byId, setChildren, setProperties, setText } from "./elements.js";
-import { formatBytes, formatCount, formatDuration, formatNumber, formatPercent } from "./format.js";
+import { byId, setChildren, setText } from "./elements.js";
+import { formatCount, formatDuration, formatPercent } from "./format.js";
 import { currentHealth, healthLoaded } from "./health.js";
 import { formatProblem } from "./notices.js";
 import { startPolling } from "./polling.js";
@@ -31,6 +31,9 @@ const charts = {
 
 let pollNow = () => {};
 let hasProbeFailed = false;
+/** @type {Metrics | null} */
+let lastMetrics = null;
+let deadLetterCount = 0;
 
 /** Poll the metrics and the queue, whichever view is shown, so that the charts have a history. */
 export function startLive() {
@@ -45,29 +48,30 @@ export function pollLive() {
   pollNow();
 }
 
+/** Return the metrics as the last successful poll saw them, or null. */
+export function lastKnownMetrics() {
+  return lastMetrics;
+}
+
+/** Return the number of dead letters, or 0 if it is not known. */
+export function countDeadLetters() {
+  return deadLetterCount;
+}
+
 async function pollMetrics() {
   try {
     /** @type {Metrics} */
     const metrics = await requestJson("/metrics/cluster", { isBackground: true });
-    showProcesses(metrics);
+    lastMetrics = metrics;
     showRates(metrics);
     setText(byId("live-note"), metrics.detail && `Note: ${metrics.detail}.`);
+    document.dispatchEvent(new Event("statuschange"));
     return true;
   } catch (error) {
     const problem = error instanceof Problem ? formatProblem(error) : "The connection was lost.";
     setText(byId("live-note"), `The console cannot read the metrics. ${problem}`);
     return error instanceof Problem && error.status > 0;
   }
-}
-
-/** @param {Metrics} metrics */
-function showProcesses({ nodes, workers, memory_bytes: memory, connections }) {
-  setProperties(byId("live-properties"), [
-    ["Nodes", nodes],
-    ...(hasTier("queue") ? [["Workers", workers]] : []),
-    ["Memory", memory === null ? "–" : formatBytes(memory)],
-    ["Connections", formatNumber(connections)],
-  ]);
 }
 
 /** @param {Metrics} metrics */
@@ -95,6 +99,7 @@ async function pollQueue() {
   charts.hits.figure.hidden = !hasTier("cache");
   charts.queue.figure.hidden = charts.lag.figure.hidden = !hasQueue;
   const queue = hasQueue ? await fetchAdminData("/admin/queue", charts.queue) : null;
+  deadLetterCount = queue?.dead_letters ?? 0;
   if (queue === null) return true;
   const channels = /** @type {[string, Record<string, number | null>][]} */ (Object.entries(queue.channels));
   charts.queue.add(new Map(channels.map(([channel, { waiting }]) => [CHANNELS[channel], waiting])));
@@ -109,7 +114,7 @@ async function pollQueue() {
   if (isStoreDown) charts.lag.showMessage("The store is down, so writes stay in the queue.");
 
   // Probes would also pile up behind a backlog. So after a failure, probe only while somebody looks at the chart.
-  const isShown = !byId("view-live").hidden && !document.hidden;
+  const isShown = !byId("view-status").hidden && !document.hidden;
   const shouldProbe = !isStoreDown && (isShown || !hasProbeFailed);
   const lag = shouldProbe ? await fetchAdminData("/admin/queue/lag", charts.lag) : null;
   if (shouldProbe) hasProbeFailed = lag === null;

@@ -3,18 +3,18 @@
  */
 
 import { isValidToken } from "./api.js";
-import { startBadge } from "./badge.js";
 import { describeCaller, hasScope, loadCaller, needsToken } from "./caller.js";
-import { showCluster, startCluster } from "./cluster.js";
+import { startCluster } from "./cluster.js";
 import { listDeadLetters, startDeadLetters } from "./deadletters.js";
 import { listDeletions, startDeletions } from "./deletions.js";
 import { byId, setText } from "./elements.js";
 import { updateTimes } from "./format.js";
 import { pollHealth, startHealth } from "./health.js";
 import { leaveKeys, showKeys, startKeys } from "./keys.js";
-import { pollLive, startLive } from "./live.js";
+import { startLive } from "./live.js";
 import { clearNotices, showResult } from "./notices.js";
 import { showSettings, startSettings } from "./settings.js";
+import { showStatus, startStatus } from "./status.js";
 import { askForToken, startToken } from "./token.js";
 import { resetTree } from "./tree.js";
 
@@ -26,12 +26,13 @@ import { resetTree } from "./tree.js";
 const VIEWS = {
   keys: { open: showKeys, scope: "read" },
   deletions: { open: listDeletions, scope: "read" },
-  cluster: { open: showCluster, scope: "admin" },
-  live: { open: pollLive },
-  health: { open: pollHealth },
+  status: { open: showStatus },
   "dead-letters": { open: listDeadLetters, scope: "admin" },
   settings: { open: showSettings, scope: "admin" },
 };
+
+/** Links from version 0.1.0 name these views, which are now the Status view. */
+const STATUS_ALIASES = ["cluster", "live", "health"];
 
 /** The section of the page that is shown: a view, or "denied". */
 let current = "";
@@ -40,7 +41,8 @@ let current = "";
 async function route() {
   await loadCaller();
   const [, name, parameters] = /^#?([^?]*)\??(.*)/s.exec(location.hash) ?? [];
-  const view = Object.hasOwn(VIEWS, name) ? name : "keys";
+  const fallback = STATUS_ALIASES.includes(name) ? "status" : "keys";
+  const view = Object.hasOwn(VIEWS, name) ? name : fallback;
   const { open, scope } = VIEWS[view];
   const isDenied = scope !== undefined && !hasScope(scope);
   clearNotices();
@@ -88,7 +90,7 @@ byId("dismiss").addEventListener("click", () => {
   showResult("");
   byId("main").focus({ preventScroll: true }); // the button is gone
 });
-startBadge();
+startStatus();
 startHealth();
 startCluster();
 startLive();

@@ -9,10 +9,10 @@ const MAX_INTERVAL_MS = 10_000;
  * Call `poll` at regular intervals, and return a function that calls it at once.
  *
  * @param {() => Promise<boolean>} poll returns true if the node responded; must not throw
- * @param {number} intervalMs
+ * @param {number | (() => number)} interval in milliseconds
  * @returns {() => void}
  */
-export function startPolling(poll, intervalMs) {
+export function startPolling(poll, interval) {
   let failures = 0;
   let isRunning = false;
   let timer = 0;
@@ -23,6 +23,7 @@ export function startPolling(poll, intervalMs) {
     isRunning = true;
     failures = (await poll()) ? 0 : failures + 1;
     isRunning = false;
+    const intervalMs = typeof interval === "function" ? interval() : interval;
     timer = setTimeout(
       run,
       document.hidden ? HIDDEN_INTERVAL_MS : Math.min(MAX_INTERVAL_MS, intervalMs * 2 ** Math.max(0, failures - 1)),

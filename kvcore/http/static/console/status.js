@@ -1,0 +1,163 @@
+/**
+ * The Status view, and the badge at the top of every view. Both answer "is anything wrong?". They speak for the whole
+ * cluster, or say that they speak for one node.
+ *
+ * health.js, cluster.js and live.js poll the node, and send the event `statuschange` after each poll.
+ */
+
+import { currentCluster, getClusterFailure, lastKnownCluster, pollCluster } from "./cluster.js";
+import { byId, createProperties, element, setText, updateChildren } from "./elements.js";
+import { capitalize, formatBytes, formatCount, formatDuration, formatNumber, formatPercent, formatRate, formatSentence, renderAddresses } from "./format.js";
+import { currentHealth, describeTier, getHealthFailure, getNodeStatus, pollHealth } from "./health.js";
+import { countDeadLetters, lastKnownMetrics, pollLive } from "./live.js";
+import { showTopology } from "./topology.js";
+
+/** @typedef {import("./cluster.js").Metrics} Metrics */
+/** @typedef {{text: string, link?: {label: string, href: string}}} Finding */
+
+/** From the best to the worst. */
+const STATUSES = ["healthy", "degraded", "unhealthy"];
+/** @type {Record<string, string>} */
+const FAILURE_HEADLINES = {
+  Unreachable: "This node is unreachable",
+  "Health unknown": "The health of this node is unknown",
+  "Token needed": "You need a token to see the status",
+};
+
+/** Follow the polls. */
+export function startStatus() {
+  document.addEventListener("statuschange", render);
+}
+
+/** Show what is known, and poll at once. */
+export function showStatus() {
+  render();
+  pollHealth();
+  pollCluster();
+  pollLive();
+}
+
+function render() {
+  const verdict = judge();
+  showBadge(verdict);
+  if (byId("view-status").hidden) return;
+
+  showVerdict(verdict);
+  showTopology();
+
+  const metrics = currentCluster()?.metrics ?? lastKnownMetrics();
+  updateChildren(byId("figures"), metrics ? createFigures(metrics) : []);
+  updateChildren(byId("totals"), metrics ? createTotals(metrics) : []);
+  byId("view-status").classList.toggle("disconnected", verdict.status === "unreachable");
+}
+
+/** Return the worse of the statuses of the node and the cluster, with its texts. */
+function judge() {
+  const nodeStatus = getNodeStatus();
+  const status = nodeStatus.toLowerCase().replace(" ", "-");
+  if (!STATUSES.includes(status))
+    return { status, badge: nodeStatus, headline: FAILURE_HEADLINES[nodeStatus] ?? "Loading…" };
+
+  const cluster = currentCluster();
+  if (cluster !== null && STATUSES.indexOf(cluster.status) > STATUSES.indexOf(status))
+    return { status: cluster.status, badge: `Cluster ${cluster.status}`, headline: `The cluster is ${cluster.status}` };
+
+  if (explainLimitedView()) return { status, badge: `This node: ${status}`, headline: `This node is ${status}` };
+  if (cluster?.status === status) return { status, badge: nodeStatus, headline: `The cluster is ${status}` };
+  return { status, badge: nodeStatus, headline: `This node is ${status}, and the cluster is ${cluster.status}` };
+}
+
+/** Return why the console does not see the whole cluster, or "". */
+function explainLimitedView() {
+  return getClusterFailure() || formatSentence(currentCluster().metrics.detail);
+}
+
+/** @param {{status: string, badge: string}} verdict */
+function showBadge({ status, badge }) {
+  setText(byId("badge"), badge);
+  byId("badge").className = status;
+  byId("badge").title = currentCluster()?.problems.join("\n") || explainLimitedView();
+}
+
+/** @param {{status: string, headline: string}} verdict */
+function showVerdict({ status, headline }) {
+  const findings = [...findFaults().map((text) => ({ text })), ...findTrafficProblems()];
+  const needsAttention = status === "healthy" && findings.length > 0;
+  byId("verdict").className = `panel ${needsAttention ? "degraded" : status}`;
+  setText(byId("headline"), needsAttention ? `${headline}, but needs attention` : headline);
+  updateChildren(byId("findings"), findings.map(createFinding));
+
+  const allClear = status === "healthy" && !needsAttention ? "All tiers are up." : "";
+  const limits = status === "unreachable" ? "" : explainLimitedView();
+  setText(byId("verdict-note"), `${allClear} ${limits}`.trim());
+}
+
+/** @param {Finding} finding */
+function createFinding({ text, link }) {
+  return element("li", {}, ...renderAddresses(text), " ", link && element("a", { href: link.href }, link.label));
+}
+
+/** Return a sentence for each fault of a server or a process. */
+function findFaults() {
+  const ofNode = getHealthFailure() ? [getHealthFailure()] : [...findFaultsOfNode()];
+  const ofCluster = (currentCluster()?.problems ?? []).map(formatSentence);
+  // Both may say "The store is down." The node goes on to say what that means for reads and writes.
+  return [...ofNode, ...ofCluster.filter((fault) => !ofNode.some((other) => other.startsWith(fault)))];
+}
+
+function* findFaultsOfNode() {
+  const { components = {}, detail } = currentHealth() ?? {};
+  for (const [kind, { status, breaker, warnings = [] }] of Object.entries(components)) {
+    if (status === "down") yield `The ${kind} is down. ${describeTier(kind)}`;
+    else if (breaker !== "closed") yield `The ${kind} is up again, but a circuit breaker still limits the calls to it.`;
+    for (const warning of warnings) yield formatSentence(`${capitalize(kind)}: ${warning}`);
+  }
+  if (detail) yield formatSentence(`This node says: ${detail}`);
+}
+
+/**
+ * Yield what can be wrong although every server is up.
+ *
+ * @returns {Generator<Finding>}
+ */
+function* findTrafficProblems() {
+  const errors = sum((currentCluster()?.metrics ?? lastKnownMetrics())?.errors_per_s ?? {});
+  if (errors > 0) yield { text: `Requests fail at a rate of ${formatRate(errors)}.` };
+
+  if (countDeadLetters() > 0) {
+    const text = `The store has refused ${formatCount(countDeadLetters(), "accepted write")}.`;
+    yield { text, link: { label: "Show the dead letters", href: "#dead-letters" } };
+  }
+}
+
+/** @param {Metrics} metrics */
+function createFigures(metrics) {
+  const { cache, queue } = lastKnownCluster()?.tiers ?? currentHealth()?.components ?? {};
+  const waiting = lastKnownCluster()?.queue_waiting;
+  const isStuck = waiting && !metrics.workers && metrics.queue_lag_s === null;
+  const figures = [
+    ["Requests", formatRate(sum(metrics.requests_per_s))],
+    ["Errors", formatRate(sum(metrics.errors_per_s))],
+    ["Latency, p99", formatDuration(metrics.latency_p99_s)],
+    cache && ["Hit rate", formatPercent(metrics.hit_ratio)],
+    cache && ["Cache staleness", formatDuration(metrics.cache_staleness_s)],
+    queue && ["Queue lag", isStuck ? "no worker" : formatDuration(metrics.queue_lag_s)],
+    queue && waiting !== undefined && ["Waiting messages", formatNumber(waiting)],
+  ];
+  return createProperties(figures.filter(Boolean));
+}
+
+/** @param {Metrics} metrics */
+function createTotals({ nodes, workers, memory_bytes: memory, connections }) {
+  return createProperties([
+    ["Nodes", nodes],
+    ...(currentHealth()?.components.queue ? [["Workers", workers]] : []),
+    ["Memory", memory === null ? "–" : formatBytes(memory)],
+    ["Connections", formatNumber(connections)],
+  ]);
+}
+
+/** @param {Record<string, number>} rates */
+function sum(rates) {
+  return Object.values(rates).reduce((total, rate) => total + rate, 0);
+}
