@@ -138,6 +138,10 @@ class Console:
         """Return the row of a key or folder, with its checkbox and columns."""
         return self.item(name).locator("..")
 
+    def preview(self, name: str) -> Locator:
+        """Return what the list shows of the value of a key."""
+        return self.row(name).locator(".preview")
+
     def check(self, name: str, *, is_range: bool = False) -> None:
         """Click the checkbox of a key or folder."""
         self.row(name).locator(".checkbox").click(modifiers=["Shift"] if is_range else [])

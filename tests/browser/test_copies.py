@@ -82,7 +82,7 @@ def test_a_rename_loses_no_concurrent_write(console: Console, client: Client, ke
 
     client.put(key, 1)
     console.read(key, "1")
-    console.page.route("**/batch*", write_first, times=1)
+    console.page.route("**/batch?ack=*", write_first, times=1)
     console.copy_key("Rename", f"{key}2")
     expect(console.alert).to_contain_text("Somebody else")
     assert (get_text(client, key), get_text(client, f"{key}2")) == ("2", None)

@@ -1,14 +1,22 @@
-"""Searching for any part of a name."""
+"""Searching for any part of a name, and for a pattern."""
 
 from __future__ import annotations
 
+import random
 import re
 
 import pytest
 from playwright.sync_api import Route, expect
 
+from kvcore.cli._glob import compile_glob
 from kvcore.client import Client, Put
 from tests.browser.console import Console
+
+FILTER_NAMES = """async ([patterns, names]) => {
+    const {Glob} = await import(new URL("glob.js", document.querySelector("script[src]").src));
+    const globs = patterns.map(pattern => new Glob(pattern));
+    return globs.map(glob => names.filter(name => name.startsWith(glob.prefix) && glob.test(name)));
+}"""
 
 
 def fill(console: Console, client: Client, key: str, names: list[str]) -> None:
@@ -89,3 +97,37 @@ def test_a_search_after_starts_with_covers_the_folder(console: Console, client: 
     expect(console.tree.get_by_role("treeitem")).to_have_text(["checkout"])
     console.search("checkout")
     expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/checkout", f"{key}/new-checkout"])
+
+
+@pytest.mark.slow
+def test_a_wildcard_makes_a_pattern(console: Console, client: Client, key: str) -> None:
+    """Only the keys with the beginning of the pattern are listed. "Contains" still finds the wildcard itself."""
+    fill(console, client, key, ["user:7:profile", "user:7:profiles", "user:8:Profile", "a*b"])
+    console.page.get_by_role("searchbox", name="Search keys").fill(f"{key}/user:*:profile")
+    console.press("Find")
+    expect(console.search_status).to_have_text("1 key found, 3 searched")
+
+    console.item(f"{key}/user:7:profile").click()
+    console.page.reload()
+    expect(console.search_status).to_have_text("1 key found, 3 searched")
+    client.put_many({f"{key}/user:9:cart": 1, f"{key}/user:9:profile": 1})
+    expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/user:7:profile", f"{key}/user:9:profile"])
+
+    console.search("user:*", mode="Pattern")
+    expect(console.page.get_by_text("A pattern must match the whole name")).to_be_visible()
+    console.search("*", mode="Contains")
+    expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/a*b"])
+
+
+@pytest.mark.slow
+def test_patterns_select_the_same_names_as_in_kvctl(console: Console) -> None:
+    """That includes malformed patterns. Many stars do not freeze the page."""
+    choices = random.Random(0)
+    characters = [*"abcA/.*?[]^!-\\\n\uffff🔑"]
+    parts = [*characters, "*", "*", "]", "]", "[", "[^", "[!", "[a-", "-a]"]
+    patterns = ["".join(choices.choices(parts, k=choices.randint(1, 6))) for _ in range(5000)]
+    names = characters + ["".join(choices.choices(characters, k=choices.randint(2, 4))) for _ in range(100)]
+
+    for pattern, found in zip(patterns, console.page.evaluate(FILTER_NAMES, [patterns, names]), strict=True):
+        assert found == list(filter(compile_glob(pattern).fullmatch, names)), pattern
+    assert console.page.evaluate(FILTER_NAMES, [["*a" * 20 + "b"], ["a" * 65_536]]) == [[]]

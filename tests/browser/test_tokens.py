@@ -104,6 +104,7 @@ def test_a_limited_token_counts_exports_and_searches(auth_console: Console, toke
         assert b"needle" in download.value.path().read_bytes()
 
         console.search("eedl")
+        expect(console.preview("user-x/needle")).to_have_text("1")
         console.item("user-x/needle").click()
         if token == TEAM:
             console.copy_key("Rename", "other/needle")

@@ -32,6 +32,19 @@ SVG: Final = (
     b'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 8 8"><circle cx="4" cy="4" r="3" style="fill:teal"/></svg>'
 )
 LONG: Final = "orders/2026/" + "-a-long-name-without-a-space" * 4
+FIND_COLLISIONS: Final = """() => {
+    const selector = "h1, h2, h3, dt, thead th, nav a, #tree-columns span:not(.details)";
+    const headings = [...(document.querySelector("dialog[open]") ?? document).querySelectorAll(selector)]
+        .filter(heading => heading.checkVisibility() && !heading.matches(".visually-hidden"))
+        .map(heading => {
+            const range = new Range();
+            range.selectNodeContents(heading);
+            return {text: heading.textContent, ...range.getBoundingClientRect().toJSON()};
+        });
+    const touch = (a, b) => a.left < b.right + 8 && b.left < a.right + 8 && a.top < b.bottom && b.top < a.bottom;
+    return headings.flatMap((a, index) => headings.slice(0, index).filter(b => touch(a, b)).map(b => [b.text, a.text]));
+}"""
+"""Returns the pairs of headings whose texts are less than 8 pixels apart on one line."""
 
 
 @pytest.fixture(scope="module")
@@ -176,6 +189,7 @@ STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
     "no-deletions": ("deletions", lambda console: show_nothing(console, "/deletions")),
     "no-letters": ("dead-letters", lambda console: show_nothing(console, "/admin/dead-letters")),
     "search": ("keys?prefix=orders/&search=01", lambda console: expect(console.tree).to_contain_text("0019")),
+    "flat": ("keys", lambda console: console.page.get_by_label("Flat list").check()),
     "no-match": ("keys?search=none", lambda console: expect(console.page.get_by_text("No name")).to_be_visible()),
     "rename": ("keys", rename_to_existing_key),
     "menu": ("keys", open_menu),
@@ -201,7 +215,7 @@ STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
 
 @pytest.mark.parametrize("state", STATES)
 def test_a_view_is_accessible(open_console: ConsoleFactory, populated_node: PoisonNode, axe: str, state: str) -> None:
-    """The view has no violation that axe-core calls serious or critical, and needs no scrolling sideways."""
+    """The view has no violation that axe-core calls serious, no headings that collide, and no scrolling sideways."""
     view, prepare = STATES[state]
     console = open_console(populated_node.url, view, reduced_motion="reduce", viewport=SIZES["desktop"])
     prepare(console)
@@ -221,3 +235,6 @@ def test_a_view_is_accessible(open_console: ConsoleFactory, populated_node: Pois
                 violations = page.evaluate("async options => (await axe.run(document, options)).violations", options)
                 assert [each for each in violations if each["impact"] in ("serious", "critical")] == [], (name, scheme)
         assert page.evaluate("document.scrollingElement.scrollWidth - innerWidth") <= 0, name
+
+    page.set_viewport_size({"width": 390, "height": 780})
+    assert page.evaluate(FIND_COLLISIONS) == []

@@ -213,7 +213,7 @@ function showProperties() {
     ["Modified", ...renderTime(parseVersionTime(metadata.version))],
     ["Expires", ...(metadata.expires_at === null ? ["never"] : renderTime(new Date(metadata.expires_at)))],
     ["Size", formatBytes(metadata.size)],
-    ["Version", element("code", {}, metadata.version)],
+    ["Version", element("code", { class: "version", title: metadata.version, tabindex: 0 }, metadata.version)],
   ]);
 }
 

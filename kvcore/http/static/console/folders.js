@@ -20,20 +20,21 @@ const MAX_RETRIES = 10;
  *
  * @param {string} prefix
  * @param {string | null} cursor null: from the beginning
- * @param {boolean} isBackground do not ask the user for a token
+ * @param {{isFlat: boolean, isBackground?: boolean}} options `isFlat`: list the keys of the folders instead of the folders
  * @returns {Promise<{items: Map<string, KeyMetadata | null>, cursor: string | null}>} a folder has null as metadata
  * @throws {import("./api.js").Problem}
  */
-export async function listFolder(prefix, cursor, isBackground = false) {
+export async function listFolder(prefix, cursor, { isFlat, isBackground = false }) {
+  const delimiters = isFlat ? {} : DELIMITERS;
   /** @type {[string, KeyMetadata | null][]} */
   const items = [];
   // A page can be short or empty if many keys have just expired.
   for (let requests = 0; requests < MAX_REQUESTS && items.length < PAGE_SIZE; requests += 1) {
-    const query = new URLSearchParams({ prefix, ...DELIMITERS, limit: String(PAGE_SIZE - items.length) });
+    const query = new URLSearchParams({ prefix, ...delimiters, limit: String(PAGE_SIZE - items.length) });
     if (cursor !== null) query.set("cursor", cursor);
     const page = await requestJson(`/keys?${query}`, { scope: "read", isBackground });
     for (const metadata of page.data) items.push([metadata.key, metadata]);
-    for (const folder of page.prefixes) items.push([folder, null]);
+    for (const folder of page.prefixes ?? []) items.push([folder, null]);
     cursor = page.cursor;
     if (cursor === null) break;
   }

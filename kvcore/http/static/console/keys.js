@@ -2,13 +2,14 @@
  * The Keys view: the tree, and the editor of the key that the address names.
  */
 
-import { buildKeysUrl } from "./address.js";
+import { buildKeysUrl, isSameQuery, parseQuery } from "./address.js";
 import { getLimitingPrefixes } from "./caller.js";
 import { deleteChecked } from "./deletechecked.js";
 import { byId, element, setChildren, setText } from "./elements.js";
 import { closeEditor, openKey, refreshKey, startEditor, startNewKey } from "./editor.js";
 import { getFolder } from "./folders.js";
 import { renderKey } from "./format.js";
+import { hasWildcard } from "./glob.js";
 import { startHistory } from "./history.js";
 import { clearNotices, showError } from "./notices.js";
 import { refreshTree, reloadTree, showTree, startTree, stopSearch, updateTree } from "./tree.js";
@@ -21,20 +22,24 @@ const PATH_CHARACTERS = 40;
 
 /** @type {HTMLInputElement} */
 const searchField = byId("search-text");
-/** "contains" or "prefix". @type {HTMLSelectElement} */
+/** "search", "match" or "prefix". @type {HTMLSelectElement} */
 const searchMode = byId("search-mode");
 const treeWatcher = new Watcher(refreshTree, showState);
 const keyWatcher = new Watcher(refreshKey, showState); // the open key can be outside the prefix of the tree
 
 /** The prefix of the keys in the tree. */
 let prefix = "";
-/** What the names of the listed keys contain. If it is empty, the tree is shown. */
-let search = "";
+/** @type {import("./address.js").Query} */
+let search = null;
+/** Until the user chooses how to match names, a wildcard in the text chooses "Pattern". */
+let isModeChosen = false;
 /** What the editor shows: `key`, `new` or nothing. @type {{key?: string, new?: string}} */
 let selection = {};
 
 /** Connect the form and the keyboard. */
 export function startKeys() {
+  rememberChoice(byId("flat"));
+  rememberChoice(byId("show-values"));
   startTree(() => void deleteChecked());
   startEditor(onChange);
   startHistory((key) => void showRestored(key));
@@ -42,9 +47,15 @@ export function startKeys() {
     event.preventDefault();
     clearNotices();
     const text = searchField.value;
-    const [nextPrefix, nextSearch] = searchMode.value === "prefix" ? [text, ""] : [getAllowedFolder(prefix), text];
-    if (nextPrefix === prefix && nextSearch === search) void reloadTree();
+    const isPrefix = searchMode.value === "prefix";
+    const nextPrefix = isPrefix ? text : getAllowedFolder(prefix);
+    const nextSearch = isPrefix || text === "" ? null : { [searchMode.value]: text };
+    if (nextPrefix === prefix && isSameQuery(nextSearch, search)) void reloadTree();
     else location.hash = buildKeysUrl(nextPrefix, selection, nextSearch);
+  });
+  searchMode.addEventListener("change", () => (isModeChosen = true));
+  searchField.addEventListener("input", () => {
+    if (!isModeChosen) searchMode.value = hasWildcard(searchField.value) ? "match" : "search";
   });
   addEventListener("keydown", (event) => {
     const target = /** @type {HTMLElement} */ (event.composedPath()[0]);
@@ -53,6 +64,18 @@ export function startKeys() {
     event.preventDefault();
     searchField.focus();
   });
+}
+
+/**
+ * Keep the state of a checkbox for the next visit.
+ *
+ * @param {HTMLInputElement} checkbox
+ */
+function rememberChoice(checkbox) {
+  const name = `kvcore.${checkbox.id}:${location.pathname}`;
+  const saved = localStorage.getItem(name);
+  if (saved !== null) checkbox.checked = saved === "true";
+  checkbox.addEventListener("change", () => localStorage.setItem(name, String(checkbox.checked)));
 }
 
 /**
@@ -65,9 +88,9 @@ export async function showKeys(parameters) {
   const previous = selection;
   const [key, newKey] = [parameters.get("key"), parameters.get("new")];
   prefix = choosePrefix(parameters.get("prefix") ?? "", key ?? newKey ?? "");
-  search = parameters.get("search") ?? "";
-  if (search !== "") searchMode.value = "contains";
-  searchField.value = searchMode.value === "prefix" ? prefix : search;
+  search = parseQuery(parameters);
+  if (search !== null) [searchMode.value] = Object.keys(search);
+  searchField.value = searchMode.value === "prefix" ? prefix : (search?.[searchMode.value] ?? "");
   showTokenPrefixes();
   showPath();
   showWelcome(prefix);
@@ -182,7 +205,7 @@ function setSelection(next) {
   byId("keys-link").href = buildKeysUrl(prefix, selection, search); // the way back from the other views
   byId("new").href = byId("create").href = buildKeysUrl(prefix, { new: getAllowedFolder(name) }, search);
   byId("back").href = buildKeysUrl(prefix, {}, search);
-  setText(byId("back"), search === "" ? "← All keys" : "← Search results");
+  setText(byId("back"), search === null ? "← All keys" : "← Search results");
   byId("search-clear").href = buildKeysUrl(prefix, selection);
   byId("view-keys").classList.toggle("has-key", "key" in next || "new" in next);
 }

@@ -1,5 +1,5 @@
 /**
- * A search for any part of a name. The node lists keys only by prefix, so the page reads the names and compares them.
+ * A search for a part of a name, or for a pattern. The node lists keys only by prefix, so the page compares the names.
  *
  * The page keeps only the matches, and the search pauses after every 100 of them. So a million keys cost time, but
  * neither memory nor rows.
@@ -8,6 +8,7 @@
 import { byId, setText } from "./elements.js";
 import { readKeyPage } from "./folders.js";
 import { formatCount } from "./format.js";
+import { Glob } from "./glob.js";
 import { showError } from "./notices.js";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
@@ -27,14 +28,17 @@ export class Search {
 
   /**
    * @param {string} prefix of the keys to search
-   * @param {string} text upper and lower case are the same
+   * @param {NonNullable<import("./address.js").Query>} query `search` ignores case, and `match` does not
    * @param {Map<string, any>} matches receives the metadata of each match
    * @param {() => void} onChange called when there are new matches, and when the search starts or ends
    */
-  constructor(prefix, text, matches, onChange) {
-    this.prefix = prefix;
-    this.text = text;
-    this.pattern = new RegExp(text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), "iu");
+  constructor(prefix, query, matches, onChange) {
+    this.query = query;
+    this.isGlob = "match" in query;
+    this.text = query.match ?? query.search;
+    this.pattern = this.isGlob ? new Glob(this.text) : new RegExp(this.text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), "iu");
+    // For `user:*:profile`, it is enough to list the keys that begin with `user:`.
+    this.prefix = this.isGlob && this.pattern.prefix.startsWith(prefix) ? this.pattern.prefix : prefix;
     this.matches = matches;
     this.onChange = onChange;
   }
@@ -53,7 +57,7 @@ export class Search {
 
     const { signal } = this.#controller;
     try {
-      if (this.#searchedCount === 0) await this.#findBeginnings(signal);
+      if (this.#searchedCount === 0 && !this.isGlob) await this.#findBeginnings(signal);
       while (!this.isComplete && !this.isFull) await this.#searchPage(signal);
     } catch (error) {
       if (!signal.aborted) showError("list-alert", error);

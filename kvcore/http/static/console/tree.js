@@ -1,10 +1,10 @@
 /**
  * The tree of keys. Keys are split at "/" and ":". A folder is listed when it is opened, and again when it changes.
  *
- * During a search, the root holds the matching keys and no folders.
+ * In a flat list and during a search, the root holds keys and no folders.
  */
 
-import { buildKeysUrl } from "./address.js";
+import { buildKeysUrl, isSameQuery } from "./address.js";
 import { mayWrite, mayWritePrefix } from "./caller.js";
 import { byId, button, element, setEmptyState, setText } from "./elements.js";
 import { exportFolder } from "./export.js";
@@ -12,9 +12,11 @@ import { findKey, getChildFolder, getFolder, listFolder } from "./folders.js";
 import { FolderCount, countVisibleFolders, resetCount, toggleCount } from "./foldersize.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { showError } from "./notices.js";
+import { renewPreview } from "./previews.js";
 import { Search } from "./search.js";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
+/** @typedef {import("./address.js").Query} Query */
 /** @typedef {KeyMetadata | Folder} Item */
 /** @typedef {{name: string, version: string | null}} Checked a key, or a folder if it has no version */
 
@@ -24,9 +26,13 @@ const MAX_LEVELS = 32;
 const FOLDER_SHORTCUTS = new Map([["c", ".count"], ["o", ".open"], ["e", ".export"]]);
 
 class Folder {
-  /** @param {string} prefix */
-  constructor(prefix) {
+  /**
+   * @param {string} prefix
+   * @param {boolean} isFlat the folder holds all keys with its prefix, and no folders
+   */
+  constructor(prefix, isFlat = false) {
     this.prefix = prefix;
+    this.isFlat = isFlat;
     this.isOpen = false;
     /** @type {Map<string, KeyMetadata | Folder>} */
     this.items = new Map();
@@ -43,6 +49,15 @@ class Folder {
     this.pendingListings = 0;
     /** @type {FolderCount | null} null until the folder has a row */
     this.count = null;
+  }
+
+  /**
+   * Return the prefix of the subfolder that a name is in, or null if the name belongs directly in this folder.
+   *
+   * @param {string} name
+   */
+  getSubfolder(name) {
+    return this.isFlat ? null : getChildFolder(name, this.prefix);
   }
 
   markCountStale() {
@@ -96,6 +111,7 @@ const rowItems = new WeakMap();
 export function startTree(onDelete) {
   tree.addEventListener("keydown", (event) => onCheckKeyDown(event, onDelete) || onKeyDown(event));
   byId("check-all").addEventListener("change", () => checkAll(getChecked().length === 0));
+  byId("flat").addEventListener("change", () => void reloadTree());
   byId("delete-checked").addEventListener("click", onDelete);
   byId("count-all").addEventListener("click", () => void toggleCount(root.prefix, byId("count-all")));
   byId("export-all").addEventListener("click", () => void exportFolder(root.prefix));
@@ -112,14 +128,14 @@ export function startTree(onDelete) {
  *
  * @param {string} prefix
  * @param {string | null} key
- * @param {string} searchText if not empty, show only the keys whose names contain this text
+ * @param {Query} query
  */
-export async function showTree(prefix, key, searchText) {
+export async function showTree(prefix, key, query) {
   const previousRow = tree.querySelector("[aria-selected=true]");
   selectedKey = key;
   render();
-  const isSameList = prefix === root.prefix && searchText === (search?.text ?? "");
-  if (!isSameList || !root.isListed) await reloadTree(prefix, searchText);
+  const isSameList = prefix === root.prefix && isSameQuery(query, search?.query);
+  if (!isSameList || !root.isListed) await reloadTree(prefix, query);
   else if (key !== null) await revealKey(key);
   else previousRow?.scrollIntoView({ block: "nearest" }); // on a phone, the editor hid the tree until now
 }
@@ -128,14 +144,15 @@ export async function showTree(prefix, key, searchText) {
  * List the open folders again, or start the search again.
  *
  * @param {string} prefix
- * @param {string} searchText
+ * @param {Query} query
  */
-export async function reloadTree(prefix = root.prefix, searchText = search?.text ?? "") {
+export async function reloadTree(prefix = root.prefix, query = search?.query ?? null) {
   const open = openPrefixes(root);
   resetTree(prefix);
-  if (searchText !== "") {
+  if (query !== null) {
+    root.isFlat = true;
     root.pages = 1;
-    search = new Search(prefix, searchText, root.items, render);
+    search = new Search(prefix, query, root.items, render);
     void search.run();
     return;
   }
@@ -153,7 +170,7 @@ export async function reloadTree(prefix = root.prefix, searchText = search?.text
 export function resetTree(prefix = root.prefix) {
   stopSearch();
   search = null;
-  root = new Folder(prefix);
+  root = new Folder(prefix, byId("flat").checked);
   resetCount(byId("count-all"));
 }
 
@@ -202,7 +219,7 @@ function getPath(name) {
   const path = [];
   /** @type {Item | undefined} */
   let item = name.startsWith(root.prefix) ? root : undefined;
-  for (; item instanceof Folder; item = item.items.get(getChildFolder(name, item.prefix) ?? "")) path.push(item);
+  for (; item instanceof Folder; item = item.items.get(item.getSubfolder(name) ?? "")) path.push(item);
   return path;
 }
 
@@ -213,7 +230,7 @@ function getPath(name) {
  */
 function updateFolder(folder, key, metadata) {
   if (!folder.isListed) return;
-  const name = search ? null : getChildFolder(key, folder.prefix);
+  const name = folder.getSubfolder(key);
   if (name === null) {
     if (metadata === null) folder.items.delete(key);
     else setItem(folder, key, metadata);
@@ -260,7 +277,7 @@ async function revealKey(key) {
   for (let level = 0; metadata !== null && isMissing() && level < MAX_LEVELS; level += 1) {
     const folder = /** @type {Folder} */ (getPath(key).at(-1));
     if (!folder.isListed) break;
-    const subfolder = getChildFolder(key, folder.prefix);
+    const subfolder = folder.getSubfolder(key);
     setItem(folder, subfolder ?? key, subfolder === null ? metadata : null);
     await openFolders(key);
   }
@@ -274,12 +291,12 @@ async function revealKey(key) {
  * @param {string} key
  */
 async function openFolders(key) {
-  let item = root.items.get(getChildFolder(key, root.prefix) ?? "");
+  let item = root.items.get(root.getSubfolder(key) ?? "");
   for (let level = 0; item instanceof Folder && level < MAX_LEVELS; level += 1) {
     const wasOpen = item.isOpen;
     item.isOpen = true;
     if (!wasOpen || !item.isListed) await loadFolder(item);
-    item = item.items.get(getChildFolder(key, item.prefix) ?? "");
+    item = item.items.get(item.getSubfolder(key) ?? "");
   }
   render();
 }
@@ -310,7 +327,7 @@ async function listMore(folder) {
   try {
     await folder.enqueue(async () => {
       if (folder.pages !== pages) return; // an earlier call has listed this page
-      const { items, cursor } = await listFolder(folder.prefix, folder.cursor);
+      const { items, cursor } = await listFolder(folder.prefix, folder.cursor, { isFlat: folder.isFlat });
       if (folder.isListed) activeName = [...items.keys()][0] ?? activeName;
       for (const [name, metadata] of items) setItem(folder, name, metadata);
       Object.assign(folder, { cursor, pages: pages + 1, lastName: [...items.keys()].at(-1) ?? folder.lastName });
@@ -361,7 +378,7 @@ function markStale(folder) {
 function applyChange(folder, change) {
   folder.markCountStale();
   if (folder.listing === null) return;
-  const item = folder.items.get(getChildFolder(change.key, folder.prefix) ?? change.key);
+  const item = folder.items.get(folder.getSubfolder(change.key) ?? change.key);
   // A subfolder may have lost its last key, and a listing in flight may be older than the change.
   if (item === undefined || change.deleted || folder.pendingListings > 0) folder.isStale = true;
   if (item instanceof Folder) applyChange(item, change);
@@ -384,11 +401,12 @@ async function refreshFolder(folder) {
 
 /** @param {Folder} folder */
 async function reloadFolder(folder) {
+  const options = { isFlat: folder.isFlat, isBackground: true };
   folder.isStale = false;
   try {
-    let { items, cursor } = await listFolder(folder.prefix, null, true);
+    let { items, cursor } = await listFolder(folder.prefix, null, options);
     for (let pages = 1; pages < folder.pages && cursor !== null; pages += 1) {
-      const next = await listFolder(folder.prefix, cursor, true);
+      const next = await listFolder(folder.prefix, cursor, options);
       [items, cursor] = [new Map([...items, ...next.items]), next.cursor];
     }
     const last = [...items.keys()].at(-1) ?? "";
@@ -497,6 +515,9 @@ function renderHead() {
   byId("tree-head").hidden = root.items.size === 0;
   byId("count-all").hidden = byId("export-all").hidden = root.items.size === 0 || search !== null;
   setText(byId("export-all"), root.prefix === "" ? "Export all keys" : "Export these keys");
+  byId("list-options").hidden = root.isEmpty;
+  byId("flat").parentElement.hidden = search !== null;
+  byId("browser").classList.toggle("flat", root.isFlat);
   byId("search-bar").hidden = search === null;
   search?.showProgress();
 }
@@ -553,7 +574,9 @@ function renderNote() {
   const prefix = `“${formatKey(root.prefix)}”`;
   if (search !== null) {
     const scope = root.prefix === "" ? "all keys" : `the keys that start with ${prefix}`;
-    setEmptyState(note, `No name contains “${formatKey(search.text)}”.`, `The search covered ${scope}.`);
+    const title = `No name ${search.isGlob ? "matches" : "contains"} “${formatKey(search.text)}”.`;
+    const rule = search.isGlob ? " A pattern must match the whole name, in the same case." : "";
+    setEmptyState(note, title, `The search covered ${scope}.${rule}`);
   } else {
     const title = root.prefix === "" ? "There are no keys yet." : `No key starts with ${prefix}.`;
     setEmptyState(note, title, "New keys appear here as they are written.");
@@ -607,6 +630,7 @@ function folderRows(folder, level) {
  */
 function renderLabel(name, folder) {
   if (search === null) return renderKey(name.slice(getFolder(folder.prefix).length) || name, LABEL_CHARACTERS);
+  if (search.isGlob) return renderKey(name);
 
   return renderKey(name).flatMap((part) => {
     const match = typeof part === "string" ? search.pattern.exec(part) : null;
@@ -661,7 +685,7 @@ function keyRow(metadata, label, level) {
   const { key, version, size, media_type: mediaType, expires_at: expiresAt } = metadata;
   const rowElement = itemRow(
     metadata,
-    () => element("a", { href: buildKeysUrl(root.prefix, { key }, search?.text) }, ...label),
+    () => element("a", { href: buildKeysUrl(root.prefix, { key }, search?.query) }, ...label),
     key,
     level,
   );
@@ -680,6 +704,7 @@ function keyRow(metadata, label, level) {
       : relativeTime(new Date(expiresAt), { isShort: true, pastText: "expired" }),
   );
   oldDetails?.remove();
+  renewPreview(rowElement, metadata);
   rowElement.append(details);
   return rowElement;
 }
