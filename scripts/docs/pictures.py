@@ -1,7 +1,7 @@
 """Takes the pictures of the console in docs/images.
 
 python -m scripts.docs.pictures           all of them, in about three minutes
-python -m scripts.docs.pictures embedded  only those of one group: embedded, dead-letters or cluster
+python -m scripts.docs.pictures embedded  only those of one group: embedded, tokens, dead-letters or cluster
 
 It needs Chromium, the font Inter, and for the cluster the servers of deploy.local.
 Run nothing else meanwhile: the figures are real.
@@ -16,16 +16,19 @@ import re
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from threading import Event
 from typing import Any, Final
 
+import httpx
 from playwright.sync_api import Browser, expect
 
 from deploy.local.topology import Topology
 from deploy.servers.nodes import running_node
 from kvcore.client import Client, Put
+from kvcore.errors import ForbiddenError
 from kvcore.node.auth.tokens import hash_token
 from kvcore.wire.tokens import new_token
 from tests.browser.console import Console
@@ -58,6 +61,13 @@ OTHER_KEYS: Final = (
     Put("user:17", {"language": "en"}),
     *(Put(f"orders/{2025 + number % 2}/{number:04}", {"total": number}) for number in range(1200)),
 )
+TEAMS: Final = (
+    ("billing", ["read", "write"], ["invoices/"], 200, 0.15),
+    ("checkout", ["read", "write"], ["carts/", "session:"], 90, 0.03),
+    ("crawler", ["read"], ["products/"], 30, 0.004),
+    ("deploy", ["read", "write"], ["config/", "flags/"], 7, 1.0),
+)
+"""The name, scopes and prefixes of each token, its lifetime in days, and the seconds between its requests."""
 
 
 @contextmanager
@@ -68,26 +78,28 @@ def open_console(browser: Browser, url: str, window: dict[str, Any], token: str 
         console = Console(context.new_page(), url)
         console.open("keys")
         if token:
-            console.dialog("Token").get_by_label("Token").fill(token)
-            console.press("Use token")
+            console.enter_token(token)
         expect(console.watch_status).to_have_text("Live")
         yield console
 
 
 @contextmanager
-def send_traffic(url: str, token: str | None = None) -> Iterator[None]:
+def send_traffic(
+    url: str, token: str | None = None, prefix: str = "products/", pause_s: float = 0.005
+) -> Iterator[None]:
     """Read and write keys in a thread."""
     is_done = Event()
 
     def run() -> None:
         choices = random.Random(0)
         with Client(url, token=token) as client:
-            while not is_done.wait(0.005):
-                key = f"products/{int(choices.paretovariate(0.5))}"
-                if choices.random() < 0.15:
-                    client.put(key, {"stock": choices.randrange(100)})
-                else:
-                    client.get(key)
+            while not is_done.wait(pause_s):
+                key = f"{prefix}{int(choices.paretovariate(0.5))}"
+                with suppress(ForbiddenError):  # one picture shows a token that writes without the scope
+                    if choices.random() < 0.15:
+                        client.put(key, {"stock": choices.randrange(100)})
+                    else:
+                        client.get(key)
 
     with ThreadPoolExecutor() as pool:
         traffic = pool.submit(run)
@@ -101,6 +113,7 @@ def send_traffic(url: str, token: str | None = None) -> Iterator[None]:
 def save(console: Console, name: str, *, full_page: bool = False) -> None:
     """Save what the console shows."""
     console.page.mouse.move(0, 0)
+    console.page.wait_for_timeout(700)  # the values in the list arrive
     console.page.screenshot(path=IMAGES / f"console-{name}.png", full_page=full_page)
     print(f"console-{name}.png", flush=True)
 
@@ -132,6 +145,8 @@ def embedded(folder: Path) -> None:
                 for name in ("flags/", "locks/", "session:"):
                     console.item(name).click()
                 expect(console.item("c51e66a2")).to_be_visible()
+                if window is PHONE:
+                    save(console, "keys-phone")
                 console.open_key(KEY)
                 expect(console.value).to_contain_text("GBP")
                 if window is DESKTOP:
@@ -176,6 +191,32 @@ def embedded(folder: Path) -> None:
             save(console, "cluster-embedded")
 
 
+def teams(folder: Path) -> None:
+    """Show the tokens of several teams. One token sends many requests, and some of them are refused."""
+    operator = new_token()
+    entry = {"name": "operator", "sha256": hash_token(operator).hex(), "scopes": ["read", "write", "admin"]}
+    settings = {"auth.tokens": json.dumps([entry]), "store.sqlite.path": str(folder / "kvcore.db")}
+    with running_node(settings) as node, running_chromium() as browser, ExitStack() as traffic:
+        for name, scopes, prefixes, days, pause_s in TEAMS:
+            expires_at = (datetime.now(UTC) + timedelta(days=days)).isoformat()
+            body = {"name": name, "scopes": scopes, "prefixes": prefixes, "expires_at": expires_at}
+            created = httpx.post(f"{node.url}/admin/tokens", json=body, auth=("", operator)).json()["data"]
+            traffic.enter_context(send_traffic(node.url, created["token"], prefixes[0], pause_s))
+
+        for suffix, window in (("-phone", PHONE), ("", DESKTOP)):
+            with open_console(browser, node.url, window, operator) as console:
+                console.open("status")
+                console.page.wait_for_timeout(5000)  # the rates settle
+                save(console, f"busy-token{suffix}")
+                console.open("tokens")
+                expect(console.button("Revoke crawler")).to_be_visible()
+                save(console, f"tokens{suffix}")
+                if window is DESKTOP:
+                    console.fill_new_token("shipping", "parcels/\nconfig/shipping/").get_by_label("write").check()
+                    console.page.emulate_media(color_scheme="dark")
+                    save(console, "new-token")
+
+
 def dead_letters(folder: Path) -> None:
     """Show writes that a store has refused."""
     with (
@@ -214,7 +255,7 @@ def cluster(_: Path) -> None:
 
 def main() -> None:
     """Take the pictures that the command line asks for."""
-    groups = {"embedded": embedded, "dead-letters": dead_letters, "cluster": cluster}
+    groups = {"embedded": embedded, "tokens": teams, "dead-letters": dead_letters, "cluster": cluster}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("group", nargs="?", choices=groups)
     chosen = parser.parse_args().group

@@ -15,7 +15,7 @@ from tests.support.installation import require_editor
 
 __all__ = ("VIEWS", "Console", "ConsoleFactory", "collect_errors", "get_text")
 
-VIEWS: Final = ("keys", "deletions", "status", "dead-letters", "settings")
+VIEWS: Final = ("keys", "deletions", "status", "tokens", "dead-letters", "settings")
 
 
 class Console:
@@ -91,6 +91,19 @@ class Console:
     def confirm(self, name: str) -> None:
         """Press the button that a dialog is named after."""
         self.dialog(name).get_by_role("button", name=name, exact=True).click()
+
+    def enter_token(self, token: str) -> None:
+        """Enter a token in the dialog that asks for it."""
+        self.dialog("Token").get_by_label("Token", exact=True).fill(token)
+        self.press("Use token")
+
+    def fill_new_token(self, name: str, prefixes: str) -> Locator:
+        """Open the dialog for a new token, fill in what it requires, and return the dialog."""
+        self.press("New token")
+        dialog = self.dialog("New token")
+        dialog.get_by_label("Name").fill(name)
+        dialog.get_by_label("Prefixes").fill(prefixes)
+        return dialog
 
     def create(self, key: str, text: str) -> None:
         """Fill in the form for a new key."""

@@ -121,5 +121,6 @@ def test_the_summary_mentions_dead_letters(open_console: ConsoleFactory, tmp_pat
         expect(console.verdict).to_have_text("The cluster is healthy All tiers are up.")
 
         node.dead_letter("a", 1, "refused")
+        expect(console.page.get_by_role("link", name="Status")).to_have_class("has-findings")
         console.verdict.get_by_role("link", name="Show the dead letters").click()
         expect(console.page.get_by_role("rowheader")).to_have_text(["a"])

@@ -58,7 +58,7 @@ def test_tiers_that_a_node_lacks_are_not_shown(open_console: ConsoleFactory, tmp
         expect(page.get_by_role("figure").get_by_role("heading")).to_have_text(["Requests", "Latency", "Errors"])
         expect(page.locator("#totals dt")).to_have_text(["Nodes", "Memory", "Connections"])
         links = page.get_by_role("navigation").get_by_role("link")
-        expect(links).to_have_text(["Keys", "Deletions", "Status", "Settings"])
+        expect(links).to_have_text(["Keys", "Deletions", "Status", "Tokens", "Settings"])
 
 
 @pytest.mark.slow

@@ -46,18 +46,12 @@ def auth_console(open_console: ConsoleFactory, auth_node: NodeProcess) -> Consol
     return console
 
 
-def enter_token(console: Console, token: str) -> None:
-    """Enter a token."""
-    console.dialog("Token").get_by_label("Token", exact=True).fill(token)
-    console.press("Use token")
-
-
 @pytest.mark.slow
 def test_a_valid_token_is_needed(auth_console: Console) -> None:
     """The console asks until it has a valid token, and then works."""
-    enter_token(auth_console, "wrong")
+    auth_console.enter_token("wrong")
     expect(auth_console.dialog("Token").get_by_role("alert")).to_contain_text("not valid")
-    enter_token(auth_console, ADMIN)
+    auth_console.enter_token(ADMIN)
     expect(auth_console.dialog("Token")).to_be_hidden()
     expect(auth_console.watch_status).to_have_text("Live")
     auth_console.create("tokens/a", "1")
@@ -72,7 +66,7 @@ def test_a_token_for_some_prefixes_opens_on_them(auth_console: Console) -> None:
     console, page = auth_console, auth_console.page
     refused: list[str] = []
     page.on("response", lambda response: refused.append(response.url) if response.status == 403 else None)
-    enter_token(console, TEAM)
+    console.enter_token(TEAM)
     expect(page.get_by_text("No key starts with “team/”")).to_be_visible()
     with Client(console.url, token=ADMIN) as client:
         client.put_many({"team/a": 1, "user-1": 2})
@@ -95,7 +89,7 @@ def test_a_limited_token_counts_exports_and_searches(auth_console: Console, toke
     console = auth_console
     with Client(console.url, token=ADMIN) as client:
         client.put("user-x/needle", 1)
-        enter_token(console, token)
+        console.enter_token(token)
         expect(console.watch_status).to_have_text("Live")
         console.find("user-")
         expect(console.row("user-x/")).to_contain_text("1 key")
@@ -118,7 +112,7 @@ def test_a_read_only_token_is_offered_nothing_that_would_fail(auth_console: Cons
     with Client(console.url, token=ADMIN) as client:
         client.put_many({"read/a": 1, "gone/a": 1})
         client.delete_prefix("gone/")
-    enter_token(console, READER)
+    console.enter_token(READER)
     expect(page.get_by_role("banner")).to_contain_text("read (read-only)")
     console.read("read/a", "1")
     expect(page.get_by_role("navigation").get_by_role("link")).to_have_text(["Keys", "Deletions", "Status"])
@@ -140,7 +134,7 @@ def test_a_read_only_token_is_offered_nothing_that_would_fail(auth_console: Cons
     console.open("settings")
     expect(page.get_by_text("This view needs a token with the scope “admin”")).to_be_visible()
     console.press("Enter a token")
-    enter_token(console, ADMIN)
+    console.enter_token(ADMIN)
     expect(page.get_by_role("table", name="Limits")).to_be_visible()
 
 
@@ -149,7 +143,7 @@ def test_a_token_stays_in_its_tab_until_it_is_removed(auth_console: Console) -> 
     """It survives a reload, is in no other storage and no address, and other tabs do not have it."""
     urls: list[str] = []
     auth_console.page.context.on("request", lambda request: urls.append(request.url))
-    enter_token(auth_console, ADMIN)
+    auth_console.enter_token(ADMIN)
     expect(auth_console.dialog("Token")).to_be_hidden()
     auth_console.page.reload()
     expect(auth_console.tree).to_be_visible()
@@ -173,7 +167,7 @@ def test_a_token_stays_in_its_tab_until_it_is_removed(auth_console: Console) -> 
 @pytest.mark.parametrize(("token", "text"), [(READER, "This node: healthy"), (ADMIN, "Healthy")], ids=["read", "admin"])
 def test_the_badge_covers_what_the_token_may_see(auth_console: Console, token: str, text: str) -> None:
     """Only an administrator sees the cluster."""
-    enter_token(auth_console, token)
+    auth_console.enter_token(token)
     expect(auth_console.page.locator("#caller")).not_to_be_empty()
     expect(auth_console.status).to_have_text(text)
 
@@ -198,7 +192,7 @@ def run_curl(command: str) -> str:
 def test_no_curl_command_has_the_token_as_an_argument(auth_console: Console) -> None:
     """The console and Swagger UI show commands that take the token from a variable."""
     page = auth_console.page
-    enter_token(auth_console, ADMIN)
+    auth_console.enter_token(ADMIN)
     snippet = page.get_by_role("group", name="curl")
     expect(snippet).to_contain_text("KVCORE_TOKEN")
     run_curl(snippet.inner_text())

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 import pytest
-from playwright.sync_api import ViewportSize, expect
+from playwright.sync_api import Route, ViewportSize, expect
 
 from kvcore.client import Client, Put
 from tests.browser.console import VIEWS, Console, ConsoleFactory
@@ -180,6 +180,57 @@ def disconnect_node(console: Console) -> None:
     expect(console.status).to_have_text("Unreachable")
 
 
+def list_tokens(console: Console, **fields: object) -> None:
+    """Show a token of each kind. A new token is accepted too."""
+    common = {"scopes": ["read", "write"], "prefixes": [""], "expires_at": None, "created_at": None}
+    stored = common | {"source": "store", "created_at": "2026-01-01T00:00:00Z", "created_by": "operator"}
+    tokens = [
+        common | {"name": "operator", "source": "file"},
+        stored | {"name": "operator", "shadowed": True},
+        stored | {"name": "x" * 100, "prefixes": [LONG, "a/"], "expires_at": "2026-01-02T00:00:00Z", "expired": True},
+    ]
+    responses = {"GET": {"data": tokens, **fields}, "POST": {"data": tokens[0] | {"token": "kvc_" + "x" * 43}}}
+    console.page.route("**/admin/tokens", lambda route: route.fulfill(json=responses[route.request.method]))
+    console.press("Reload")
+    expect(console.button("Revoke operator")).to_be_visible()
+
+
+def fill_new_token(console: Console) -> None:
+    """Show every field of a new token."""
+    list_tokens(console)
+    dialog = console.fill_new_token("shop", "shop/")
+    dialog.get_by_label("admin").check()
+    dialog.get_by_label("Expires").select_option(label="At a chosen time")
+    dialog.get_by_label("Local time").fill("2100-01-01T12:00")
+
+
+def show_secret(console: Console) -> None:
+    """Create a token."""
+    fill_new_token(console)
+    console.press("Create token")
+    expect(console.button("Copy token")).to_be_visible()
+
+
+def explain_revocation(console: Console) -> None:
+    """Ask how to revoke a token of the file."""
+    list_tokens(console)
+    console.press("How to revoke operator")
+
+
+def show_busy_tokens(console: Console) -> None:
+    """Show many tokens with refusals. An identity provider can choose any name."""
+
+    def add_tokens(route: Route) -> None:
+        document = route.fetch().json()
+        names = ["<img src=x>", LONG, *"abcde"]
+        document["data"]["tokens"] = [{"name": name, "requests_per_s": 12_345, "refusals_per_s": 3} for name in names]
+        route.fulfill(json=document)
+
+    console.page.route("**/admin/cluster", add_tokens)
+    console.press("Show more tokens")
+    expect(console.page.get_by_role("table", name="Busiest tokens").get_by_role("link")).to_have_count(7)
+
+
 STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
     **{
         view: (view, lambda console: expect(console.page.get_by_text("Loading").filter(visible=True)).to_have_count(0))
@@ -208,6 +259,13 @@ STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
     "history": ("keys", show_history),
     "undo": ("keys", offer_undo),
     "token": ("keys", lambda console: console.press("Token")),
+    "token-list": ("tokens", list_tokens),
+    "damaged-tokens": ("tokens", lambda console: list_tokens(console, damaged=True, detail="the tokens are damaged")),
+    "new-token": ("tokens", fill_new_token),
+    "token-secret": ("tokens", show_secret),
+    "file-token": ("tokens", explain_revocation),
+    "busy-tokens": ("status", show_busy_tokens),
+    "limited-status": ("keys", lambda console: limit_token(console, "status", "This node is healthy")),
     "letter": ("dead-letters", lambda console: console.button("Show").first.click()),
     "discard": ("dead-letters", lambda console: console.button("Discard").first.click()),
 }

@@ -49,6 +49,11 @@ function setCaller(latest) {
   setText(byId("caller"), currentToken() ? `${caller.name}${isReadOnly ? " (read-only)" : ""}` : "");
 }
 
+/** Return the name of the user's token. */
+export function getCallerName() {
+  return caller.name;
+}
+
 /** Return true if the node requires a token, and the user has no valid one. */
 export function needsToken() {
   return caller === NOBODY;
@@ -91,7 +96,16 @@ export function mayWritePrefix(prefix) {
 export function describeCaller() {
   if (!currentToken()) return "You are not using a token.";
   if (caller.name === "") return "You are using a token.";
-  const prefixes = caller.prefixes.map((prefix) => `“${formatKey(prefix)}”`).join(" or ");
-  const keys = caller.prefixes.includes("") ? "all keys" : prefixes ? `keys that begin with ${prefixes}` : "no keys";
-  return `Your token “${caller.name}” allows ${caller.scopes.join(", ") || "nothing"} for ${keys}.`;
+  return `Your token “${caller.name}” allows ${describeGrant(caller)}.`;
+}
+
+/**
+ * Return what a token allows, such as "read, write for all keys".
+ *
+ * @param {{scopes: Scope[], prefixes: string[]}} grant
+ */
+export function describeGrant({ scopes, prefixes }) {
+  const names = prefixes.map((prefix) => `“${formatKey(prefix)}”`).join(" or ");
+  const keys = prefixes.includes("") ? "all keys" : names ? `keys that begin with ${names}` : "no keys";
+  return `${scopes.join(", ") || "nothing"} for ${keys}`;
 }

@@ -39,6 +39,7 @@ import { logChange } from "./statuslog.js";
  * @property {number | null} queue_waiting
  * @property {Process[]} processes
  * @property {Partial<Record<"cache" | "queue" | "store", Tier>>} tiers
+ * @property {import("./tokentraffic.js").Traffic[]} [tokens] the busiest first
  */
 
 const INTERVAL_MS = 1000;
@@ -54,7 +55,8 @@ let pollNow = () => {};
 
 /** Poll the cluster, whichever view is shown. */
 export function startCluster() {
-  pollNow = startPolling(poll, () => (byId("view-status").hidden ? BADGE_INTERVAL_MS : INTERVAL_MS));
+  const showsRates = () => !byId("view-status").hidden || !byId("view-tokens").hidden;
+  pollNow = startPolling(poll, () => (showsRates() ? INTERVAL_MS : BADGE_INTERVAL_MS));
   document.addEventListener("tokenchange", pollNow);
 }
 
@@ -83,7 +85,7 @@ async function poll() {
   if (hasScope("admin")) await read();
   else {
     cluster = null;
-    failure = "To see the other nodes and the servers, use a token with the scope “admin” for all keys.";
+    failure = "To see the other nodes and the servers, press “Token” and enter a token with the scope “admin” for all keys.";
   }
 
   document.dispatchEvent(new Event("statuschange"));

@@ -6,7 +6,7 @@ import { element } from "./elements.js";
 import { clearNotices, showResult } from "./notices.js";
 
 /**
- * Copy a string, and show a confirmation.
+ * Copy a string, and show a confirmation. Return false if the browser refuses.
  *
  * @param {string} text
  * @param {string} label such as "the key"
@@ -17,8 +17,10 @@ export async function copy(text, label) {
     if (navigator.clipboard) await navigator.clipboard.writeText(text);
     else copySelection(text);
     showResult(`Copied ${label}.`);
+    return true;
   } catch {
     showResult(`Your browser did not allow the console to copy ${label}.`);
+    return false;
   }
 }
 
@@ -31,7 +33,7 @@ function copySelection(text) {
   const focused = /** @type {HTMLElement | null} */ (document.activeElement);
   const field = element("textarea", { class: "visually-hidden" });
   field.value = text;
-  document.body.append(field);
+  (document.querySelector("dialog[open]") ?? document.body).append(field); // nothing behind a dialog can be selected
   field.select();
   const isCopied = document.execCommand("copy");
   field.remove();

@@ -113,8 +113,8 @@ export function createProperties(properties) {
  *
  * @param {Element} parent
  * @param {string} title
- * @param {string} hint
+ * @param {...Child} hint
  */
-export function setEmptyState(parent, title, hint) {
-  setChildren(parent, ...(title ? [element("strong", {}, title), ` ${hint}`] : []));
+export function setEmptyState(parent, title, ...hint) {
+  setChildren(parent, ...(title ? [element("strong", {}, title), " ", ...hint] : []));
 }

@@ -98,6 +98,15 @@ export function renderAddresses(text) {
 }
 
 /**
+ * Return a text with the parts between backticks as code.
+ *
+ * @param {string} text
+ */
+export function renderCode(text) {
+  return text.split("`").map((part, index) => (index % 2 === 0 ? part : element("code", {}, part)));
+}
+
+/**
  * Return a size in binary units.
  *
  * @param {number} size bytes

@@ -16,6 +16,7 @@ import { clearNotices, showResult } from "./notices.js";
 import { showSettings, startSettings } from "./settings.js";
 import { showStatus, startStatus } from "./status.js";
 import { askForToken, startToken } from "./token.js";
+import { showTokens, startTokenList } from "./tokenlist.js";
 import { resetTree } from "./tree.js";
 
 /**
@@ -27,6 +28,7 @@ const VIEWS = {
   keys: { open: showKeys, scope: "read" },
   deletions: { open: listDeletions, scope: "read" },
   status: { open: showStatus },
+  tokens: { open: showTokens, scope: "admin" },
   "dead-letters": { open: listDeadLetters, scope: "admin" },
   settings: { open: showSettings, scope: "admin" },
 };
@@ -98,6 +100,7 @@ startKeys();
 startDeletions();
 startDeadLetters();
 startSettings();
+startTokenList();
 startToken(isValidToken, describeCaller, onTokenChange);
 setInterval(updateTimes, 1000);
 addEventListener("hashchange", () => void route());

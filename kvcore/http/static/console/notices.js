@@ -3,7 +3,7 @@
  */
 
 import { Problem, resolveUrl } from "./api.js";
-import { describeCaller } from "./caller.js";
+import { describeCaller, hasScope } from "./caller.js";
 import { byId, element, setChildren } from "./elements.js";
 import { renderAddresses } from "./format.js";
 
@@ -93,9 +93,12 @@ export function formatProblem(problem) {
  */
 function getAdvice({ status, scope, document }) {
   if (status === 401) return "Enter a valid token: press “Token” at the top.";
-  if (status === 403) return `This needs the scope “${scope}”. ${describeCaller()} To use another token, press “Token” at the top.`;
+  const isBlocked = status === 403 || document.type?.endsWith("no-such-resource");
+  if (isBlocked && scope === "admin" && hasScope("admin"))
+    return "A proxy may block /admin for your network. Open the console of a node directly.";
+  if (status === 403 && scope) return `This needs the scope “${scope}”. ${describeCaller()} To use another token, press “Token” at the top.`;
   if (document.type?.endsWith("unreadable-value")) return null; // another attempt would meet the same damage
   if (document.outcome === "not-applied") return "Nothing was changed. You can try again.";
-  if (document.outcome === "unknown") return "The change may have been made. Reload the key before you try again.";
+  if (document.outcome === "unknown") return "The change may have been made. Reload before you try again.";
   return null;
 }

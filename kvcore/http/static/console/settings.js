@@ -4,7 +4,7 @@
 
 import { requestJson } from "./api.js";
 import { byId, element, setChildren } from "./elements.js";
-import { formatBytes, formatCount, formatTimeSpan, renderAddresses } from "./format.js";
+import { formatBytes, formatCount, formatTimeSpan, renderAddresses, renderCode } from "./format.js";
 import { showError } from "./notices.js";
 
 /** @typedef {{setting: string, value: unknown, source: string, description: string}} Setting */
@@ -119,15 +119,6 @@ function renderValue(setting, value) {
   else if (setting.endsWith("_s")) text = formatTimeSpan(value);
   else if (!setting.endsWith("port") && Number.isInteger(value)) text = value.toLocaleString("en");
   return element("span", { title: `${setting} = ${value}` }, text);
-}
-
-/**
- * Return a text with the parts between backticks as code.
- *
- * @param {string} text
- */
-function renderCode(text) {
-  return text.split("`").map((part, index) => (index % 2 === 0 ? part : element("code", {}, part)));
 }
 
 /**

@@ -7,9 +7,10 @@
 
 import { currentCluster, getClusterFailure, lastKnownCluster, pollCluster } from "./cluster.js";
 import { byId, createProperties, element, setText, updateChildren } from "./elements.js";
-import { capitalize, formatBytes, formatCount, formatDuration, formatNumber, formatPercent, formatRate, formatSentence, renderAddresses } from "./format.js";
+import { capitalize, formatBytes, formatCount, formatDuration, formatNumber, formatPercent, formatRate, formatSentence, renderAddresses, renderCode } from "./format.js";
 import { currentHealth, describeTier, getHealthFailure, getNodeStatus, pollHealth } from "./health.js";
 import { countDeadLetters, lastKnownMetrics, pollLive } from "./live.js";
+import { findRefusedTokens, showBusiestTokens, startTokenTraffic } from "./tokentraffic.js";
 import { showTopology } from "./topology.js";
 
 /** @typedef {import("./cluster.js").Metrics} Metrics */
@@ -26,6 +27,7 @@ const FAILURE_HEADLINES = {
 
 /** Follow the polls. */
 export function startStatus() {
+  startTokenTraffic();
   document.addEventListener("statuschange", render);
 }
 
@@ -39,10 +41,13 @@ export function showStatus() {
 
 function render() {
   const verdict = judge();
+  const findings = [...findFaults().map((text) => ({ text })), ...findTrafficProblems()];
   showBadge(verdict);
+  byId("status-link").classList.toggle("has-findings", findings.length > 0);
   if (byId("view-status").hidden) return;
 
-  showVerdict(verdict);
+  showVerdict(verdict, findings);
+  showBusiestTokens();
   showTopology();
 
   const metrics = currentCluster()?.metrics ?? lastKnownMetrics();
@@ -79,9 +84,11 @@ function showBadge({ status, badge }) {
   byId("badge").title = currentCluster()?.problems.join("\n") || explainLimitedView();
 }
 
-/** @param {{status: string, headline: string}} verdict */
-function showVerdict({ status, headline }) {
-  const findings = [...findFaults().map((text) => ({ text })), ...findTrafficProblems()];
+/**
+ * @param {{status: string, headline: string}} verdict
+ * @param {Finding[]} findings
+ */
+function showVerdict({ status, headline }, findings) {
   const needsAttention = status === "healthy" && findings.length > 0;
   byId("verdict").className = `panel ${needsAttention ? "degraded" : status}`;
   setText(byId("headline"), needsAttention ? `${headline}, but needs attention` : headline);
@@ -94,7 +101,8 @@ function showVerdict({ status, headline }) {
 
 /** @param {Finding} finding */
 function createFinding({ text, link }) {
-  return element("li", {}, ...renderAddresses(text), " ", link && element("a", { href: link.href }, link.label));
+  const parts = renderCode(text).flatMap((part) => (typeof part === "string" ? renderAddresses(part) : part));
+  return element("li", {}, ...parts, " ", link && element("a", { href: link.href }, link.label));
 }
 
 /** Return a sentence for each fault of a server or a process. */
@@ -123,6 +131,8 @@ function* findFaultsOfNode() {
 function* findTrafficProblems() {
   const errors = sum((currentCluster()?.metrics ?? lastKnownMetrics())?.errors_per_s ?? {});
   if (errors > 0) yield { text: `Requests fail at a rate of ${formatRate(errors)}.` };
+
+  yield* findRefusedTokens();
 
   if (countDeadLetters() > 0) {
     const text = `The store has refused ${formatCount(countDeadLetters(), "accepted write")}.`;
