@@ -153,7 +153,7 @@ def test_the_keyboard_is_enough(console: Console, client: Client, key: str) -> N
     keyboard.type(f"{key}/")
     keyboard.press("Enter")
     expect(console.tree.get_by_role("treeitem")).to_have_text(["folder/"])
-    for _ in range(5):  # over "Find", "New key" and two folders above; the checkbox is disabled without keys
+    for _ in range(7):  # over "Find", "New key", two folders above and two options; "Select" is disabled without keys
         keyboard.press("Tab")
     expect(console.item("folder/")).to_be_focused()
     keyboard.press("ArrowRight")

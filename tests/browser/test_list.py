@@ -38,6 +38,7 @@ def record_reads(console: Console) -> list[str]:
     return keys
 
 
+@pytest.mark.slow
 def test_a_flat_list_shows_values_and_follows_changes(console: Console, client: Client, key: str) -> None:
     """The list has no folders until the user asks for them again."""
     client.put(f"{key}/user:7:active", value=True)

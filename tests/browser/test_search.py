@@ -34,6 +34,7 @@ def test_any_part_of_a_name_is_found(console: Console, client: Client, key: str)
     expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/a/b:É.(1", f"{key}/c/é.(/d"])
     expect(console.tree.locator("mark")).to_have_text(["É.(", "é.("])
     expect(console.search_status).to_have_text("2 keys found, 3 searched")
+    expect(console.tree.locator(".preview")).to_have_text(["1", "1"])
 
     console.search("nothing")
     expect(console.page.get_by_text("No name contains “nothing”")).to_be_visible()

@@ -182,9 +182,9 @@ def disconnect_node(console: Console) -> None:
 
 def list_tokens(console: Console, **fields: object) -> None:
     """Show a token of each kind. A new token is accepted too."""
-    common = {"scopes": ["read", "write"], "prefixes": [""], "expires_at": None, "created_at": None}
+    common: dict[str, object] = {"scopes": ["read", "write"], "prefixes": [""], "expires_at": None, "created_at": None}
     stored = common | {"source": "store", "created_at": "2026-01-01T00:00:00Z", "created_by": "operator"}
-    tokens = [
+    tokens: list[dict[str, object]] = [
         common | {"name": "operator", "source": "file"},
         stored | {"name": "operator", "shadowed": True},
         stored | {"name": "x" * 100, "prefixes": [LONG, "a/"], "expires_at": "2026-01-02T00:00:00Z", "expired": True},
