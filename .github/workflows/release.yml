@@ -25,6 +25,9 @@ jobs:
         with:
           python-version: "3.13"
       - run: pip install -c constraints.txt hatchling
+      - name: Name this repository in the npm package, because npm compares it with the package's provenance
+        working-directory: clients/typescript
+        run: npm pkg set repository.type=git "repository.url=git+$GITHUB_SERVER_URL/$GITHUB_REPOSITORY.git"
       - run: scripts/release.sh "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v7
         with:
@@ -33,7 +36,7 @@ jobs:
           if-no-files-found: error
           retention-days: 7
 
-  # The only job that may write. It runs none of the project's code.
+  # Only the jobs from here on may write. They run none of the project's code.
   publish:
     needs: [tests, build]
     runs-on: ubuntu-24.04
@@ -52,3 +55,74 @@ jobs:
         run: |
           gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --title "kvcore ${GITHUB_REF_NAME#v}" \
             --notes "See the [changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
+
+  # Each registry is off until the repository's owner sets its variable. See docs/extend/releases.md.
+  pypi:
+    if: vars.PUBLISH_PYPI == 'true'
+    needs: publish
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v8
+        with:
+          name: dist
+          path: dist
+      - name: Select the Python packages, because the image is a .tar.gz too
+        run: |
+          mkdir packages
+          cp dist/*.whl "dist/kvcore-${GITHUB_REF_NAME#v}.tar.gz" packages
+      - uses: pypa/gh-action-pypi-publish@release/v1
+        with:
+          packages-dir: packages
+
+  npm:
+    if: vars.PUBLISH_NPM == 'true'
+    needs: publish
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: npm
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v8
+        with:
+          name: dist
+          path: dist
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "24" # trusted publishing needs npm 11.5.1 or newer
+      # Without "./", npm would take the path for a repository on GitHub.
+      - run: npm publish "./dist/kvcore-${GITHUB_REF_NAME#v}.tgz" --access public --ignore-scripts
+
+  image:
+    if: vars.PUBLISH_IMAGE_AS != ''
+    needs: publish
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: image
+    permissions:
+      packages: write
+    steps:
+      - uses: actions/download-artifact@v8
+        with:
+          name: dist
+          path: dist
+      - name: Push the image to GitHub's container registry
+        env:
+          GH_TOKEN: ${{ github.token }}
+          IMAGE: ${{ vars.PUBLISH_IMAGE_AS }}
+        run: |
+          # Without a host, Docker would send the token to its default registry.
+          if [[ $IMAGE != *.*/"${GITHUB_REPOSITORY_OWNER,,}"/* ]]; then
+            echo "::error::PUBLISH_IMAGE_AS must be HOST/${GITHUB_REPOSITORY_OWNER,,}/NAME"
+            exit 1
+          fi
+
+          version=${GITHUB_REF_NAME#v}
+          docker load --input "dist/kvcore-$version-image.tar.gz"
+          docker tag "kvcore:$version" "$IMAGE:$version"
+          docker login "${IMAGE%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          docker push "$IMAGE:$version"

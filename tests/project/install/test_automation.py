@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -25,6 +26,7 @@ WORKFLOWS: dict[str, Any] = {
     path.name: yaml.safe_load(path.read_text()) for path in sorted(ROOT.glob(".github/workflows/*.yml"))
 }
 JOBS = {f"{file}:{name}": job for file, workflow in WORKFLOWS.items() for name, job in workflow["jobs"].items()}
+REGISTRY_JOBS = ("release.yml:pypi", "release.yml:npm", "release.yml:image")
 FAKE_DOCKER = f"""#!/bin/sh
 case $1 in
 run) echo kvcore {__version__} ;;
@@ -46,7 +48,27 @@ def test_each_job_ends_and_only_the_release_can_write() -> None:
     """A job that calls another workflow cannot have a timeout of its own."""
     assert [name for name, job in JOBS.items() if not job.keys() & {"timeout-minutes", "uses"}] == []
     assert all(workflow["permissions"] == {"contents": "read"} for workflow in WORKFLOWS.values())
-    assert [name for name, job in JOBS.items() if "permissions" in job] == ["release.yml:publish"]
+    assert [name for name, job in JOBS.items() if "permissions" in job] == ["release.yml:publish", *REGISTRY_JOBS]
+
+
+@pytest.mark.parametrize("name", REGISTRY_JOBS)
+def test_a_registry_is_off_until_the_owner_turns_it_on(name: str) -> None:
+    """The guide names the switch. The job waits for the tested release, and gets no stored password and no sources."""
+    job = JOBS[name]
+    switch = re.fullmatch(r"vars\.(\w+) (== 'true'|!= '')", job["if"])
+    assert switch
+    assert f"`{switch[1]}`" in (ROOT / "docs/extend/releases.md").read_text()
+
+    assert job["needs"] == "publish"
+    assert "secrets." not in str(job)
+    assert "actions/checkout" not in str(job)
+
+
+def test_no_page_installs_kvcore_by_name() -> None:
+    """Until kvcore is published, its name in a registry may belong to anybody."""
+    command = re.compile(r"\b(?:pipx?|npm|uv|docker) (?:install|add|pull) (?:-\S+ )*['\"]?kvcore\b")
+    pages = [page for pattern in ("*.md", "docs/**/*.md", "*/*/README.md") for page in ROOT.glob(pattern)]
+    assert [page for page in pages if command.search(page.read_text(encoding="utf-8"))] == []
 
 
 def test_the_npm_package_has_the_version_of_kvcore() -> None:
