@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-          fetch-depth: 0 # the speed guard may have to measure the commit of its baseline
+          fetch-depth: 0 # the upgrade test and the speed guard install earlier commits
       - name: Let Git read a checkout that another user owns
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - name: Install the oldest Node.js that the TypeScript client declares

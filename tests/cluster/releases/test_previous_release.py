@@ -1,0 +1,190 @@
+"""The previous release, installed from Git, works together with this release."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+import redis
+
+from deploy.servers import Database, RabbitCluster, RedisServers
+from deploy.servers.nodes import NodeProcess
+from deploy.servers.ports import HOST, free_port
+from deploy.servers.process import ServerError, wait_until
+from kvcore.client import Client
+from tests.cluster.releases.release import (
+    CURRENT,
+    FILE_TOKEN,
+    Application,
+    Release,
+    install_previous,
+    running_application,
+)
+from tests.support.installation import run
+from tests.support.tokens import bearer, write_token_file
+from tests.support.topology import Topology
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """Provide the previous release in an environment of its own."""
+    return install_previous(tmp_path_factory.mktemp("previous"))
+
+
+@pytest.fixture
+def topology(
+    previous: Release, redis_servers: RedisServers, rabbitmq_cluster: RabbitCluster, database: Database, tmp_path: Path
+) -> Iterator[Topology]:
+    """Provide the full stack on the previous release, which has also created the tables and the queues."""
+    token_file = write_token_file(tmp_path, operator=FILE_TOKEN)
+    topology = Topology(redis_servers, rabbitmq_cluster, database, name="releases", token_file=token_file)
+    service = topology.service
+
+    previous.kvctl("store", "migrate", f"--config={service.config}")
+    for process in (*service.workers, *service.nodes):
+        previous.assign(process)
+
+    with service, topology.proxy:
+        yield topology
+
+
+@contextmanager
+def sqlite_node(release: Release, folder: Path, **variables: str) -> Iterator[NodeProcess]:
+    """Run a node on the database in a folder."""
+    token_file = write_token_file(folder, operator=FILE_TOKEN)
+    arguments = ["serve", f"--set=store.sqlite.path={folder / 'kvcore.db'}", f"--set=auth.file={token_file}"]
+    node = NodeProcess(release.name, arguments, folder=folder, port=free_port(), environment=variables)
+
+    try:
+        replace([node], release)
+        yield node
+    finally:
+        node.stop()
+
+
+def replace(processes: Sequence[NodeProcess], release: Release, applications: Sequence[Application] = ()) -> None:
+    """Start one process after the other with a release, and let the applications use each mix of releases."""
+    for process in processes:
+        release.assign(process)
+        process.restart()
+        wait_until_ready(process)
+        assert get(process, "/health").json()["version"] == release.version
+
+        for application in applications:
+            application.wait_for_orders(2)  # the first may have begun before the restart
+
+
+def wait_until_ready(process: NodeProcess) -> None:
+    """Wait as the guide says."""
+    wait_until(lambda: get(process, "/health/ready").is_success, timeout_s=30, what=f"{process.name} is ready")
+
+
+def get(node: NodeProcess, path: str, token: str = FILE_TOKEN) -> httpx.Response:
+    """Send one request."""
+    return httpx.get(node.url + path, headers=bearer(token), timeout=30, trust_env=False)
+
+
+def create_token(node: NodeProcess) -> str:
+    """Return a new stored token."""
+    with Client(node.url, token=FILE_TOKEN) as client:
+        return client.admin.create_token("shop", scopes=["read", "write"]).token
+
+
+def test_a_cluster_is_upgraded_under_load_and_goes_back(previous: Release, topology: Topology, tmp_path: Path) -> None:
+    """With the steps of the guide, no request of either release's client fails, and no write or token is lost."""
+    service, url = topology.service, topology.proxy.url
+    first, second = service.nodes
+
+    with running_application(previous, url, tmp_path) as old, running_application(CURRENT, url, tmp_path) as new:
+        applications = (old, new)
+        for application in applications:
+            application.wait_for_orders(2)
+
+        CURRENT.kvctl("store", "migrate", f"--config={service.config}")
+        replace(service.workers, CURRENT, applications)
+        assert topology.mutation_count() > 0, "no message of an old node has reached a new worker"
+
+        replace([first], CURRENT, applications)
+        token = create_token(first)
+        assert get(first, "/whoami", token).status_code == 200
+        assert get(second, "/whoami", token).status_code == 401
+        previous.kvctl("status", url=first.url)
+        CURRENT.kvctl("status", url=second.url)
+
+        replace([second], CURRENT, applications)
+        assert get(second, "/whoami", token).status_code == 200
+
+        replace(service.workers, previous, applications)
+        assert topology.mutation_count() > 0, "no message of a new node has reached an old worker"
+
+        replace(service.nodes, previous, applications)
+        assert get(first, "/whoami", token).status_code == 401
+
+    print(f"orders: {old.count_orders()} with the old client, {new.count_orders()} with the new client")
+    CURRENT.check_orders(url, old.prefix, old.count_orders())
+    previous.check_orders(url, new.prefix, new.count_orders())
+
+    with Client(first.url, token=FILE_TOKEN) as client:
+        assert client.admin.dead_letters() == []
+        client.admin.purge()  # the old release must not take the tokens for garbage
+
+    replace([first], CURRENT)
+    assert get(first, "/whoami", token).status_code == 200
+
+
+def test_each_release_opens_the_sqlite_database_of_the_other(previous: Release, tmp_path: Path) -> None:
+    """Each node serves the other release's client. Stored tokens and the keys of Redis clients survive the way back."""
+    with sqlite_node(previous, tmp_path) as node:
+        CURRENT.place_order(node.url, "before/")
+
+    port = free_port()
+    with sqlite_node(CURRENT, tmp_path, KVCORE_PLUGINS__RESP__PORT=str(port)) as node:
+        previous.check_orders(node.url, "before/", 1)
+        previous.place_order(node.url, "upgraded/")
+
+        token = create_token(node)
+        with redis.Redis(HOST, port, password=token) as redis_client:
+            redis_client.set("greeting", "hello")
+
+    with sqlite_node(previous, tmp_path) as node, Client(node.url, token=FILE_TOKEN) as client:
+        CURRENT.check_orders(node.url, "upgraded/", 1)
+        CURRENT.place_order(node.url, "back/")
+        assert get(node, "/kv/redis/0/greeting").text == "hello"
+        assert get(node, "/whoami", token).status_code == 401
+        client.admin.erase_history(prefix="")  # the history is stored next to the tokens
+
+    with sqlite_node(CURRENT, tmp_path) as node:
+        previous.check_orders(node.url, "back/", 1)
+        assert get(node, "/whoami", token).status_code == 200
+
+
+@pytest.mark.parametrize("command", ["serve", "worker"])
+def test_the_previous_release_refuses_the_redis_port(previous: Release, tmp_path: Path, command: str) -> None:
+    """So the guide adds the setting after the upgrade, and removes the setting before the way back."""
+    config = tmp_path / "kvcore.toml"
+    config.write_text(f"[plugins.resp]\nport = {free_port()}\n")
+
+    with pytest.raises(ServerError, match=r"plugins\.resp"):
+        previous.kvctl(command, f"--config={config}", "--port=0")
+
+
+def test_the_plugins_of_the_previous_release_work(previous: Release, tmp_path: Path) -> None:
+    """A node loads the old example plugin and the old bundled plugins, and keeps tokens in the old store plugin."""
+    packages = tmp_path / "packages"
+    options = ("--no-deps", f"--python={sys.executable}", f"--target={packages}")  # ignores the plugin's pin of kvcore
+    run("uv", "pip", "install", *options, str(previous.sources / "examples/audit"), cwd=tmp_path)
+    path = os.pathsep.join(map(str, [packages, *previous.sources.glob("plugins/*/")]))
+
+    with sqlite_node(CURRENT, tmp_path, PYTHONPATH=path, KVCORE_PLUGINS__AUDIT__PREFIX="shop/sold") as node:
+        CURRENT.place_order(node.url, "shop/")
+        CURRENT.check_orders(node.url, "shop/", 1)
+        assert get(node, "/whoami", create_token(node)).status_code == 200
+
+        wait_until(lambda: "shop/sold" in get(node, "/audit").text, timeout_s=30, what="the plugin records the change")
