@@ -13,14 +13,17 @@ from types import ModuleType
 import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
+from deploy.servers.ports import free_port
 from kvcore.client import Client
 from kvcore.errors import RefusedByPluginError
 from tests.support.compressing_proxies import PROXIES, compressing_proxy
 from tests.support.fixtures import require_tool
-from tests.support.readme import read_tour
+from tests.support.readme import read_examples
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/use/client.md").read_text("utf-8"), re.DOTALL)
+TUTORIAL = (ROOT / "docs/start/tutorial.md").read_text("utf-8")
+TUTORIAL_PROGRAM, TUTORIAL_PLUGIN = re.findall(r"```python\n(.*?)```", TUTORIAL, re.DOTALL)
 ADDRESS = "http://127.0.0.1:8000"
 
 pytestmark = pytest.mark.slow
@@ -36,30 +39,29 @@ def run_command(node: NodeProcess, command: list[str]) -> str:
 
 
 @pytest.mark.parametrize("proxy", [None, *PROXIES])
-def test_the_tour_of_the_readme_works(tmp_path: Path, proxy: str | None) -> None:
-    """The undo brings the value back, and each program runs. tests/project/install does this after `./start.sh`."""
+def test_the_examples_of_the_readme_work(tmp_path: Path, proxy: str | None) -> None:
+    """The value comes back, and each program runs. tests/project/install does this after `./start.sh`."""
     require_tool("curl")
+    resp_port = free_port()
     with (
-        running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node,
+        running_node({"store.sqlite.path": str(tmp_path / "kvcore.db"), "plugins.resp.port": str(resp_port)}) as node,
         compressing_proxy(proxy, node.url, tmp_path) if proxy else nullcontext(node.url) as url,
     ):
-        script, programs, _ = read_tour(url)
-        script = f"export KVCORE_URL={url}\n{script}"
-        output = run_command(node, ["sh", "-ec", script.replace(".venv/bin", str(Path(sys.executable).parent))])
-        assert output.rstrip().endswith("hello")
+        script, programs = read_examples(url, resp_port)
+        assert run_command(node, ["sh", "-ec", script]).endswith('{"data":{"value":"hello"}}')
         for program in programs:
             assert int(run_command(node, [sys.executable, "-W", "error", "-c", program]).split()[0]) > 0
 
 
 @pytest.fixture
 def kvcore_plugins() -> dict[str, ModuleType]:
-    """Provide the plugin of the README."""
+    """Provide the plugin of the tutorial."""
     module = ModuleType("kvcore_sessions")
-    exec(read_tour(ADDRESS)[2], vars(module))  # noqa: S102 - our own text
+    exec(TUTORIAL_PLUGIN, vars(module))  # noqa: S102 - our own text
     return {"sessions": module}
 
 
-def test_the_plugin_of_the_readme_works(kvcore_client: Client) -> None:
+def test_the_plugin_of_the_tutorial_works(kvcore_client: Client) -> None:
     """It refuses only a session without a TTL."""
     kvcore_client.put("sessions/1", 1, ttl_s=60)
     kvcore_client.delete("sessions/1")
@@ -75,19 +77,22 @@ def test_the_commands_of_the_transaction_guide_work(embedded: NodeProcess) -> No
         run_command(embedded, ["sh", "-ec", block.replace("curl ", "curl --fail-with-body ")])
 
 
-def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
+@pytest.mark.parametrize("proxy", [None, *PROXIES])
+def test_the_tutorial_prints_what_it_shows(tmp_path: Path, proxy: str | None) -> None:
     """Its commands run in one shell, on an empty node. In an output, … is any text within a line.
 
     tests/project/install covers the `sh` blocks, which install and start the node.
     """
     require_tool("curl")
-    with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
-        page = (ROOT / "docs/start/tutorial.md").read_text("utf-8").replace(ADDRESS, node.url)
-        (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-        (tmp_path / "order.py").write_text(program, encoding="utf-8")
+    with (
+        running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node,
+        compressing_proxy(proxy, node.url, tmp_path) if proxy else nullcontext(node.url) as url,
+    ):
+        page = TUTORIAL.replace(ADDRESS, url)
+        (tmp_path / "order.py").write_text(TUTORIAL_PROGRAM.replace(ADDRESS, url), encoding="utf-8")
         steps = re.findall(r"```console\n(.*?)```\n(?:\n```text\n(.*?)```)?", page, re.DOTALL)
         setup = f'cd "{tmp_path}"; PATH="{Path(sys.executable).parent}:$PATH"; curl() {{ command curl "$@"; echo; }}\n'
-        script = setup + "echo ---\n".join(commands for commands, _ in steps)
+        script = f"export KVCORE_URL={url}\n{setup}" + "echo ---\n".join(commands for commands, _ in steps)
         outputs = run_command(node, ["sh", "-ec", script]).split("---\n")
     for (commands, shown), output in zip(steps, outputs, strict=True):
         assert not shown or re.fullmatch(re.escape(shown).replace("…", ".*"), output), f"{commands}{output}"

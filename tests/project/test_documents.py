@@ -227,8 +227,13 @@ def test_the_readme_needs_only_what_start_sh_installs() -> None:
     spans = re.findall(r"`([^`]+)`", re.sub(r"```.*?```", "", readme, flags=re.DOTALL))
     commands = [*lines, *(span for span in spans if " " in span)]
     prerequisites = "sudo apt install python3-venv curl"
-    programs = {"./start.sh", "./test.sh", ".venv/bin/kvctl", "curl", "docker"}
+    programs = {"./start.sh", "./test.sh", ".venv/bin/pip", "curl", "docker"}
     assert [command for command in commands if command.split()[0] not in programs] == [prerequisites]
+
+
+def test_the_readme_is_short() -> None:
+    """A stranger reads it to the end. The count includes code and markup."""
+    assert len(DOCUMENTS["README.md"].split()) <= 1000
 
 
 def test_modules_exist() -> None:

@@ -17,13 +17,14 @@ import pytest
 
 from deploy.downloads import find_downloaded
 from deploy.local.topology import Topology
+from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 from tests.support.adapters import read_configuration
 from tests.support.fixtures import require_tool, required
 from tests.support.installation import PINNED, ROOT, copy_repository, install, run, running_node
 from tests.support.kvctl import KVCTL
-from tests.support.readme import read_tour
+from tests.support.readme import read_examples
 from tests.support.typescript import copy_sources
 
 USE_ADAPTER = {
@@ -175,17 +176,21 @@ def test_the_extra_testing_runs_a_conformance_suite(wheel: Path, tmp_path: Path)
 
 @pytest.mark.slow
 def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
-    """It works in a clean checkout, from any folder. The README's tour needs nothing else, and the data stays."""
+    """It works in a clean checkout, from any folder. The README's examples need nothing else, and the data stays."""
     require_tool("curl")
+    resp_port = free_port()
     with running_node(str(checkout / "start.sh")) as url:
-        script, programs, plugin = read_tour(url)
-        run("sh", "-ec", script, cwd=checkout, KVCORE_URL=url)
-        for program in (*programs, plugin):
-            run(".venv/bin/python", "-c", program, cwd=checkout)
+        script, (program, redis_program) = read_examples(url, resp_port)
+        run("sh", "-ec", script, cwd=checkout)
+        run(".venv/bin/python", "-c", program, cwd=checkout)
+        run(".venv/bin/kvctl", "get", "demo/greeting", cwd=checkout, KVCORE_URL=url)
         assert httpx.put(f"{url}/kv/greeting", json="hello", timeout=60).is_success
     assert (checkout / "data" / "kvcore.db").exists()
-    with running_node(str(checkout / "start.sh")) as url:
+
+    run(".venv/bin/pip", "install", PINNED, "redis", cwd=checkout)
+    with running_node(str(checkout / "start.sh"), "--set", f"plugins.resp.port={resp_port}") as url:
         assert httpx.get(f"{url}/kv/greeting", timeout=60).json() == "hello"
+        assert run(".venv/bin/python", "-c", redis_program, cwd=checkout) == "1\n"
 
 
 @pytest.mark.slow
