@@ -253,8 +253,10 @@ def _import_redis(
         reader = RedisReader(redis, pattern=pattern, prefix=prefix, raw=raw, max_value_bytes=max_value_bytes)
         for warning in reader.check_server():
             print_message(f"warning: {warning}")
-        if raw and not prefix:
-            print_message(f"warning: Redis clients need a prefix, such as --prefix redis/{redis.database}/")
+        if raw and not re.search(r"[0-9]/$", prefix):
+            print_message(f"warning: Redis clients need a prefix such as --prefix redis/{redis.database}/")
+        elif not raw and re.fullmatch(r"redis/[0-9]+/", prefix):
+            print_message("warning: without --raw, Redis clients will read text with the quotes of a JSON string")
 
         try:
             with (
