@@ -98,7 +98,6 @@ __all__ = (
     "outcome_not_applied",
     "outcome_unknown_if",
     "unwrap",
-    "without_frames",
 )
 
 T = TypeVar("T")

@@ -10,10 +10,9 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from kvcore.backends.operations import CacheStatus, Patch, ReadResult, Requester, Write, WriteResult
+from kvcore.backends.operations import CacheStatus, Patch, ReadResult, Requester, TransactionRequest, Write, WriteResult
 from kvcore.errors import KvcoreError
 from kvcore.model import ZERO, Entry, Mutation, Version
-from kvcore.node.transactions.operations import TransactionRequest
 
 __all__ = ("PatchItem", "ReadItem", "TransactionItem", "WriteItem")
 

@@ -52,7 +52,8 @@ async def test_a_condition_that_waits_delays_no_other_request() -> None:
     lost = await cluster.service.put("key", b"1")
     cluster.cache.slots.clear()
     cached = await cluster.service.put("cached", b"1")
-    started_at, early = loop.time(), {}
+    started_at = loop.time()
+    early: dict[int, tuple[WriteResult | KvcoreError, float]] = {}
 
     class TimedItem(WriteItem):
         def finish(self, result: WriteResult | KvcoreError) -> None:
