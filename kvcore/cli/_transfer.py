@@ -227,6 +227,13 @@ def import_keys(
         raise typer.Exit(ExitCode.FAILED)
 
 
+def _warn_about_prefix(prefix: str, database: int, *, raw: bool) -> None:
+    if raw and not re.search(r"[0-9]/$", prefix):
+        print_message(f"warning: Redis clients need a prefix such as --prefix redis/{database}/")
+    elif not raw and re.fullmatch(r"redis/[0-9]+/", prefix):
+        print_message("warning: without --raw, Redis clients will read text with the quotes of a JSON string")
+
+
 def _import_redis(
     connection: Connection, url: str, pattern: str, prefix: str, *, raw: bool, dry_run: bool, as_json: bool
 ) -> None:
@@ -253,10 +260,7 @@ def _import_redis(
         reader = RedisReader(redis, pattern=pattern, prefix=prefix, raw=raw, max_value_bytes=max_value_bytes)
         for warning in reader.check_server():
             print_message(f"warning: {warning}")
-        if raw and not re.search(r"[0-9]/$", prefix):
-            print_message(f"warning: Redis clients need a prefix such as --prefix redis/{redis.database}/")
-        elif not raw and re.fullmatch(r"redis/[0-9]+/", prefix):
-            print_message("warning: without --raw, Redis clients will read text with the quotes of a JSON string")
+        _warn_about_prefix(prefix, redis.database, raw=raw)
 
         try:
             with (
