@@ -65,6 +65,33 @@ def test_the_badge_speaks_for_the_cluster_or_says_that_it_cannot(
 
 
 @pytest.mark.slow
+def test_a_failed_poll_keeps_the_faults_and_the_tokens(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """The failure is a finding itself. An occasional refusal is not."""
+
+    def with_flood(route: Route) -> None:
+        document: Any = route.fetch().json()
+        document["data"] |= {"status": "degraded", "problems": ["no worker"]}
+        document["data"]["tokens"] = [
+            {"name": "crawler", "requests_per_s": 900, "refusals_per_s": 800},
+            {"name": "billing", "requests_per_s": 5, "refusals_per_s": 0.1},
+        ]
+        route.fulfill(json=document)
+
+    console = open_console(node.url, "deletions", polls_fast=True)
+    console.page.route("**/admin/cluster", with_flood)
+    console.open("status")
+    expect(console.verdict).to_contain_text("crawler")
+
+    console.page.route("**/admin/cluster", lambda route: route.fulfill(status=503))
+    findings = console.verdict.get_by_role("listitem")
+    expect(findings).to_contain_text(["cannot read /admin/cluster", "No worker.", "crawler"])
+    expect(console.verdict).not_to_contain_text("billing")
+    expect(console.verdict.get_by_role("heading")).to_have_text("This node is healthy, but needs attention")
+    busiest = console.page.get_by_role("table", name="Busiest tokens")
+    expect(busiest.get_by_role("link")).to_have_text(["crawler", "billing"])
+
+
+@pytest.mark.slow
 def test_a_rate_has_few_digits(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """It looks the same as in kvctl."""
     rates: dict[str, float] = {}

@@ -99,7 +99,7 @@ def test_only_small_values_on_the_screen_are_read(console: Console, client: Clie
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["rate limit", "queued write", "grown value"])
+@pytest.mark.parametrize("fault", ["rate limit", "queued write"])
 def test_a_failed_preview_is_tried_again(
     open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str, fault: str
 ) -> None:
@@ -108,10 +108,8 @@ def test_a_failed_preview_is_tried_again(
     def fail(route: Route) -> None:
         if fault == "rate limit":
             route.fulfill(status=429)
-        elif fault == "queued write":
-            route.fulfill(json={"data": [{"status": 200, "value": 1, "version": "0" * 24}]})
         else:
-            route.fulfill(json={"data": [{"status": 200, "value": "x" * 1_000_000}]})
+            route.fulfill(json={"data": [{"status": 200, "value": 1, "version": "0" * 24}]})
 
     client.put(f"{key}/a", 1)
     console = open_console(node.url, f"keys?prefix={key}/", polls_fast=True)
@@ -122,6 +120,22 @@ def test_a_failed_preview_is_tried_again(
     expect(console.preview("a")).to_have_text("not loaded")
     console.page.unroute("**/batch")
     expect(console.preview("a")).to_have_text("2")
+
+
+@pytest.mark.slow
+def test_a_grown_value_does_not_hide_its_neighbours(console: Console, client: Client, key: str) -> None:
+    """A value that has become large since the listing shows its media type."""
+
+    def grow(route: Route) -> None:
+        if f"{key}/b" in (route.request.post_data or ""):
+            route.fulfill(json={"data": [{"status": 200, "value": "x" * 1_000_000}]})
+        else:
+            route.continue_()
+
+    client.put_many({f"{key}/{name}": 1 for name in "abc"})
+    console.page.route("**/batch", grow)
+    console.open(f"keys?prefix={key}/")
+    expect(console.tree.locator(".preview")).to_have_text(["1", "application/json", "1"])
 
 
 @pytest.mark.slow

@@ -115,9 +115,21 @@ def test_a_wildcard_makes_a_pattern(console: Console, client: Client, key: str) 
     expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/user:7:profile", f"{key}/user:9:profile"])
 
     console.search("user:*", mode="Pattern")
-    expect(console.page.get_by_text("A pattern must match the whole name")).to_be_visible()
+    expect(console.page.get_by_text("A pattern must match the whole name")).to_contain_text("Begin the pattern with")
+    expect(console.search_status).to_have_text("0 keys found, 0 searched")
     console.search("*", mode="Contains")
     expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/a*b"])
+
+
+@pytest.mark.slow
+def test_only_a_star_makes_a_pattern(console: Console, client: Client, key: str) -> None:
+    """A pasted name with brackets or a question mark is found."""
+    names = ["items[0]", "page?id=1"]
+    fill(console, client, key, names)
+    for name in names:
+        console.page.get_by_role("searchbox", name="Search keys").fill(name)
+        console.press("Find")
+        expect(console.tree.get_by_role("treeitem")).to_have_text([f"{key}/{name}"])
 
 
 @pytest.mark.slow

@@ -189,6 +189,31 @@ def test_a_lost_response_does_not_lose_the_token(open_console: ConsoleFactory, a
 
 
 @pytest.mark.slow
+def test_a_new_token_is_not_dismissed_by_accident(open_console: ConsoleFactory, api: httpx.Client) -> None:
+    """The form waits for the response. Escape does not discard the token, but "Done" works without "Copy token"."""
+    console = log_in(open_console, api)
+    form = console.fill_new_token("delayed", "a/")
+    held: list[Route] = []
+    console.page.route(
+        "**/admin/tokens", lambda route: held.append(route) if route.request.method == "POST" else route.continue_()
+    )
+    with console.page.expect_request(lambda request: request.method == "POST"):
+        console.press("Create token")
+    expect(form.get_by_role("button", name="Cancel")).to_be_disabled()
+    for _ in range(2):
+        console.page.keyboard.press("Escape")
+        expect(form).to_be_visible()
+
+    held[0].continue_()
+    result = console.dialog("Copy the token now")
+    result.get_by_text("kvc_").click()
+    console.page.keyboard.press("Escape")
+    expect(result).to_contain_text("To close, press “Done”.")
+    console.press("Done")
+    expect(console.page.get_by_role("dialog")).to_have_count(0)
+
+
+@pytest.mark.slow
 def test_a_token_is_copied_without_the_clipboard_api(open_console: ConsoleFactory, api: httpx.Client) -> None:
     """Browsers do not offer that API over plain HTTP."""
     console = log_in(open_console, api)

@@ -83,13 +83,15 @@ export function getClusterFailure() {
 async function poll() {
   await loadCaller();
   if (hasScope("admin")) await read();
-  else {
-    cluster = null;
-    failure = "To see the other nodes and the servers, press “Token” and enter a token with the scope “admin” for all keys.";
-  }
+  else reportMissingToken();
 
   document.dispatchEvent(new Event("statuschange"));
   return failure === "";
+}
+
+function reportMissingToken() {
+  cluster = null;
+  failure = "To see the other nodes and the servers, press “Token” and enter a token with the scope “admin” for all keys.";
 }
 
 async function read() {
@@ -98,7 +100,9 @@ async function read() {
     failure = "";
     recordChanges(cluster);
   } catch (error) {
-    const lastKnown = cluster === null ? "" : " The servers are shown in their last known state.";
+    if (error.status === 401) return reportMissingToken();
+
+    const lastKnown = cluster === null ? "" : " The servers, faults and tokens are shown in their last known state.";
     failure = `The console cannot read /admin/cluster. ${formatProblem(error)}${lastKnown}`;
   }
 }

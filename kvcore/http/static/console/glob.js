@@ -48,11 +48,6 @@ export class Glob {
   }
 }
 
-/** @param {string} text */
-export function hasWildcard(text) {
-  return /[*?]|\[.+\]/.test(text);
-}
-
 /** @param {RegExpExecArray} token */
 function parseToken(token) {
   const { negation, members, literal } = token.groups;

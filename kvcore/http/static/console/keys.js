@@ -9,7 +9,6 @@ import { byId, element, setChildren, setText } from "./elements.js";
 import { closeEditor, openKey, refreshKey, startEditor, startNewKey } from "./editor.js";
 import { getFolder } from "./folders.js";
 import { renderKey } from "./format.js";
-import { hasWildcard } from "./glob.js";
 import { startHistory } from "./history.js";
 import { clearNotices, showError } from "./notices.js";
 import { refreshTree, reloadTree, showTree, startTree, stopSearch, updateTree } from "./tree.js";
@@ -31,7 +30,7 @@ const keyWatcher = new Watcher(refreshKey, showState); // the open key can be ou
 let prefix = "";
 /** @type {import("./address.js").Query} */
 let search = null;
-/** Until the user chooses how to match names, a wildcard in the text chooses "Pattern". */
+/** Until the user chooses how to match names, a `*` chooses "Pattern". `?` and `[` are too common in names. */
 let isModeChosen = false;
 /** What the editor shows: `key`, `new` or nothing. @type {{key?: string, new?: string}} */
 let selection = {};
@@ -55,7 +54,7 @@ export function startKeys() {
   });
   searchMode.addEventListener("change", () => (isModeChosen = true));
   searchField.addEventListener("input", () => {
-    if (!isModeChosen) searchMode.value = hasWildcard(searchField.value) ? "match" : "search";
+    if (!isModeChosen) searchMode.value = searchField.value.includes("*") ? "match" : "search";
   });
   addEventListener("keydown", (event) => {
     const target = /** @type {HTMLElement} */ (event.composedPath()[0]);

@@ -48,12 +48,12 @@ export function pollLive() {
   pollNow();
 }
 
-/** Return the metrics as the last successful poll saw them, or null. */
-export function lastKnownMetrics() {
+/** Return the metrics, or null if the last poll has failed. */
+export function currentMetrics() {
   return lastMetrics;
 }
 
-/** Return the number of dead letters, or 0 if it is not known. */
+/** Return the last known number of dead letters, or 0. */
 export function countDeadLetters() {
   return deadLetterCount;
 }
@@ -68,6 +68,7 @@ async function pollMetrics() {
     document.dispatchEvent(new Event("statuschange"));
     return true;
   } catch (error) {
+    lastMetrics = null;
     const problem = error instanceof Problem ? formatProblem(error) : "The connection was lost.";
     setText(byId("live-note"), `The console cannot read the metrics. ${problem}`);
     return error instanceof Problem && error.status > 0;
@@ -99,8 +100,10 @@ async function pollQueue() {
   charts.hits.figure.hidden = !hasTier("cache");
   charts.queue.figure.hidden = charts.lag.figure.hidden = !hasQueue;
   const queue = hasQueue ? await fetchAdminData("/admin/queue", charts.queue) : null;
-  deadLetterCount = queue?.dead_letters ?? 0;
+  if (!hasQueue) deadLetterCount = 0;
   if (queue === null) return true;
+
+  deadLetterCount = queue.dead_letters ?? 0;
   const channels = /** @type {[string, Record<string, number | null>][]} */ (Object.entries(queue.channels));
   charts.queue.add(new Map(channels.map(([channel, { waiting }]) => [CHANNELS[channel], waiting])));
   if (queue.channels.writes.consumers === 0) {

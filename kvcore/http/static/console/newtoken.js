@@ -41,11 +41,23 @@ export function startNewToken(onClose) {
     void create();
   });
   byId("new-token-cancel").addEventListener("click", () => dialog.close());
-  dialog.addEventListener("close", onClose);
+  dialog.addEventListener("cancel", (event) => {
+    if (form.ariaBusy) event.preventDefault(); // the request cannot be taken back, so the user must see its result
+  });
+  dialog.addEventListener("close", () => {
+    if (form.ariaBusy) return dialog.showModal(); // browsers let a second Escape close any dialog
+
+    secret = "";
+    onClose();
+  });
 
   byId("copy-secret").addEventListener("click", async () => {
     const isCopied = await copy(byId("secret").textContent, "the token");
     setText(byId("secret-status"), isCopied ? "Copied." : "Select the token and copy it yourself.");
+  });
+  byId("secret-dialog").addEventListener("cancel", (/** @type {Event} */ event) => {
+    event.preventDefault(); // the dialog may have the only copy of the token
+    setText(byId("secret-status"), "To close, press “Done”.");
   });
   byId("secret-dialog").addEventListener("close", () => setText(byId("secret"), ""));
 }
@@ -136,9 +148,9 @@ async function create() {
   const name = byId("new-token-name").value;
   const body = JSON.stringify({ name, scopes: readScopes(), prefixes: readPrefixes(), expires_at: readExpiry(), token: secret });
   form.ariaBusy = "true";
+  byId("new-token-cancel").disabled = true;
   try {
     const { data } = await requestJson("/admin/tokens", { method: "POST", headers: { "Content-Type": "application/json" }, body });
-    secret = "";
     dialog.close();
     showSecret(data);
   } catch (error) {
@@ -146,6 +158,7 @@ async function create() {
     showError("new-token-alert", error, isUncertain ? "It is safe to press “Create token” again." : null);
   } finally {
     form.ariaBusy = null;
+    byId("new-token-cancel").disabled = false;
   }
 }
 

@@ -62,6 +62,12 @@ export function renewPreview(row, metadata) {
   }
 }
 
+/** Stop watching the rows of a list that is being replaced. */
+export function forgetPreviews() {
+  observer.disconnect();
+  waiting.clear();
+}
+
 /** @param {Element} preview */
 function stopWaiting(preview) {
   observer.unobserve(preview);
@@ -86,15 +92,20 @@ async function loadWaiting() {
 async function load(previews) {
   if (previews.length === 0) return;
 
+  let needsOtherToken = false;
   // The user has not asked for these values, so a failure gets no message.
   const contents = await readContents(previews.map((preview) => keys.get(preview))).catch((error) => {
     if (error.status === 413) batchSize = Math.ceil(previews.length / 2);
+    needsOtherToken = error.status === 401 || error.status === 403;
     return previews.map(() => null);
   });
   previews.forEach((preview, index) => {
     if (!keys.has(preview)) return; // the value has become large in the meantime
     show(preview, contents[index] ?? { remark: "not loaded" });
-    if (contents[index] === null) setTimeout(() => observer.observe(preview), RETRY_MS);
+
+    const retry = () => observer.observe(preview);
+    if (needsOtherToken) document.addEventListener("tokenchange", retry, { once: true });
+    else if (contents[index] === null) setTimeout(retry, RETRY_MS);
   });
 }
 
@@ -113,6 +124,7 @@ async function readContents(listed) {
     isBackground: true,
   });
   const text = await readSmallBody(response);
+  if (text === null) return readInHalves(listed);
 
   const jsonValues = findRawMembers(text, "value", VALUE_DEPTH); // `JSON.parse` would round large numbers
   return JSON.parse(text).data.map((result, index) => {
@@ -124,13 +136,28 @@ async function readContents(listed) {
 }
 
 /**
+ * Split a batch in which a value has become large, so that the other values are still shown.
+ *
+ * @param {KeyMetadata[]} listed
+ */
+async function readInHalves(listed) {
+  if (listed.length === 1) return [describeType(listed[0].media_type)];
+
+  const middle = Math.ceil(listed.length / 2);
+  const first = await readContents(listed.slice(0, middle));
+  const second = await readContents(listed.slice(middle));
+  return [...first, ...second];
+}
+
+/**
  * @param {{type: string}} problem
  * @param {KeyMetadata} metadata
  * @returns {Content | null}
  */
 function describeProblem({ type }, { expires_at: expiresAt }) {
   if (type.endsWith("unreadable-value")) return { remark: "unreadable" };
-  return Date.parse(expiresAt) <= Date.now() ? { remark: "expired" } : null;
+  if (Date.parse(expiresAt) <= Date.now()) return { remark: "expired" };
+  return type.endsWith("key-not-found") ? { remark: "not found" } : null;
 }
 
 /** @param {string} json */
@@ -139,7 +166,7 @@ function joinLines(json) {
 }
 
 /**
- * Return the text of a response. Break off if it is large, because a value can grow after it was listed.
+ * Return the text of a response, or null if the response is large. A value can grow after it was listed.
  *
  * @param {Response} response
  */
@@ -152,7 +179,10 @@ function readSmallBody(response) {
       controller.enqueue(chunk);
     },
   });
-  return new Response(response.body.pipeThrough(limit)).text();
+  return new Response(response.body.pipeThrough(limit)).text().catch((error) => {
+    if (bytes > MAX_RESPONSE_BYTES) return null;
+    throw error;
+  });
 }
 
 /**

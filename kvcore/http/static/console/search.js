@@ -17,7 +17,6 @@ const MATCHES_PER_RUN = 100;
 
 export class Search {
   isRunning = false;
-  isComplete = false;
   /** The page may have missed changes since the search began. */
   isStale = false;
   #searchedCount = 0;
@@ -39,6 +38,9 @@ export class Search {
     this.pattern = this.isGlob ? new Glob(this.text) : new RegExp(this.text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), "iu");
     // For `user:*:profile`, it is enough to list the keys that begin with `user:`.
     this.prefix = this.isGlob && this.pattern.prefix.startsWith(prefix) ? this.pattern.prefix : prefix;
+    /** No key can match, as with the pattern `user:*` in the folder `orders/`. */
+    this.isOutsidePrefix = this.isGlob && !this.prefix.startsWith(this.pattern.prefix);
+    this.isComplete = this.isOutsidePrefix;
     this.matches = matches;
     this.onChange = onChange;
   }

@@ -9,7 +9,7 @@ import { currentCluster, getClusterFailure, lastKnownCluster, pollCluster } from
 import { byId, createProperties, element, setText, updateChildren } from "./elements.js";
 import { capitalize, formatBytes, formatCount, formatDuration, formatNumber, formatPercent, formatRate, formatSentence, renderAddresses, renderCode } from "./format.js";
 import { currentHealth, describeTier, getHealthFailure, getNodeStatus, pollHealth } from "./health.js";
-import { countDeadLetters, lastKnownMetrics, pollLive } from "./live.js";
+import { countDeadLetters, currentMetrics, pollLive } from "./live.js";
 import { findRefusedTokens, showBusiestTokens, startTokenTraffic } from "./tokentraffic.js";
 import { showTopology } from "./topology.js";
 
@@ -50,7 +50,7 @@ function render() {
   showBusiestTokens();
   showTopology();
 
-  const metrics = currentCluster()?.metrics ?? lastKnownMetrics();
+  const metrics = currentCluster()?.metrics ?? currentMetrics();
   updateChildren(byId("figures"), metrics ? createFigures(metrics) : []);
   updateChildren(byId("totals"), metrics ? createTotals(metrics) : []);
   byId("view-status").classList.toggle("disconnected", verdict.status === "unreachable");
@@ -77,6 +77,11 @@ function explainLimitedView() {
   return getClusterFailure() || formatSentence(currentCluster().metrics.detail);
 }
 
+/** Return true if the console has seen the cluster, but the last poll has failed. The failure is then a finding. */
+function hasLostCluster() {
+  return lastKnownCluster() !== null && currentCluster() === null;
+}
+
 /** @param {{status: string, badge: string}} verdict */
 function showBadge({ status, badge }) {
   setText(byId("badge"), badge);
@@ -95,7 +100,7 @@ function showVerdict({ status, headline }, findings) {
   updateChildren(byId("findings"), findings.map(createFinding));
 
   const allClear = status === "healthy" && !needsAttention ? "All tiers are up." : "";
-  const limits = status === "unreachable" ? "" : explainLimitedView();
+  const limits = status === "unreachable" || hasLostCluster() ? "" : explainLimitedView();
   setText(byId("verdict-note"), `${allClear} ${limits}`.trim());
 }
 
@@ -108,7 +113,9 @@ function createFinding({ text, link }) {
 /** Return a sentence for each fault of a server or a process. */
 function findFaults() {
   const ofNode = getHealthFailure() ? [getHealthFailure()] : [...findFaultsOfNode()];
-  const ofCluster = (currentCluster()?.problems ?? []).map(formatSentence);
+  const ofCluster = (lastKnownCluster()?.problems ?? []).map(formatSentence);
+  if (hasLostCluster() && getNodeStatus() !== "Unreachable") ofCluster.unshift(getClusterFailure());
+
   // Both may say "The store is down." The node goes on to say what that means for reads and writes.
   return [...ofNode, ...ofCluster.filter((fault) => !ofNode.some((other) => other.startsWith(fault)))];
 }
@@ -129,7 +136,7 @@ function* findFaultsOfNode() {
  * @returns {Generator<Finding>}
  */
 function* findTrafficProblems() {
-  const errors = sum((currentCluster()?.metrics ?? lastKnownMetrics())?.errors_per_s ?? {});
+  const errors = sum((currentCluster()?.metrics ?? currentMetrics())?.errors_per_s ?? {});
   if (errors > 0) yield { text: `Requests fail at a rate of ${formatRate(errors)}.` };
 
   yield* findRefusedTokens();

@@ -175,7 +175,7 @@ function renderPrefixes(prefixes) {
 function explainRevocation({ name, source }) {
   const text =
     source === "file"
-      ? `The console cannot change the token file. For the file of each node, run \`kvctl token revoke ${name} --file FILE\` The nodes notice the change without a restart.`
+      ? `The console cannot change the token file. The nodes notice a change of the file without a restart. For the file of each node, run: \`kvctl token revoke ${name} --file FILE\``
       : `The console cannot change the configuration. Remove “${name}” from the setting auth.tokens of each node, and restart the nodes.`;
   setChildren(byId("revoke-help-text"), ...renderCode(text));
   byId("revoke-help").showModal();

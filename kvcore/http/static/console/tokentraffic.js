@@ -2,7 +2,7 @@
  * Who does what: the requests and refusals of the busiest tokens in the whole cluster.
  */
 
-import { currentCluster } from "./cluster.js";
+import { currentCluster, lastKnownCluster } from "./cluster.js";
 import { byId, element, setText, updateChildren } from "./elements.js";
 import { formatKey, formatRate, renderKey } from "./format.js";
 
@@ -12,6 +12,8 @@ import { formatKey, formatRate, renderKey } from "./format.js";
 const MAX_REPORTED = 20;
 const FIRST_ROWS = 5;
 const MAX_FINDINGS = 3;
+/** An occasional refusal needs no attention. */
+const MIN_REFUSALS_PER_S = 1;
 
 let showsAll = false;
 
@@ -25,7 +27,7 @@ export function startTokenTraffic() {
 
 /** Fill the table of the Status view. */
 export function showBusiestTokens() {
-  const tokens = currentCluster()?.tokens ?? [];
+  const tokens = lastKnownCluster()?.tokens ?? [];
   const total = tokens.reduce((sum, token) => sum + token.requests_per_s, 0);
   const shown = showsAll ? tokens : tokens.slice(0, FIRST_ROWS);
 
@@ -41,10 +43,10 @@ export function showBusiestTokens() {
  * @returns {import("./status.js").Finding[]}
  */
 export function findRefusedTokens() {
-  const refused = (currentCluster()?.tokens ?? []).filter((token) => token.refusals_per_s > 0);
+  const refused = (lastKnownCluster()?.tokens ?? []).filter((token) => token.refusals_per_s >= MIN_REFUSALS_PER_S);
   refused.sort((a, b) => b.refusals_per_s - a.refusals_per_s);
   return refused.slice(0, MAX_FINDINGS).map(({ name, refusals_per_s: refusals }) => ({
-    text: `The token “${formatKey(name)}” exceeds its rights or its rate limit: ${formatRate(refusals)} refused.`,
+    text: `The token “${formatKey(name)}” exceeds its rights or its rate limit (the log says which): ${formatRate(refusals)} refused.`,
     link: { label: "Show the token", href: buildTokenUrl(name) },
   }));
 }

@@ -12,7 +12,7 @@ import { findKey, getChildFolder, getFolder, listFolder } from "./folders.js";
 import { FolderCount, countVisibleFolders, resetCount, toggleCount } from "./foldersize.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { showError } from "./notices.js";
-import { renewPreview } from "./previews.js";
+import { forgetPreviews, renewPreview } from "./previews.js";
 import { Search } from "./search.js";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
@@ -112,6 +112,7 @@ export function startTree(onDelete) {
   tree.addEventListener("keydown", (event) => onCheckKeyDown(event, onDelete) || onKeyDown(event));
   byId("check-all").addEventListener("change", () => checkAll(getChecked().length === 0));
   byId("flat").addEventListener("change", () => void reloadTree());
+  byId("show-values").addEventListener("change", () => void reloadTree()); // rows keep their values for screen readers
   byId("delete-checked").addEventListener("click", onDelete);
   byId("count-all").addEventListener("click", () => void toggleCount(root.prefix, byId("count-all")));
   byId("export-all").addEventListener("click", () => void exportFolder(root.prefix));
@@ -169,6 +170,7 @@ export async function reloadTree(prefix = root.prefix, query = search?.query ?? 
  */
 export function resetTree(prefix = root.prefix) {
   stopSearch();
+  forgetPreviews();
   search = null;
   root = new Folder(prefix, byId("flat").checked);
   resetCount(byId("count-all"));
@@ -576,7 +578,8 @@ function renderNote() {
     const scope = root.prefix === "" ? "all keys" : `the keys that start with ${prefix}`;
     const title = `No name ${search.isGlob ? "matches" : "contains"} “${formatKey(search.text)}”.`;
     const rule = search.isGlob ? " A pattern must match the whole name, in the same case." : "";
-    setEmptyState(note, title, `The search covered ${scope}.${rule}`);
+    const advice = search.isOutsidePrefix ? ` Begin the pattern with ${prefix}.` : "";
+    setEmptyState(note, title, `The search covered ${scope}.${rule}${advice}`);
   } else {
     const title = root.prefix === "" ? "There are no keys yet." : `No key starts with ${prefix}.`;
     setEmptyState(note, title, "New keys appear here as they are written.");
