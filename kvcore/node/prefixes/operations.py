@@ -27,6 +27,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
+from kvcore.backends.authenticator import UNRESTRICTED
 from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.backends.operations import DeletionPosition, DeletionResult, Write, WriteResult
 from kvcore.errors import KvcoreError, RequestError, UnavailableError, outcome_not_applied, outcome_unknown_if
@@ -57,6 +58,12 @@ _CHECKED_PAGES: Final = 100
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
 
 _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
+
+
+def _log_request(caller: str, action: str, prefix: str = "") -> None:
+    """Log who has asked for an action. A node without tokens has nobody to name."""
+    if caller != UNRESTRICTED.name:
+        logger.info("%r has asked to %s", caller, action, extra=log_fields(key=prefix, token=caller))
 
 
 class PrefixOperations:
@@ -133,8 +140,7 @@ class PrefixOperations:
                 self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
 
             if after is None:
-                target = "the keys with a prefix" if prefix else "all keys"
-                logger.info("%r has asked to delete %s", caller, target, extra=log_fields(key=prefix, token=caller))
+                _log_request(caller, "delete the keys with a prefix" if prefix else "delete all keys", prefix)
                 deletion_id, may_have_deleted = await self._begin(
                     prefix, caller, idempotency_key, keeps_values=keeps_values
                 )
@@ -244,7 +250,7 @@ class PrefixOperations:
     async def undo(self, deletion_id: str, *, after: str | None, dry_run: bool, caller: str) -> UndoResult:
         """Bring back the keys of one page of a deletion. See `KeyValueService.undo`."""
         if after is None and not dry_run:
-            logger.info("%r has asked to undo the deletion %s", caller, deletion_id, extra=log_fields(token=caller))
+            _log_request(caller, f"undo the deletion {deletion_id}")
 
         with outcome_unknown_if(after is not None and not dry_run):
             page = await self._deletions.find_page(deletion_id, after)
