@@ -54,6 +54,12 @@ def ignore_more(memory: NearMemory, feed: PrefixFeed, page: Any, *times: float) 
     APPLY_PAGE(memory, feed, replace(page, more=False), *times)
 
 
+def ignore_refusals(memory: Any, feed: PrefixFeed) -> None:
+    """Replace `NearMemory.reset`. A refused read would drop the entries too, so turn that off as well."""
+    feed.confirm(math.inf, math.inf)
+    memory.invalidate_prefix = lambda prefix: None
+
+
 CONFIRM, APPLY_CHANGE, APPLY_PAGE = PrefixFeed.confirm, NearMemory._apply_change, NearMemory.apply_page
 BUGS: dict[str, tuple[object, str, Callable[..., Any], list[str], list[str], str]] = {
     "silence counts": (PrefixFeed, "is_fresh", lambda feed: feed.cursor != NOW, ["lost polls"], ["put"], "stale"),
@@ -94,14 +100,7 @@ BUGS: dict[str, tuple[object, str, Callable[..., Any], list[str], list[str], str
         ["put"],
         "stale",
     ),
-    "a refusal counts": (
-        NearMemory,
-        "reset",
-        lambda _, feed: feed.confirm(math.inf, math.inf),
-        ["revoked token"],
-        ["put"],
-        "revoked",
-    ),
+    "a refusal counts": (NearMemory, "reset", ignore_refusals, ["revoked token"], ["put"], "revoked"),
 }
 
 
