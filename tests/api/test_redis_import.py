@@ -168,8 +168,8 @@ def test_a_redis_client_goes_on_after_a_raw_import(source: Any) -> None:
 
 def test_an_import_that_redis_clients_cannot_read_gets_a_warning(source: Any, target: Target) -> None:
     """The dry run warns too, so that the user learns of the mistake before stopping any program."""
-    assert "without --raw" in Target(target.url, "redis/0/").run(source, "--dry-run").stderr
-    assert "need a prefix" in Target(target.url, "redis/0").run(source, "--dry-run", "--raw").stderr
+    assert "without --raw" in Target(target._url, "redis/0/").run(source, "--dry-run").stderr
+    assert "need a prefix" in Target(target._url, "redis/0").run(source, "--dry-run", "--raw").stderr
 
 
 def test_raw_is_refused_for_a_file(target: Target) -> None:

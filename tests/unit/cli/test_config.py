@@ -76,7 +76,9 @@ def test_init_writes_every_setting_at_its_default(profile: str) -> None:
     assert kvctl("config", "init", "--profile", profile).exit_code == 0
     file = Path("kvcore.toml")
     names = {setting.path.rpartition(".")[2] for setting in describe(load_plugins())}
-    lines = file.read_text(encoding="utf-8").splitlines()
+    # The table of a plugin that is off is commented out as a whole, because its heading would turn the plugin on.
+    tables = file.read_text(encoding="utf-8").split("\n\n")
+    lines = [line for table in tables if not table.startswith("# [plugins.") for line in table.splitlines()]
     file.write_text("\n".join(line[2:] if line[2:].partition(" = ")[0] in names else line for line in lines))
     after = show_config()
     assert {path: entry["value"] for path, entry in after.items()} == {
