@@ -384,6 +384,7 @@ async def test_a_failed_read_stays_in_the_health(file: Path, store: FakeStore, m
 
 async def test_a_token_is_refused_as_a_name(api: Api, caplog: pytest.LogCaptureFixture) -> None:
     """Neither the response nor the log repeats it, and the client does not send it."""
+    caplog.set_level("WARNING", "httpx")  # the client of this test would log its own URLs
     caplog.set_level("INFO", "kvcore")
     for response in (await api.post(OPERATOR), await api.revoke(OPERATOR)):
         assert response.status_code == 400
@@ -397,6 +398,7 @@ async def test_a_token_is_refused_as_a_name(api: Api, caplog: pytest.LogCaptureF
 
 async def test_the_log_names_who_creates_deletes_and_undoes(api: Api, caplog: pytest.LogCaptureFixture) -> None:
     """Later pages and dry runs add no line, and no message shows a prefix."""
+    caplog.set_level("WARNING", "httpx")  # the client of this test would log its own URLs
     caplog.set_level("INFO", "kvcore")
     await api.create("shop", prefixes=["cart/"], expires_at=EXPIRY)
     for key in ("cart/1", "cart/2"):

@@ -19,6 +19,7 @@ from kvcore.http.app import build_routes
 from kvcore.http.routing import KEY_PATH
 from kvcore.http.server.fast_path import FastPath
 from kvcore.model import Entry, Mutation, version_at
+from kvcore.node.items import WriteItem
 from kvcore.node.runtime import Node, open_node
 from kvcore.node.service import KeyValueService, TransactionRequest
 from kvcore.plugin import DeadLetter, Patch, ProposedWrite, RefusedByPluginError, Write, hookimpl
@@ -87,7 +88,7 @@ WRITE_NO_KEYS = {
     "POST /admin/tokens/reset",
 }
 SKIPS_REFUSED_KEYS = {"POST /undo"}
-METHODS_THAT_DO_NOT_WRITE = {"aclose", "read", "scan", "scan_folder"}
+METHODS_THAT_DO_NOT_WRITE = {"aclose", "read", "read_cached", "scan", "scan_folder"}
 
 
 class QueueWithLetter(DeadLetterQueue):
@@ -221,7 +222,14 @@ async def test_every_method_of_the_service_is_checked() -> None:
     """Plugins write through these. A new method must be added here."""
     async with open_guarded(refuse_k) as (node, _, guard):
         service, write = node.service, Write("k", b"2")
+
+        async def serve_write() -> object:
+            item = WriteItem(write)
+            await service.serve_writes([item], None, "ada")
+            return item.result
+
         calls = {
+            "serve_writes": serve_write(),
             "write": service.write([write], caller="ada"),
             "patch": service.patch([Patch("k", 1)], caller="ada"),
             "transact": service.transact([Write("other", b"1"), write], caller="ada"),
