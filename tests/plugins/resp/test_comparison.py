@@ -14,11 +14,12 @@ from typing import Any
 
 import pytest
 
+from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerProcess
 from kvcore_resp.commands import COMMANDS
 from tests.plugins.resp.wire import Wire, Words
-from tests.support.fixtures import require_tool
+from tests.support.fixtures import required
 
 KEYS = ["a", "b", "user:1", "user:2", "küche/ö", "", "a*[", "a\r\nb"]
 NUMBERS = ["0", "7", "-3", "007", "-0", "+1", " 1", "1\n", "1.0", "1e2", 2**63 - 1, -(2**63), 2**63]
@@ -130,7 +131,8 @@ def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         with Wire(port) as redis:
             return bool(redis("PING") == "+PONG")
 
-    command = [require_tool("redis-server"), "--bind", HOST, "--port", str(port), "--save", ""]
+    program = required(lambda: find_executable("redis-server", package="redis-server"))
+    command = [program, "--bind", HOST, "--port", str(port), "--save", ""]
     server = ServerProcess("redis", command, folder=tmp_path_factory.mktemp("redis"), port=port, is_ready=is_ready)
     with ExitStack() as stack:
         stack.callback(server.stop)
