@@ -200,7 +200,8 @@ async def test_a_refused_value_is_reported_and_leaves_no_old_one(url: str, value
             adapters["cache"].delete("l")
             result = await call(adapters, case)
             if name.endswith("set_many") and error is ValueTooLargeError:
-                assert (result, adapters["cache"].get("l")) == (["k"], arguments[0].get("l"))
+                assert result == ["k"]
+                assert adapters["cache"].get("l") == arguments[0].get("l")
             else:
                 assert isinstance(result, (error, UnicodeEncodeError)), case[:2]
             key = "new" if arguments[0] == "new" else "k"

@@ -35,10 +35,13 @@ def test_a_restored_entry_is_unchanged(client: httpx.Client, key: str) -> None:
     image = {"value_base64": "AP8=", "media_type": "image/png", "expires_at": expires_at}
     assert restore(client, {"key": key, "version": OLD_VERSION} | image) == ["restored"]
     response = client.get(f"/kv/{key}")
-    assert (response.content, response.headers["etag"]) == (b"\x00\xff", f'"{OLD_VERSION}"')
-    assert (response.headers["content-type"], response.headers["expires-at"]) == ("image/png", expires_at)
+    assert response.content == b"\x00\xff"
+    assert response.headers["etag"] == f'"{OLD_VERSION}"'
+    assert response.headers["content-type"] == "image/png"
+    assert response.headers["expires-at"] == expires_at
     put_response = put(client, key, 2, {"If-Match": f'"{OLD_VERSION}"'})
-    assert (put_response.status_code, put_response.json()["data"]["version"] > OLD_VERSION) == (200, True)
+    assert put_response.status_code == 200, put_response.text
+    assert put_response.json()["data"]["version"] > OLD_VERSION
 
 
 def test_a_listing_can_be_restored_as_it_is(client: httpx.Client, key: str) -> None:
@@ -77,7 +80,8 @@ def test_the_largest_restore(client: httpx.Client, key: str) -> None:
     assert set(restore(client, *entries)) == {"restored"}
     assert len(client.get("/keys", params={"prefix": f"{key}/", "limit": 1000}).json()["data"]) == 1000
     too_many = client.post("/admin/restore", json={"entries": [*entries, make_entry(key)]})
-    assert (too_many.status_code, get(client, key).status_code) == (413, 404)
+    assert too_many.status_code == 413
+    assert get(client, key).status_code == 404
     too_large = client.post("/admin/restore", json={"entries": [make_entry(key, value="x" * (8 << 20))]})
     assert parse_problem(too_large) == (413, "body-too-large")
 
@@ -89,7 +93,8 @@ def test_a_cleared_cache_is_filled_again(client: httpx.Client, key: str) -> None
     assert [get(client, key).headers["cache-status"] for _ in range(2)][1] == "kvcore; hit"
     assert client.post("/admin/cache/clear", json={}).status_code == 200
     response = get(client, key)
-    assert (response.headers["cache-status"], response.json()) == ("kvcore; fwd=miss", {"data": {"value": 1}})
+    assert response.headers["cache-status"] == "kvcore; fwd=miss"
+    assert response.json() == {"data": {"value": 1}}
 
 
 @pytest.mark.one_process
@@ -102,7 +107,8 @@ def test_settings_and_plugins_are_shown(node: Endpoint, client: httpx.Client) ->
     assert [name for name, item in settings.items() if not item["description"]] == []
     plugins = client.get("/admin/plugins").json()
     backends = {backend["name"] for plugin in plugins["data"] for backend in plugin["backends"]}
-    assert ({"memory", "sqlite"} <= backends, plugins["broken"]) == (True, [])
+    assert {"memory", "sqlite"} <= backends
+    assert plugins["broken"] == []
 
 
 def test_the_queue_shows_its_depth_and_lag(queue_node: PoisonNode, embedded: Endpoint) -> None:

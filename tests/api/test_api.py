@@ -74,12 +74,15 @@ def test_any_key_is_the_same_in_both_forms(client: httpx.Client, name: str) -> N
     key = f"{name} any"
     path = "/kv/" + "".join(f"%{byte:02X}" for byte in key.encode())
     response = put(client, key, 1)
-    assert (response.status_code, response.json()["data"]["key"], response.json()["detail"]) == (200, key, "stored")
+    assert response.status_code == 200, response.text
+    assert response.json()["data"]["key"] == key
+    assert response.json()["detail"] == "stored"
     assert client.get(path).content == b"1"
     assert delete(client, key).status_code == 200
     assert parse_problem(client.get(path)) == (404, "key-not-found")
     response = client.put(path, content=b"2", headers=JSON, params=STORED)
-    assert (response.status_code, response.json()["data"]["key"]) == (200, key)
+    assert response.status_code == 200, response.text
+    assert response.json()["data"]["key"] == key
     assert get(client, key).json() == {"data": {"value": 2}}
     assert client.delete(path, params=STORED).status_code == 200
     assert parse_problem(get(client, key)) == (404, "key-not-found")
@@ -121,25 +124,29 @@ def test_of_two_writes_on_one_version_the_first_wins(request_key: KeyRequest) ->
     """`If-Match` with a version holds once; the second write is told the current version."""
     etag = request_key("PUT", 1).headers["etag"]
     winner, loser = request_key("PUT", 2, {"If-Match": etag}), request_key("PUT", 3, {"If-Match": etag})
-    assert (winner.status_code, parse_problem(loser)) == (200, (412, "condition-failed"))
+    assert winner.status_code == 200
+    assert parse_problem(loser) == (412, "condition-failed")
     assert loser.headers["etag"] == winner.headers["etag"] == request_key("GET").headers["etag"]
     assert request_key("DELETE", headers={"If-Match": etag}).status_code == 412
     assert request_key("DELETE", headers={"If-Match": winner.headers["etag"]}).status_code == 200
     late = request_key("PUT", 4, {"If-Match": winner.headers["etag"]})
-    assert (late.status_code, "etag" in late.headers) == (412, False)
+    assert late.status_code == 412
+    assert "etag" not in late.headers
 
 
 def test_deleting_a_missing_key_succeeds(request_key: KeyRequest) -> None:
     """Each delete has a new version."""
     first, second = (request_key("DELETE").json()["data"]["version"] for _ in range(2))
-    assert (second > first, request_key("GET").status_code) == (True, 404)
+    assert second > first
+    assert request_key("GET").status_code == 404
 
 
 def test_a_condition_on_existence(request_key: KeyRequest) -> None:
     """`If-None-Match: *` only creates a key, and `If-Match: *` only changes one that exists."""
     create, change = {"If-None-Match": "*"}, {"If-Match": "*"}
     response = request_key("PUT", 1, change)
-    assert (response.status_code, "etag" in response.headers) == (412, False)
+    assert response.status_code == 412
+    assert "etag" not in response.headers
     assert [request_key("PUT", 1, headers).status_code for headers in (create, create, change)] == [201, 412, 200]
     assert [request_key("DELETE", headers=change).status_code for _ in range(2)] == [200, 412]
     assert request_key("PUT", 1, create).status_code == 201
@@ -152,7 +159,9 @@ def test_a_reader_that_has_the_current_version_gets_no_body(request_key: KeyRequ
     for method in ("GET", "HEAD"):
         for etags in (f'"x", W/{etag}', "*"):
             response = request_key(method, headers={"If-None-Match": etags})
-            assert (response.status_code, response.content, response.headers["etag"]) == (304, b"", etag)
+            assert response.status_code == 304, response.text
+            assert response.content == b""
+            assert response.headers["etag"] == etag
     request_key("PUT", 2)
     assert request_key("GET", headers={"If-None-Match": etag}).status_code == 200
 
@@ -185,7 +194,8 @@ def test_an_expired_key_is_missing_everywhere(client: httpx.Client, request_key:
     assert batch.json()["data"][0]["status"] == 404
     assert request_key("PUT", 2, {"If-Match": etag}).status_code == 412
     created = request_key("PUT", 2, {"If-None-Match": "*"})
-    assert (created.status_code, created.headers["etag"] > etag) == (201, True)
+    assert created.status_code == 201
+    assert created.headers["etag"] > etag
 
 
 def test_a_read_shows_when_the_value_was_written_and_when_it_expires(request_key: KeyRequest) -> None:
@@ -209,7 +219,8 @@ def test_a_read_is_at_least_as_new_as_its_min_version(client: httpx.Client, requ
     later_version = put(client, f"{key} other", 1).json()["data"]["version"]
     response = request_key("GET", min_version=later_version, wait=20)
     assert parse_problem(response) == (503, "version-not-reached")
-    assert (int(response.headers["retry-after"]) >= 1, response.json()["outcome"]) == (True, "not-applied")
+    assert int(response.headers["retry-after"]) >= 1
+    assert response.json()["outcome"] == "not-applied"
 
 
 def test_an_accepted_write_reaches_the_store(queue_node: PoisonNode, key: str) -> None:
@@ -217,7 +228,8 @@ def test_an_accepted_write_reaches_the_store(queue_node: PoisonNode, key: str) -
     with make_client(queue_node.process) as client:
         for number in range(20):
             accepted = client.put(f"/kv/{key}", content=str(number), headers=JSON, params={"ack": "accepted"})
-            assert (accepted.status_code, accepted.json()["detail"]) == (202, "queued")
+            assert accepted.status_code == 202, accepted.text
+            assert accepted.json()["detail"] == "queued"
             query = {"min_version": accepted.json()["data"]["version"], "wait": 10_000}
             for headers in ({}, {"Cache-Control": "no-cache"}):
                 assert client.get(f"/kv/{key}", params=query, headers=headers).json() == number
@@ -245,7 +257,8 @@ def test_a_request_id_is_kept_or_generated(node: Endpoint, client: httpx.Client)
 
     assert (get_request_id("mine-1") == "mine-1") is not is_nginx(node)
     generated_ids = {get_request_id("not valid") for _ in range(3)}
-    assert (len(generated_ids), "not valid" in generated_ids) == (3, False)
+    assert len(generated_ids) == 3
+    assert "not valid" not in generated_ids
 
 
 def test_health_shows_the_state_of_each_tier(client: httpx.Client) -> None:

@@ -145,7 +145,9 @@ def test_a_range_does_not_reach_beyond_the_prefix(auth_node: AuthNode) -> None:
     """`start` and `end` only narrow a listing."""
     for query in ("start=b", "start=b&delimiter=/", "end=a&reverse=true"):
         page = auth_node.request(auth_node.tokens["a-reader"], "GET", f"/keys?prefix=a/&{query}").json()
-        assert (page["data"], page.get("prefixes", []), page["cursor"]) == ([], [], None)
+        assert page["data"] == []
+        assert page.get("prefixes", []) == []
+        assert page["cursor"] is None
 
 
 def test_an_idempotency_key_belongs_to_its_token(auth_node: AuthNode) -> None:

@@ -174,7 +174,8 @@ def test_bad_input_is_refused(embedded: NodeProcess, case: Case) -> None:
         response.begin()
         assert response.getheader("content-type") == "application/problem+json"
         document = msgspec.json.decode(response.read())
-    assert (response.status, document["status"]) == (case.status, case.status)
+    assert response.status == case.status, document
+    assert document["status"] == case.status
     assert document["type"] == f"/problems/{case.problem}"
     assert document["title"]
     assert document["detail"]

@@ -39,7 +39,8 @@ def test_each_operation_has_its_result_in_order(client: httpx.Client, key: str) 
         "media_type": "application/json",
         "expires_at": None,
     }
-    assert (deleted["status"], deleted["detail"]) == (200, "stored")
+    assert deleted["status"] == 200, deleted
+    assert deleted["detail"] == "stored"
     assert (missing["status"], missing["problem"]["type"]) == (404, "/problems/key-not-found")
     assert get(client, f"{key}/new").headers["etag"] == f'"{written["version"]}"'
 
@@ -53,7 +54,8 @@ def test_values_come_back_byte_for_byte(client: httpx.Client, key: str) -> None:
     response = client.post("/batch", json={"operations": [{"op": "get", "key": f"{key}/{n}"} for n in (1, 2)]})
     assert b'"value":' + raw in response.content
     second = response.json()["data"][1]
-    assert (second["value_base64"], second["media_type"]) == ("AP8=", "image/png")
+    assert second["value_base64"] == "AP8="
+    assert second["media_type"] == "image/png"
     assert second["expires_at"].endswith("Z")
 
 
@@ -77,7 +79,8 @@ def test_an_operation_fails_alone(client: httpx.Client, key: str) -> None:
         "condition-failed",
     ]
     (stale_result,) = batch(client, {"op": "delete", "key": f"{key}/1", "if_match": create_result["version"]})
-    assert (stale_result["status"], stale_result["problem"]["version"]) == (412, results[-1]["version"])
+    assert stale_result["status"] == 412, stale_result
+    assert stale_result["problem"]["version"] == results[-1]["version"]
 
 
 def test_the_largest_batch(client: httpx.Client, key: str) -> None:
@@ -164,7 +167,10 @@ def test_only_increments_can_share_a_key(client: httpx.Client, key: str) -> None
     increment = {"op": "patch", "key": key, "increment": 1}
     once = increment | {"idempotency_key": uuid4().hex}
     first, overflow, second, repeat = batch(client, once, increment | {"increment": 2**63 - 1}, increment, once)
-    assert (first["value"], overflow["status"], second["value"], repeat) == (1, 409, 2, first)
+    assert first["value"] == 1
+    assert overflow["status"] == 409
+    assert second["value"] == 2
+    assert repeat == first
     for other in ({"op": "get", "key": key}, {"op": "delete", "key": key}, {"op": "patch", "key": key, "ttl": 5}):
         for operations in ([increment, other], [other, increment], [other, other]):
             assert client.post("/batch", json={"operations": operations}).status_code == 400

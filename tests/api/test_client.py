@@ -55,16 +55,16 @@ def test_a_value_comes_back_with_its_metadata(node: Endpoint, key: str) -> None:
         result = client.put(key, data, media_type="image/x-odd; a=b", ttl_s=1000, ack="stored")
         value = client.get(key)
         assert value is not None
-        assert (value.data, value.version, value.media_type) == (data, result.version, "image/x-odd; a=b")
+        assert value.data == data
+        assert value.version == result.version
+        assert value.media_type == "image/x-odd; a=b"
         [item] = client.keys(key, values=True)
         assert item.value == value == client.batch([Get(key)])[0]
         metadata = client.head(key)
         assert metadata is not None
-        assert (metadata.version, metadata.size_bytes, metadata.expires_at) == (
-            value.version,
-            len(data),
-            value.expires_at,
-        )
+        assert metadata.version == value.version
+        assert metadata.size_bytes == len(data)
+        assert metadata.expires_at == value.expires_at
         assert client.get(key, if_none_match=value) is value
 
 
@@ -73,7 +73,8 @@ def test_the_version_of_a_conditional_write_works_everywhere(node: Endpoint, key
     with Client(node.url) as client:
         short_version = client.put(key, 1).version
         version = client.put(key, 2, if_match=short_version).version
-        assert (len(version), version > short_version) == (48, True)
+        assert len(version) == 48
+        assert version > short_version
         value = client.get(key, min_version=version)
         assert value is not None
         assert value.version == version
@@ -102,7 +103,8 @@ def test_a_large_batch_is_done_in_order(node: Endpoint, key: str) -> None:
         _, new, _, missing, failed, invalid = client.batch(
             [*same_key, Put(names[1], 1, if_absent=True), Put("\x00", 1)], ack="stored"
         )
-        assert (parse_json(new), missing) == (2, None)
+        assert parse_json(new) == 2
+        assert missing is None
         assert isinstance(failed, ConditionFailedError)
         assert isinstance(invalid, InvalidKeyError)
         assert [item.key for item in client.keys(f"{key}/")] == names[1:]

@@ -110,7 +110,8 @@ def test_equal_calls_share_a_result(client: Client, key: str) -> None:
 
     one, text = number(1), number("1")
     assert_type(number.invalidate(first=1), None)
-    assert (number(1) == one, number("1") == text) == (False, True)
+    assert number(1) != one
+    assert number("1") == text
     number.invalidate_all()
     assert number("1") != text
 
@@ -148,7 +149,8 @@ def test_a_hit_is_like_a_miss(
     compute.__annotations__["return"] = annotation
     memoized = client.memoize(ttl_s=60, name=key)(compute)
     assert repr(memoized()) == repr(memoized()) == repr(result)
-    assert (next(numbers), caplog.text.count("is not cached")) == (runs, runs - 1)
+    assert next(numbers) == runs
+    assert caplog.text.count("is not cached") == runs - 1
 
 
 def test_a_result_of_an_earlier_return_type_is_replaced(client: Client, key: str) -> None:
@@ -180,7 +182,8 @@ def test_methods(client: Client) -> None:
         def price(self, item: str = "tea") -> int:
             return numbers.pop()
 
-    assert (Shop("a").plain(), Shop("b").plain()) == ("a", "b")
+    assert Shop("a").plain() == "a"
+    assert Shop("b").plain() == "b"
     shop = Shop("a", object())
     with pytest.raises(TypeError, match="key=lambda self: "):
         shop.plain()
@@ -202,7 +205,8 @@ def test_functions_with_equal_names_share_nothing(client: Client) -> None:
 
         return show
 
-    assert (make(1)(), make(2)()) == ("1", "2")
+    assert make(1)() == "1"
+    assert make(2)() == "2"
 
     def version() -> int:
         return 1
@@ -385,11 +389,13 @@ def test_a_silent_node_delays_one_call_in_ten_seconds(caplog: pytest.LogCaptureF
     absolute: Any = client.memoize(ttl_s=60)(abs)
     node.respond_with(hang)
     assert [absolute(-number) for number in range(100)] == list(range(100))
-    assert (sum(elapsed_s), len(caplog.records)) == (1, 1)
+    assert sum(elapsed_s) == 1
+    assert len(caplog.records) == 1
 
     elapsed_s.append(10)
     node.respond_with(problem(404, "key-not-found"), problem(503, "unavailable"), value_response(b'"hit"'), hang)
-    assert (absolute(1), absolute(2)) == (1, "hit")
+    assert absolute(1) == 1
+    assert absolute(2) == "hit"
     with pytest.raises(UnavailableError):
         absolute.invalidate(1)
 

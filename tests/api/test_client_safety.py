@@ -108,7 +108,8 @@ def test_a_forked_process_has_its_own_connections(embedded: NodeProcess, keys: l
             child.start()
         child.join(60)
         child.kill()
-        assert (child.exitcode, [reader.result() for reader in readers]) == (0, [None] * 4)
+        assert child.exitcode == 0
+        assert [reader.result() for reader in readers] == [None] * 4
         read()
 
 
@@ -129,7 +130,8 @@ async def test_a_process_can_be_forked_inside_an_event_loop(embedded: NodeProces
         child = multiprocessing.get_context("fork").Process(target=run_child)
         child.start()
         await eventually(lambda: asyncio.sleep(0, child.exitcode is not None), what="the child has ended")
-        assert (child.exitcode, await read_all(client, keys)) == (0, keys)
+        assert child.exitcode == 0
+        assert await read_all(client, keys) == keys
 
 
 def test_a_child_that_exits_leaves_the_connections_of_its_parent_alone(embedded: NodeProcess) -> None:
@@ -162,7 +164,8 @@ def test_a_child_that_leaves_the_block_does_not_release_the_lock(embedded: NodeP
         child.start()
         child.join(60)
         child.kill()
-        assert (child.exitcode, parse(client.get(key))) == (0, lock.holder)
+        assert child.exitcode == 0
+        assert parse(client.get(key)) == lock.holder
 
 
 def test_a_closed_client_can_be_entered_again(embedded: NodeProcess, keys: list[str]) -> None:
@@ -309,7 +312,8 @@ async def test_joined_increments_count_once(node: Endpoint, key: str) -> None:
         async with AsyncClient(url) as client:
             tasks = [asyncio.create_task(client.increment(key, amount)) for amount in range(1, 21)]
             values = await asyncio.gather(*tasks[1:])
-            assert (sizes[0], sum(sizes[1:])) == (20, 19)
+            assert sizes[0] == 20
+            assert sum(sizes[1:]) == 19
             assert list(map(parse, values)) == list(accumulate(range(1, 21)))[1:]
             assert parse(await client.get(key, from_store=True)) == 210
 
@@ -428,12 +432,14 @@ def test_a_proxy_cannot_change_a_key(embedded: NodeProcess, url_below_a_path: st
     with Client(url_below_a_path) as client, Client(embedded.url) as direct:
         direct.put(f"{key}/bob", "old")
         for name in (f"{key}/eve/../bob", f"{key}//bob", f"/{key}/bob", f"{key}/./bob", f"{key}%2Fbob", f"{key}/bob?"):
-            assert (client.get(name), client.head(name)) == (None, None)
+            assert client.get(name) is None
+            assert client.head(name) is None
             client.put(name, 1)
             client.increment(name)
             assert parse(direct.get(name)) == parse(client.get(name)) == 2
             client.delete(name)
-            assert (direct.get(name), parse(direct.get(f"{key}/bob"))) == (None, "old")
+            assert direct.get(name) is None
+            assert parse(direct.get(f"{key}/bob")) == "old"
 
 
 class Text(str):

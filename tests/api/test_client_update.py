@@ -274,7 +274,9 @@ def test_the_expiry_and_the_media_type_stay(client: Client, key: str) -> None:
 
     value = client.get(key)
     assert value is not None
-    assert (value.data, value.media_type, value.expires_at) == (b"2", "application/geo+json", expires_at)
+    assert value.data == b"2"
+    assert value.media_type == "application/geo+json"
+    assert value.expires_at == expires_at
 
 
 def test_each_round_starts_afresh(client: Client, key: str) -> None:

@@ -104,7 +104,8 @@ def test_a_refused_retry_does_not_hide_a_write(
         with pytest.raises(UnavailableError) as raised:
             write(client, key, version)
         assert raised.value.outcome == "unknown"
-        assert (len(writes), read(client, key)) == (2, expected)
+        assert len(writes) == 2
+        assert read(client, key) == expected
 
 
 @pytest.mark.parametrize("name", WRITES)
@@ -154,7 +155,8 @@ async def test_the_near_cache_drops_the_key_of_a_cancelled_write(
                 await client.get(key)
             await asyncio.wait([task := asyncio.create_task(write(client, key, version))])
             value = await client.get(key)
-    assert (task.cancelled(), value and value.json()) == (True, expected)
+    assert task.cancelled()
+    assert (value and value.json()) == expected
 
 
 def test_a_damaged_response_to_a_write_has_an_unknown_outcome(history_node: NodeProcess, key: str) -> None:
@@ -176,4 +178,5 @@ def test_a_refusal_of_one_of_many_keys_does_not_speak_for_the_others(history_nod
     with Client(history_node.url) as client:
         with pytest.raises(KvcoreError) as raised:
             client.put_many({key: 1, "\0": 1})
-        assert (raised.value.outcome, read(client, key)) == ("unknown", 1)
+        assert raised.value.outcome == "unknown"
+        assert read(client, key) == 1

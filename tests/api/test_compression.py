@@ -61,8 +61,10 @@ def test_the_client_gets_values_versions_and_sizes(url: str, key: str) -> None:
         value, listed = client.get(key), client.head(key)
         assert value is not None
         assert listed is not None
-        assert (value.json(), value.version) == (text, version)
-        assert (listed.size_bytes, listed.version) == (len(value.data), version)
+        assert value.json() == text
+        assert value.version == version
+        assert listed.size_bytes == len(value.data)
+        assert listed.version == version
 
         written = client.put(key, 1, if_match=value.version)
         with pytest.raises(ConditionFailedError) as raised:

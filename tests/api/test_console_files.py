@@ -30,7 +30,8 @@ def test_the_console_runs_only_its_own_files(client: httpx.Client) -> None:
     for directive in ("style-src", "connect-src"):
         assert policy[directive] == "'self'", directive
     assert policy["require-trusted-types-for"] == "'script'"
-    assert (headers["x-content-type-options"], headers["referrer-policy"]) == ("nosniff", "no-referrer")
+    assert headers["x-content-type-options"] == "nosniff"
+    assert headers["referrer-policy"] == "no-referrer"
     assert headers["cross-origin-opener-policy"] == headers["cross-origin-resource-policy"] == "same-origin"
 
 
@@ -43,7 +44,8 @@ def test_the_console_is_cached_until_it_changes(client: httpx.Client) -> None:
     (folder,) = set(re.findall(r"/console/[0-9a-f]+/", page.text))
     for name, file in ASSETS.items():
         response = client.get(folder + name)
-        assert (response.status_code, response.content) == (200, file.read_bytes())
+        assert response.status_code == 200, response.text
+        assert response.content == file.read_bytes()
         assert response.headers["content-type"].partition(";")[0] == MEDIA_TYPES[Path(name).suffix]
         assert "immutable" in response.headers["cache-control"]
     for path in (f"{folder}nothing.js", f"{folder}index.html", f"{folder}..%2findex.html", f"{folder}{'a' * 5000}"):
@@ -54,7 +56,8 @@ def test_the_console_is_cached_until_it_changes(client: httpx.Client) -> None:
 def test_the_documentation_needs_no_other_host(client: httpx.Client) -> None:
     """The page of the API documentation loads only files of this node, and cannot be framed."""
     page = client.get("/docs")
-    assert (page.status_code, "https://" in page.text) == (200, False)
+    assert page.status_code == 200, page.text
+    assert "https://" not in page.text
     assert "frame-ancestors 'none'" in page.headers["content-security-policy"]
     assets = re.findall(r'(?:href|src)="([^"]+)"', page.text)
     assert assets
@@ -70,7 +73,8 @@ def test_a_page_finds_its_files_below_a_prefix(client: httpx.Client, path: str) 
     assert files
     for file in files:
         prefix, _, rest = urljoin(f"http://proxy/prefix{path}", file).partition("/prefix")
-        assert (prefix, client.get(rest).status_code) == ("http://proxy", 200), file
+        assert prefix == "http://proxy", file
+        assert client.get(rest).status_code == 200, file
 
 
 @pytest.mark.parametrize("file", sorted(CONSOLE.iterdir()), ids=lambda file: file.name)

@@ -120,8 +120,10 @@ def test_timeouts(cache: KvcoreCache, kvcore: Client) -> None:
         cache.set_many(dict.fromkeys("abcd", 1), timeout=float("inf"))
         cache.set("a", 2, timeout)
         cache.set_many({"b": 2}, timeout)
-        assert (cache.touch("c", timeout), cache.touch("c", timeout)) == (True, False)
-        assert (cache.add("d", 2, timeout), cache.add("e", 2, timeout)) == (False, True)
+        assert cache.touch("c", timeout) is True
+        assert cache.touch("c", timeout) is False
+        assert cache.add("d", 2, timeout) is False
+        assert cache.add("e", 2, timeout) is True
         assert cache.get_many("abcde") == {"d": 1}
 
 
@@ -144,7 +146,9 @@ def test_any_key_works_with_a_warning(cache: KvcoreCache) -> None:
     """Keys that kvcore would refuse stay apart."""
     values = {key: index for index, key in enumerate(["\0", "%00", "\ud800", "x" * 70_000, "x" * 70_001, "/../ "])}
     with pytest.warns(CacheKeyWarning):
-        assert (cache.set_many(values), cache.get_many(values)) == ([], values)
+        failed, found = cache.set_many(values), cache.get_many(values)
+    assert failed == []
+    assert found == values
 
 
 def count_requests(client: Client) -> float:
@@ -220,7 +224,10 @@ def test_the_documented_token_is_enough(tmp_path: Path) -> None:
     file.write_text(format_token_entry("shop", token, ["read", "write"], ["django/shop/"]))
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db"), "auth.file": str(file)}) as node:
         cache = KvcoreCache(node.url, {"KEY_PREFIX": "shop", "OPTIONS": {"token": token}})
-        assert (cache.add("n", 1), cache.incr("n"), cache.touch("n"), cache.delete("n")) == (True, 2, True, True)
+        assert cache.add("n", 1) is True
+        assert cache.incr("n") == 2
+        assert cache.touch("n") is True
+        assert cache.delete("n") is True
         cache.clear()
         with pytest.raises(ForbiddenError):
             KvcoreCache(node.url, {"KEY_PREFIX": "blog", "OPTIONS": {"token": token}}).set_many({"n": 1})

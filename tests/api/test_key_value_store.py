@@ -59,7 +59,8 @@ async def test_batches_and_listings_have_any_size(store: KvcoreStore) -> None:
     assert await store.delete_many(["0001", "0001", "0002", "missing"]) == 2
     assert sum(await asyncio.gather(*(store.delete("0003") for _ in range(5)))) == 1
     await store.put_many([], [])
-    assert (await store.get_many([]), await store.delete_many([])) == ([], 0)
+    assert await store.get_many([]) == []
+    assert await store.delete_many([]) == 0
 
 
 async def test_entries_expire(kvcore_async_client: AsyncClient) -> None:

@@ -52,8 +52,10 @@ def test_a_listed_item_describes_the_entry(client: httpx.Client, key: str) -> No
     with_values = client.get("/keys", params={"prefix": f"{key}/", "values": "true"})
     assert b'"value":' + raw in with_values.content
     json_item, binary_item = with_values.json()["data"]
-    assert (json_item | items[0], binary_item | items[1]) == (json_item, binary_item)
-    assert (binary_item["media_type"], base64.b64decode(binary_item["value_base64"])) == ("image/png", b"\x00\xff")
+    assert json_item | items[0] == json_item
+    assert binary_item | items[1] == binary_item
+    assert binary_item["media_type"] == "image/png"
+    assert base64.b64decode(binary_item["value_base64"]) == b"\x00\xff"
 
 
 def test_a_prefix_is_deleted_in_pages(client: httpx.Client, key: str) -> None:
@@ -68,7 +70,8 @@ def test_a_prefix_is_deleted_in_pages(client: httpx.Client, key: str) -> None:
         if page["cursor"] is None:
             break
         cursor = {"cursor": page["cursor"]}
-    assert (sum(deleted), max(deleted)) == (7, 3)
+    assert sum(deleted) == 7
+    assert max(deleted) == 3
     assert list_keys(client, key) == [f"{key}0"]
     assert get(client, f"{key}/0").status_code == 404
 

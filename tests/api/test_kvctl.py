@@ -55,12 +55,14 @@ def test_merge_does_not_drop_a_value(embedded: NodeProcess, key: str) -> None:
     for value in (['{"a": 1}'], ["[1]", "--json-value"]):
         kvctl("put", key, *value, *url)
         result = kvctl("merge", key, '{"b": 2}', *url)
-        assert (result.exit_code, "--json-value" in result.stderr) == (1, True)
+        assert result.exit_code == 1, result.output
+        assert "--json-value" in result.stderr
         assert kvctl("get", key, *url).stdout == f"{value[0]}\n"
     kvctl("delete", key, *url)
     assert kvctl("merge", key, '{"a": 1}', *url).stderr == ""
     result = kvctl("merge", key, ' {"b": 2}', "--ttl", "60", *url)
-    assert (json.loads(result.stdout), "kvctl expire" in result.stderr) == ({"a": 1, "b": 2}, True)
+    assert json.loads(result.stdout) == {"a": 1, "b": 2}
+    assert "kvctl expire" in result.stderr
 
 
 @pytest.mark.parametrize("exists", [False, True])
@@ -91,8 +93,10 @@ def test_delete_says_which_keys_did_not_exist(embedded: NodeProcess, key: str) -
     url = ("--url", embedded.url)
     kvctl("put", f"{key}/a", "1", *url)
     result = kvctl("delete", f"{key}/", *url)
-    assert (result.exit_code, result.stdout.split()[0]) == (0, "absent")
-    assert ("did not exist" in result.stderr, f"--prefix {key}/" in result.stderr) == (True, True)
+    assert result.exit_code == 0, result.output
+    assert result.stdout.split()[0] == "absent"
+    assert "did not exist" in result.stderr
+    assert f"--prefix {key}/" in result.stderr
     assert "--prefix" in kvctl("get", f"{key}/", *url).stderr
     results = kvctl_json("delete", f"{key}/b", f"{key}/a", f"{key}/c", *url)["keys"]
     assert [item.get("existed") for item in results] == [False, None, False]
@@ -107,7 +111,9 @@ def test_several_keys_are_read_and_deleted(embedded: NodeProcess, key: str) -> N
     kvctl("set", *url, c, "--file", "-", stdin=b"\xff\x00")
     lines = f'{a}\t"two\\nlines"\n{b}\t{{"n":1.10}}\n{c}\t(2 bytes of application/octet-stream)\n'
     result = kvctl("get", *url, a, missing, b, c, a)
-    assert (result.exit_code, result.stdout, missing in result.stderr) == (3, lines, True)
+    assert result.exit_code == 3, result.output
+    assert result.stdout == lines
+    assert missing in result.stderr
     assert kvctl("get", *url, "--prefix", f"{key}/").stdout == lines
     document = json.loads(kvctl("get", *url, a, b, c, missing, "--json").stdout)
     singles = [kvctl_json("get", *url, name) for name in (a, b, c)]
@@ -119,7 +125,8 @@ def test_several_keys_are_read_and_deleted(embedded: NodeProcess, key: str) -> N
     assert kvctl("ls", *url, f"{key}/", "--count").stdout == "3\n"
     assert [item["key"] for item in kvctl_json("del", *url, a, missing)["keys"]] == [a, missing]
     result = kvctl("del", *url, "", b)
-    assert (result.exit_code, result.stdout.split()[:2]) == (1, [b, "deleted"])
+    assert result.exit_code == 1, result.output
+    assert result.stdout.split()[:2] == [b, "deleted"]
     assert kvctl("get", *url, "", missing).exit_code == 1
     assert kvctl_json("ls", *url, f"{key}/", "--count") == {"count": 1}
 
@@ -154,7 +161,8 @@ def test_dead_letters_are_shown_replayed_and_discarded(dead_letter_node: PoisonN
     """A replayed write is stored, a discarded one is not; exit code 3 says that one was not found."""
     url = ("--url", dead_letter_node.url)
     first, second, third = kvctl_json("dead-letters", "list", *url)
-    assert (first["key"], first["reason"]) == ("a\n1", "the value breaks a rule")
+    assert first["key"] == "a\n1"
+    assert first["reason"] == "the value breaks a rule"
     assert kvctl_json("dead-letters", "show", first["id"], *url)["value"] == {"n": 1}
     assert kvctl_json("dead-letters", "show", second["id"], *url)["value_base64"] == "AP8="
     assert kvctl("dead-letters", "show", "nothing", *url).exit_code == 3
@@ -215,7 +223,8 @@ def test_keys_are_patched(embedded: NodeProcess, key: str) -> None:
     for _ in range(2):
         assert kvctl("increment", key, "-5", "--idempotency-key", "once", *url).stdout == "-4\n"
     reused = kvctl("increment", key, "5", "--idempotency-key", "once", *url)
-    assert (reused.exit_code, "belongs to another request" in reused.stderr) == (1, True)
+    assert reused.exit_code == 1, reused.output
+    assert "belongs to another request" in reused.stderr
     assert kvctl("expire", key, "never", *url).stdout == "never expires\n"
     kvctl("put", key, '{"b": 1}', "--json-value", *url)
     assert kvctl_json("merge", key, json.dumps({"a": 10**30 + 1, "b": None}), *url)["value"] == {"a": 10**30 + 1}
@@ -233,7 +242,9 @@ def test_an_atomic_batch_is_all_or_nothing(embedded: NodeProcess, key: str) -> N
     lines = "\n\n".join(json.dumps(operation | {"key": key}) for operation in operations).encode()
     first, second = (kvctl("batch", "-", "--atomic", "--url", embedded.url, stdin=lines) for _ in range(2))
     assert [json.loads(line).get("value") for line in first.stdout.splitlines()] == [2, None, 2]
-    assert (second.exit_code, second.stdout, "line 3" in second.stderr) == (4, "", True)
+    assert second.exit_code == 4, second.output
+    assert second.stdout == ""
+    assert "line 3" in second.stderr
     assert kvctl("get", key, "--url", embedded.url).stdout == "2\n"
 
 
@@ -277,4 +288,5 @@ def test_text_that_is_also_json_gets_a_hint(embedded: NodeProcess, key: str) -> 
     hints = {"false": True, "1.5": True, "{}": True, "tea": False, "007": False, "1 --json-value": False}
     for line, has_hint in hints.items():
         result = kvctl("put", key, *line.split(), "--url", embedded.url)
-        assert (result.exit_code, "--json-value" in result.stderr) == (0, has_hint)
+        assert result.exit_code == 0, result.output
+        assert ("--json-value" in result.stderr) == has_hint

@@ -54,7 +54,8 @@ def test_bytes_media_type_and_expiry_are_kept(kv: Client, key: str, data: bytes,
     a, b, c = (f"{key}/{name}" for name in "abc")
     kv.put(a, data, media_type=media_type, ttl_s=3600)
     original = replace(kv.get_many([a])[a], version="")
-    assert (kvctl("cp", a, b).stdout, kvctl("mv", a, c).stdout) == ("copied 1\n", "moved 1\n")
+    assert kvctl("cp", a, b).stdout == "copied 1\n"
+    assert kvctl("mv", a, c).stdout == "moved 1\n"
     stored = kv.get_many([a, b, c], from_store=True)
     assert {name: replace(value, version="") for name, value in stored.items()} == {b: original, c: original}
 
@@ -101,7 +102,8 @@ def test_writes_during_a_move_are_not_lost(kv: Client, key: str, monkeypatch: py
         lambda: write(kv, key, {"/a/0": 0}),
     )
     result = kvctl("mv", "--prefix", f"{key}/a/", f"{key}/b/")
-    assert (result.exit_code, "during the move" in result.stderr) == (1, True)
+    assert result.exit_code == 1, result.output
+    assert "during the move" in result.stderr
     assert read(kv, key) == {"/a/0": 0, "/b/1": "new", "/b/3": 3}
 
 
@@ -110,7 +112,8 @@ def test_a_key_that_keeps_changing_stays(kv: Client, key: str, monkeypatch: pyte
     monkeypatch.setattr("kvcore.cli.transfer.copier._MAX_READS", 2)
     kv.put(f"{key}/a", 0)
     before_transactions(monkeypatch, *[lambda: kv.increment(f"{key}/a")] * 10)
-    assert (kvctl("mv", f"{key}/a", f"{key}/b").exit_code, list(read(kv, key))) == (4, ["/a"])
+    assert kvctl("mv", f"{key}/a", f"{key}/b").exit_code == 4
+    assert list(read(kv, key)) == ["/a"]
 
 
 def test_an_interrupted_move_can_be_repeated(kv: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,7 +130,8 @@ def test_an_interrupted_move_can_be_repeated(kv: Client, key: str, monkeypatch: 
     assert sorted(read(kv, key).values()) == list(range(300))
     assert kvctl(*command).stdout == "moved 50\n"
     assert kvctl(*command).exit_code == 0
-    assert (read(kv, f"{key}/a/"), read(kv, f"{key}/b/")) == ({}, values)
+    assert read(kv, f"{key}/a/") == {}
+    assert read(kv, f"{key}/b/") == values
 
 
 @pytest.mark.parametrize(
@@ -142,4 +146,5 @@ def test_a_refused_key_stays_where_it_is(kvcore_url: str) -> None:
         assert "--token-file" in kvctl("mv", "--prefix", "a/", "c/", **variables).stderr
         result = kvctl("mv", "--prefix", "a/", "b/new/", **variables)
         assert (result.exit_code, result.stdout) == (1, "moved 5, failed 1\n")
-        assert (read(client, "a/"), read(client, "b/new/")) == (too_long, values)
+        assert read(client, "a/") == too_long
+        assert read(client, "b/new/") == values

@@ -66,10 +66,13 @@ def test_only_the_edited_part_changes(kv: Client, key: str, tmp_path: Path, data
     old = kv.get_many([key])[key]
     assert edit(key, script).stdout.startswith("stored")
     new = kv.get_many([key])[key]
-    assert (new.data, new.media_type, new.expires_at) == (data.replace(b"old", b"new"), media_type, old.expires_at)
+    assert new.data == data.replace(b"old", b"new")
+    assert new.media_type == media_type
+    assert new.expires_at == old.expires_at
 
     assert edit(key, script).stdout == "unchanged\n"
-    assert (kv.get(key), list(tmp_path.iterdir())) == (new, [])
+    assert kv.get(key) == new
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(("text", "value"), [("[1]", [1]), ("word", "word"), ("[db]\nhost=x", "[db]\nhost=x")])
@@ -93,7 +96,9 @@ def test_a_concurrent_write_stays(
         kv.put(key, "old")
     monkeypatch.setattr("kvcore.cli._edit._run_editor", edit_slowly)
     result = edit(key, "")
-    assert (result.exit_code, read_draft(result, tmp_path), kv.get_many([key])[key].json()) == (4, "mine", "theirs")
+    assert result.exit_code == 4, result.output
+    assert read_draft(result, tmp_path) == "mine"
+    assert kv.get_many([key])[key].json() == "theirs"
 
 
 @pytest.mark.parametrize(("text", "editor_exit_code"), [("{", 0), ("2", 1)])
@@ -103,7 +108,9 @@ def test_invalid_json_or_a_failed_editor_writes_nothing(
     """The text is kept."""
     kv.put(key, 1)
     result = edit(key, f"printf '{text}' > \"$0\"; exit {editor_exit_code}")
-    assert (result.exit_code, read_draft(result, tmp_path), kv.get_many([key])[key].json()) == (1, text, 1)
+    assert result.exit_code == 1, result.output
+    assert read_draft(result, tmp_path) == text
+    assert kv.get_many([key])[key].json() == 1
 
 
 @pytest.mark.usefixtures("kv")

@@ -138,4 +138,6 @@ def test_sigterm_ends_a_node_that_is_starting(waits_for: str, tmp_path: Path) ->
             process.send_signal(signal.SIGHUP)
             process.terminate()
             _, log = process.communicate(timeout=60)
-    assert (process.returncode, "Traceback" in log, "is ready" in log) == (0, False, False), log
+    assert process.returncode == 0, log
+    assert "Traceback" not in log, log
+    assert "is ready" not in log, log

@@ -45,7 +45,8 @@ def connect(node: NodeProcess, stack: ExitStack) -> socket:
 def test_a_request_that_stops_arriving_is_refused(limited_node: NodeProcess) -> None:
     """It gets 408 and counted, and its connection is closed."""
     received = exchange(limited_node, b"GET /health/live HTTP/1.1\r\nHost: ")
-    assert (statuses(received), b"/problems/request-timeout" in received) == ([408], True)
+    assert statuses(received) == [408]
+    assert b"/problems/request-timeout" in received
     with make_client(limited_node) as client:
         assert count_limit_hits(client, "head-timeout") == 1
 

@@ -309,7 +309,8 @@ def test_kvctl_exits_with_5_after_a_loss(embedded: NodeProcess, other: Client, k
         result = kvctl("lock", key, "--url", embedded.url, "--kill-after=0.5", "--", "sh", "-c", script, LOG=str(log))
 
     token, *words = log.read_text().split()
-    assert (result.exit_code, words) == (5, [taken.result().json(), "term"])
+    assert result.exit_code == 5, result.output
+    assert words == [taken.result().json(), "term"]
     assert is_version(token)
     assert token <= taken.result().version
 
@@ -321,7 +322,10 @@ def test_kvctl_connects_the_command(embedded: NodeProcess, other: Client, key: s
         value = other.get(key)
         assert value
         text, token, holder = process.communicate(b"input\n", 20)[0].decode().split()
-    assert (text, holder, process.returncode, other.get(key)) == ("input", value.json(), 7, None)
+    assert text == "input"
+    assert holder == value.json()
+    assert process.returncode == 7
+    assert other.get(key) is None
     assert token <= value.version
 
 
@@ -346,7 +350,8 @@ def test_kvctl_stops_the_command_after_a_loss(embedded: NodeProcess, other: Clie
     """A child that ignores SIGTERM is killed, although its parent has exited."""
     with locked_shell(embedded, key, "trap 'echo term; exit' TERM; (trap '' TERM; echo; sleep 60) & wait") as process:
         other.delete(key)
-        assert (process.communicate(timeout=20)[0], process.returncode) == (b"term\n", 5)
+        assert process.communicate(timeout=20)[0] == b"term\n"
+        assert process.returncode == 5
 
 
 @pytest.mark.slow

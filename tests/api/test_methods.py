@@ -43,7 +43,8 @@ def test_each_path_names_and_keeps_to_its_methods(
     all_methods = {"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "TRACE"}
     for path, methods in allowed_methods.items():
         options = send(client, "OPTIONS", path)
-        assert (options.status_code, options.content) == (204, b""), path
+        assert options.status_code == 204, path
+        assert options.content == b"", path
         assert set(options.headers["allow"].split(", ")) == methods, path
         assert not [name for name in options.headers if name.startswith(("access-control", "content-"))]
         for method in all_methods - methods:
@@ -59,7 +60,8 @@ def test_head_is_get_without_the_body(client: httpx.Client, allowed_methods: dic
     for path in [*readable, f"/kv?key={key}", f"/kv/{key}", "/nothing"]:
         client.get(path)  # so that both responses come from the cache
         get, head = client.get(path), client.head(path)
-        assert (head.status_code, head.content) == (get.status_code, b""), path
+        assert head.status_code == get.status_code, path
+        assert head.content == b"", path
         if path not in VOLATILE_PATHS:
             for headers in (get.headers, head.headers):
                 del headers["date"], headers["x-request-id"]

@@ -78,7 +78,8 @@ def test_it_follows_the_writes_of_others(near: Client, other: Client, key: str) 
     wait_for_hit(near, key, None)
     before = near.near_cache_stats()
     assert near.get("elsewhere") is near.get(key, from_store=True) is None
-    assert (near.near_cache_stats().hits, near.near_cache_stats().misses) == (before.hits, before.misses)
+    assert near.near_cache_stats().hits == before.hits
+    assert near.near_cache_stats().misses == before.misses
     assert before.is_following
     assert other.near_cache_stats() == NearCacheStats()
 
@@ -149,7 +150,8 @@ def test_it_stays_within_its_size(node: Endpoint, other: Client, key: str) -> No
         wait_for_hit(near, f"{key}/hot", 1)
         misses = near.near_cache_stats().misses
         for name, value in values.items():
-            assert (read(near, name), read(near, f"{key}/hot")) == (value, 1)
+            assert read(near, name) == value
+            assert read(near, f"{key}/hot") == 1
         assert len(read(near, key)) == 20_000
         assert near.near_cache_stats().misses == misses + len(values) + 1
         assert list(near.get_many([*values, "elsewhere/missing"])) == list(values)

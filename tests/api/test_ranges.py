@@ -47,7 +47,9 @@ def test_one_valid_range_selects_a_part(client: httpx.Client, url: str) -> None:
     for name in whole.headers.keys() - {"content-length", "date", "x-request-id"}:
         assert part.headers[name] == whole.headers[name]
     head = client.head(url, headers={"Range": "bytes=1-"})
-    assert (head.status_code, head.headers["content-length"], head.headers["accept-ranges"]) == (200, "10", "bytes")
+    assert head.status_code == 200
+    assert head.headers["content-length"] == "10"
+    assert head.headers["accept-ranges"] == "bytes"
 
 
 def test_a_range_beyond_the_end_is_refused(client: httpx.Client, url: str) -> None:
@@ -86,4 +88,5 @@ def test_only_raw_values_have_parts(client: httpx.Client, key: str) -> None:
     assert client.get(f"/kv/{key}", headers=headers | {"If-Match": "*"}).status_code == 404
     put(client, key, 12345)
     response = get(client, key, headers)
-    assert (response.json(), "accept-ranges" in response.headers) == ({"data": {"value": 12345}}, False)
+    assert response.json() == {"data": {"value": 12345}}
+    assert "accept-ranges" not in response.headers

@@ -30,7 +30,8 @@ REJECTED_BY_NGINX = re.compile("%00|%(?![0-9A-Fa-f]{2})")
 def test_the_rest_of_the_path_is_the_key(client: httpx.Client, target: str, key: str) -> None:
     """Only percent-encoding is decoded: slashes, dots and plus signs stay as they are."""
     response = send(client, "PUT", f"/kv/{target}?ack=stored", content=b"1", headers=JSON)
-    assert (response.status_code, response.json()["data"]["key"]) == (200, key)
+    assert response.status_code == 200, response.text
+    assert response.json()["data"]["key"] == key
     assert get(client, key).json() == {"data": {"value": 1}}
     assert send(client, "GET", f"/kv/{target}").content == b"1"
     assert send(client, "DELETE", f"/kv/{target}?ack=stored").status_code == 200
@@ -67,9 +68,11 @@ def test_the_key_can_be_in_the_query(client: httpx.Client, name: str) -> None:
     """`/raw` takes the parameters and headers of `/kv/{key}`, and gives its responses."""
     headers = {"Content-Type": "image/png", "If-None-Match": "*"}
     created = client.put("/raw", params={"key": name, "ttl": 60, **STORED}, content=b"\xff", headers=headers)
-    assert (created.status_code, created.json()["data"]["key"]) == (201, name)
+    assert created.status_code == 201, created.text
+    assert created.json()["data"]["key"] == name
     by_query = client.get("/raw", params={"key": name, "min_version": created.json()["data"]["version"]})
-    assert (by_query.content, by_query.headers["content-type"]) == (b"\xff", "image/png")
+    assert by_query.content == b"\xff"
+    assert by_query.headers["content-type"] == "image/png"
     assert {"expires-at", "content-security-policy"} <= by_query.headers.keys()
     unchanged = client.head("/raw", params={"key": name}, headers={"If-None-Match": created.headers["etag"]})
     assert unchanged.status_code == 304
@@ -91,7 +94,8 @@ def test_any_bytes_come_back(client: httpx.Client, key: str, value: bytes) -> No
     client.put(f"/kv/{key}", content=value, params=STORED)
     for headers in ({"Cache-Control": "no-cache"}, {}, {}):
         response = client.get(f"/kv/{key}", headers=headers)
-        assert (response.status_code, response.content) == (200, value)
+        assert response.status_code == 200, response.text
+        assert response.content == value
         assert response.headers["content-type"] == "application/octet-stream"
 
 
@@ -139,7 +143,8 @@ def test_json_is_kept_byte_for_byte_in_both_forms(client: httpx.Client, key: str
     form = {"Content-Type": "application/x-www-form-urlencoded"}  # as `curl -d` sends it
     assert client.put("/kv", content=body, headers=form, params=STORED).status_code == 200
     response = client.get(f"/kv/{key}")
-    assert (response.content, response.headers["content-type"]) == (raw.strip(), "application/json")
+    assert response.content == raw.strip()
+    assert response.headers["content-type"] == "application/json"
 
 
 def test_a_value_sent_as_json_must_be_json(client: httpx.Client, key: str) -> None:
@@ -158,7 +163,8 @@ def test_a_body_that_is_not_acceptable_is_refused(client: httpx.Client, key: str
     for content in (value, iter([value])):
         response = client.put(f"/kv/{key}", content=content)
         assert parse_problem(response) == (413, "value-too-large")
-        assert (response.json()["limit_bytes"], response.headers["connection"]) == (1 << 20, "close")
+        assert response.json()["limit_bytes"] == 1 << 20
+        assert response.headers["connection"] == "close"
     compressed = client.put(f"/kv/{key}", content=b"x", headers={"Content-Encoding": "gzip"})
     assert parse_problem(compressed) == (415, "unsupported-encoding")
     for ttl in ("0", "-1", "1.5", "", "1_000", str(10**12)):
@@ -182,7 +188,8 @@ def test_one_url_serves_writes_and_reads(client: httpx.Client, form: str) -> Non
     expires_at = client.get(f"{url}ack=stored&ttl=600").headers["expires-at"]
     for method, target in (("GET", url), ("HEAD", url), ("GET", "/kv?key=one-url&")):
         response = client.request(method, f"{target}ttl=1&ack=accepted")
-        assert (response.status_code, response.headers["expires-at"]) == (200, expires_at)
+        assert response.status_code == 200
+        assert response.headers["expires-at"] == expires_at
     assert [client.get(url + query).status_code for query in ("ack=soon", "ttl=0")] == [400, 400]
     assert client.delete(f"{url}ack=stored&ttl=600").status_code == 200
     assert client.get(url + "ttl=600").status_code == 404

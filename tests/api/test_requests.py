@@ -105,7 +105,8 @@ def test_a_long_body_gets_all_checks(client: httpx.Client, template: str, messag
     body = template.replace("TEXT", json.dumps("x" * 20_000))
     response, data = client.put("/kv", content=body, headers=JSON), json.loads(body)["data"]
     if message:
-        assert (response.status_code, message in response.json()["detail"]) == (400, True)
+        assert response.status_code == 400, response.text
+        assert message in response.json()["detail"]
     else:
         assert get(client, data["key"]).json()["data"]["value"] == data["value"]
 

@@ -248,7 +248,8 @@ def test_kvctl_takes_options_and_variables(
     assert kvctl("status", *url, *options).exit_code == 0
     assert kvctl("doctor", *url, *options).exit_code == 0
     refused = kvctl("get", "greeting", *url, *options[:2])
-    assert (refused.exit_code, "--client-cert-file" in refused.stderr) == (1, True)
+    assert refused.exit_code == 1, refused.output
+    assert "--client-cert-file" in refused.stderr
     variables: dict[str, Any] = {"KVCORE_CLIENT_CERT_FILE": cert_file, "KVCORE_CLIENT_KEY_FILE": key_file}
     assert kvctl("get", "greeting", *url, SSL_CERT_FILE=str(authority.file), **variables).stdout.strip() == "hello"
 
@@ -316,7 +317,9 @@ def test_bad_settings_stop_the_start(
     result = subprocess.run(
         ["kvctl", *arguments], cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60
     )
-    assert (result.returncode, expected in result.stderr, "Traceback" in result.stderr) == (1, True, False)
+    assert result.returncode == 1, result.stderr
+    assert expected in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.slow
@@ -449,7 +452,8 @@ def test_a_removed_authority_cannot_resume(
             exchange(connection)
             session = connection.session
         with shake_hands(node, context, session) as connection:
-            assert (exchange(connection)[0], connection.session_reused) == (200, True)
+            assert exchange(connection)[0] == 200
+            assert connection.session_reused
             session = connection.session
         replace_file(tmp_path / "clients.crt", Authority(tmp_path / "other.crt").pem)
         wait_until(lambda: not is_served(node, context), timeout_s=5, what="the node refuses the old CA")
@@ -476,7 +480,8 @@ def test_slow_clients_are_disconnected(authority: Authority, context: TlsContext
             what="the unread response counts",
         )
         assert exchange(slow, LIVE[:-2])[0] == 408
-        assert (silent.recv(1), begun.recv(1)) == (b"", b"")
+        assert silent.recv(1) == b""
+        assert begun.recv(1) == b""
         wait_until(lambda: count_limit_hits(node, context, "send-timeout") == 1, timeout_s=30, what="a reader is gone")
         assert count_limit_hits(node, context, "head-timeout") == 3
         assert exchange(idle)[0] == 200

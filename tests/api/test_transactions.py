@@ -124,7 +124,8 @@ def test_a_refused_patch_changes_nothing(client: httpx.Client, key: str) -> None
     etag = patch(client, key, increment=2**63 - 1).headers["etag"]
     assert parse_problem(patch(client, key, increment=1)) == (409, "counter-overflow")
     response = patch(client, key, {"if-none-match": "*"}, increment=-1)
-    assert (response.status_code, response.headers["etag"]) == (412, etag)
+    assert response.status_code == 412
+    assert response.headers["etag"] == etag
     operations = [{"op": "patch", "key": name, "increment": 1} for name in (key, f"{key}/other")]
     results = client.post("/batch?ack=accepted", json={"operations": operations}).json()["data"]
     assert [result["status"] for result in results] == [409, 200]
@@ -135,7 +136,8 @@ def test_a_merge_patch_needs_its_media_type(client: httpx.Client, key: str) -> N
     """Other members stay exact, and other media types get `Accept-Patch`."""
     put(client, key, {"large": 10**30 + 1, "old": 1})
     response = client.patch(f"/kv/{key}", json={"old": None})
-    assert (response.status_code, response.headers["accept-patch"]) == (415, "application/merge-patch+json")
+    assert response.status_code == 415
+    assert response.headers["accept-patch"] == "application/merge-patch+json"
     assert parse_problem(client.patch(f"/kv/{key}", content=b"{", headers=MERGE_PATCH)) == (400, "invalid-json")
     response = client.patch(f"/kv/{key}", json={"old": None}, headers=MERGE_PATCH)
     assert response.json()["data"]["value"] == {"large": 10**30 + 1}

@@ -51,7 +51,8 @@ def test_an_export_can_be_imported_elsewhere(
     first, second = tmp_path / "first.jsonl.zst", tmp_path / "second.jsonl.zst"
     assert kvctl("export", "--prefix", populated_prefix, "--output", first, "--url", embedded.url).exit_code == 0
     summary = run_import(queue_node, str(first), "--keep-versions")
-    assert (summary["written"], summary["failed"]) == (1500 + len(UNUSUAL_VALUES), 0)
+    assert summary["written"] == 1500 + len(UNUSUAL_VALUES)
+    assert summary["failed"] == 0
     assert kvctl("export", "--prefix", populated_prefix, "--output", second, "--url", queue_node.url).exit_code == 0
     assert second.read_bytes() == first.read_bytes()
     with Client(queue_node.url) as client:
@@ -74,7 +75,9 @@ def test_the_progress_is_shown_on_a_terminal(queue_node: PoisonNode, tmp_path: P
     os.close(stderr)
     progress = os.read(terminal, 65_536)
     os.close(terminal)
-    assert (process.returncode, output[:12], b"entries read" in progress) == (0, b"read 1 entri", True)
+    assert process.returncode == 0, progress
+    assert output[:12] == b"read 1 entri"
+    assert b"entries read" in progress
 
 
 @pytest.mark.slow
@@ -92,7 +95,9 @@ def test_an_import_that_is_killed_can_be_resumed(queue_node: PoisonNode, tmp_pat
                     assert process.poll() is None
                 process.kill()
         summary = run_import(queue_node, str(path), "--resume", code=1)
-        assert (summary["read"], summary["written"], summary["failed"]) == (12_000, 11_998, 2)
+        assert summary["read"] == 12_000
+        assert summary["written"] == 11_998
+        assert summary["failed"] == 2
         assert sum(1 for _ in client.keys("resumed/")) == 11_998
     failed = (tmp_path / "many.jsonl.failed.jsonl").read_text().splitlines()
     assert [json.loads(line)["failed_line"] for line in failed] == [101, 9001]

@@ -77,7 +77,9 @@ async def test_the_async_client_undoes_and_reverts(history_node: NodeProcess, ke
         written = await client.revert(key, first.version, if_match=versions[0].version)
         value = await client.get(key)
         assert value
-        assert (value.data, value.media_type, value.version) == (b"\xff", "image/png", written.version)
+        assert value.data == b"\xff"
+        assert value.media_type == "image/png"
+        assert value.version == written.version
         assert await client.admin.erase_history(key=key) > 0
         with pytest.raises(NotInHistoryError):
             await client.get_version(key, first.version)
@@ -88,7 +90,8 @@ def test_a_deletion_is_confirmed_and_undone(client: Client) -> None:
     values = {"/a": 1, "/b\x1b[2J": 2, "/c": 3, "ping/list": 4}
     client.put_many({f"shop{name}": value for name, value in values.items()})
     refused = kvctl("delete", "--prefix", "shop", stdin=b"n\n")
-    assert (refused.exit_code, read(client, "shop")) == (1, values)
+    assert refused.exit_code == 1, refused.output
+    assert read(client, "shop") == values
     assert all(text in refused.stderr for text in ("4 keys", "'shop/a'", "warning", "'shopping/'"))
     assert "\x1b" not in refused.stderr
     assert "warning" not in kvctl("delete", "--prefix", "shop/", stdin=b"n\n").stderr
@@ -96,17 +99,21 @@ def test_a_deletion_is_confirmed_and_undone(client: Client) -> None:
 
     deleted = kvctl("delete", "--prefix", "shop", "--yes", "--json")
     deletion_id = json.loads(deleted.stdout)["deletion_id"]
-    assert (f"kvctl undo {deletion_id}" in deleted.stderr, "'shopping/'" in deleted.stderr) == (True, True)
+    assert f"kvctl undo {deletion_id}" in deleted.stderr
+    assert "'shopping/'" in deleted.stderr
     assert kvctl("undo").stdout.splitlines()[1].split()[::2] == [deletion_id, "anybody", "'shop'"]
     client.put("shop/c", "new")
     declined = kvctl("undo", "--last", stdin=b"n\n")
-    assert (declined.exit_code, deletion_id in declined.stderr) == (1, True)
+    assert declined.exit_code == 1, declined.output
+    assert deletion_id in declined.stderr
     assert kvctl("undo", "--last", "--dry-run").stdout.endswith("would restore 3, would skip 1\n")
     assert read(client, "shop") == {"/c": "new"}
     assert kvctl("undo", "--last", stdin=b"y\n").stdout.count("skipped shop/c") == 1
     assert read(client, "shop") == values | {"/c": "new"}
     again = json.loads(kvctl("undo", deletion_id, "--yes", "--json").stdout)
-    assert (again["restored"], again["already_restored"], again["skipped_keys"][0]["key"]) == (0, 3, "shop/c")
+    assert again["restored"] == 0
+    assert again["already_restored"] == 3
+    assert again["skipped_keys"][0]["key"] == "shop/c"
     assert [kvctl("undo", *words).exit_code for words in (["0" * 24], ["--yes"], [deletion_id, "--last"])] == [3, 2, 2]
 
 
@@ -120,7 +127,8 @@ def test_an_interrupted_deletion_says_how_to_undo_it(client: Client, key: str, m
     command = [*result.stderr.partition("deletion: kvctl ")[2].split(), "--yes"]
     fail_once(monkeypatch, "/undo", KeyboardInterrupt())
     assert kvctl(*command).exit_code == 130
-    assert (kvctl(*command).exit_code, read(client, key)) == (0, values)
+    assert kvctl(*command).exit_code == 0
+    assert read(client, key) == values
     fail_once(monkeypatch, "/keys", KeyboardInterrupt())
     assert "`kvctl undo" in kvctl("delete", "--prefix", f"{key}000", "--yes").stderr
 
@@ -130,7 +138,8 @@ def test_a_lost_response_starts_no_second_deletion(client: Client, key: str, mon
     client.put(key, 1)
     fail_once(monkeypatch, "/keys", UnavailableError("the connection was lost", retry_after_s=0))
     result = json.loads(kvctl("delete", "--prefix", key, "--yes", "--json").stdout)
-    assert (result["deleted"], client.undo(result["deletion_id"]).restored) == (1, 1)
+    assert result["deleted"] == 1
+    assert client.undo(result["deletion_id"]).restored == 1
 
 
 def test_a_deletion_that_does_not_fit_names_the_way_out(client: Client, key: str) -> None:
@@ -139,10 +148,14 @@ def test_a_deletion_that_does_not_fit_names_the_way_out(client: Client, key: str
     with pytest.raises(HistoryFullError, match=r"history\.max_bytes.*undo=False") as caught:
         client.delete_prefix(f"{key}/")
     result = kvctl("delete", "--prefix", f"{key}/", "--yes")
-    assert (caught.value.reason in result.stderr, "undo=False" in result.stderr) == (True, False)
-    assert (result.exit_code, "--no-undo" in result.stderr, "undo=false" in result.stderr) == (1, True, False)
+    assert caught.value.reason in result.stderr
+    assert "undo=False" not in result.stderr
+    assert result.exit_code == 1, result.output
+    assert "--no-undo" in result.stderr
+    assert "undo=false" not in result.stderr
     result = kvctl("delete", "--prefix", f"{key}/", "--yes", "--no-undo", "--json")
-    assert (json.loads(result.stdout), result.stderr) == ({"deleted": 40, "deletion_id": None}, "")
+    assert json.loads(result.stdout) == {"deleted": 40, "deletion_id": None}
+    assert result.stderr == ""
 
 
 def test_a_refusal_after_the_deletion_has_begun_has_an_unknown_outcome(
@@ -168,7 +181,8 @@ def test_a_refusal_after_the_deletion_has_begun_has_an_unknown_outcome(
 def test_versions_are_listed_read_reverted_and_erased(client: Client, key: str) -> None:
     """What is not kept has the exit code 3."""
     result = kvctl("history", key)
-    assert (result.exit_code, "history.prefixes" in result.stderr) == (3, True)
+    assert result.exit_code == 3, result.output
+    assert "history.prefixes" in result.stderr
     key = f"config/{key}"
     first, deleted = client.put(key, "one").version, client.delete(key).version
     assert [line.split()[0] for line in kvctl("history", key).stdout.splitlines()] == ["VERSION", deleted, first]
@@ -177,10 +191,12 @@ def test_versions_are_listed_read_reverted_and_erased(client: Client, key: str) 
     assert kvctl("get", key, "--version", first, "--head").exit_code == 2
     assert kvctl("revert", key, first, "--if-match", first).exit_code == 4
     version = json.loads(kvctl("revert", key, first, "--json").stdout)["version"]
-    assert (kvctl("get", key).stdout, version > deleted) == ("one\n", True)
+    assert kvctl("get", key).stdout == "one\n"
+    assert version > deleted
     assert kvctl("erase-history", key, stdin=b"n\n").exit_code == 1
     declined = kvctl("erase-history", "--prefix", key, stdin=b"n\n")
-    assert (declined.exit_code, f"1 key matches:\n  {key!r}" in declined.stderr) == (1, True)
+    assert declined.exit_code == 1, declined.output
+    assert f"1 key matches:\n  {key!r}" in declined.stderr
     assert json.loads(kvctl("erase-history", "--prefix", key, "--yes", "--json").stdout)["erased"] > 0
     assert [item["version"] for item in json.loads(kvctl("history", key, "--json").stdout)] == [version]
     assert kvctl("revert", key, first).exit_code == 3
@@ -194,7 +210,8 @@ def test_a_revert_to_the_oldest_version_survives_a_lost_response(
     key = f"config/{key}"
     versions = [client.put(key, number).version for number in range(10)]
     fail_once(monkeypatch, "/history/revert", UnavailableError("the connection was lost"))
-    assert (kvctl("revert", key, versions[0]).exit_code, read(client, key)) == (0, {"": 0})
+    assert kvctl("revert", key, versions[0]).exit_code == 0
+    assert read(client, key) == {"": 0}
 
 
 def test_du_adds_up_folders(client: Client) -> None:

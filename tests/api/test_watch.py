@@ -40,7 +40,9 @@ async def test_a_watch_gets_writes_and_deletes(embedded: NodeProcess, key: str) 
         change, _ = await asyncio.gather(anext(changes), client.put(key, b"\xff", ttl_s=600))
         assert change.value == await client.get(key)
         change, deleted = await asyncio.gather(anext(changes), client.delete(key))
-        assert (change.deleted, change.value, change.version) == (True, None, deleted.version)
+        assert change.deleted is True
+        assert change.value is None
+        assert change.version == deleted.version
 
 
 @pytest.mark.slow

@@ -49,7 +49,8 @@ def test_rename_and_duplicate_keep_everything(console: Console, client: Client, 
             console.copy_key(action, target)
             expect(console.heading).to_have_text(target)
             assert describe(client, target) == original
-        assert (describe(client, source), client.get(f"{source}2")) == (original, None)
+        assert describe(client, source) == original
+        assert client.get(f"{source}2") is None
         expect(console.alert).to_have_count(0)
 
 
@@ -65,7 +66,8 @@ def test_a_key_is_replaced_only_on_request(console: Console, client: Client, key
     client.put(f"{key}2", 333)
     console.press("Replace that key")
     expect(console.alert).to_contain_text("3 B")
-    assert (get_text(client, key), get_text(client, f"{key}2")) == ("1", "333")
+    assert get_text(client, key) == "1"
+    assert get_text(client, f"{key}2") == "333"
 
     console.press("Replace that key")
     expect(console.heading).to_have_text(f"{key}2")
@@ -85,11 +87,13 @@ def test_a_rename_loses_no_concurrent_write(console: Console, client: Client, ke
     console.page.route("**/batch?ack=*", write_first, times=1)
     console.copy_key("Rename", f"{key}2")
     expect(console.alert).to_contain_text("Somebody else")
-    assert (get_text(client, key), get_text(client, f"{key}2")) == ("2", None)
+    assert get_text(client, key) == "2"
+    assert get_text(client, f"{key}2") is None
 
     console.confirm("Rename")
     console.expect_value("2")
-    assert (get_text(client, key), get_text(client, f"{key}2")) == (None, "2")
+    assert get_text(client, key) is None
+    assert get_text(client, f"{key}2") == "2"
 
 
 @pytest.mark.slow

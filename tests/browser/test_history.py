@@ -136,7 +136,8 @@ def test_the_open_key_comes_back(console: Console, client: Client, key: str) -> 
     expect(console.result).to_have_text("Restored 1 key.")
     value = client.get(key)
     assert value
-    assert (value.data, value.media_type) == (b"text", "text/x-note")
+    assert value.data == b"text"
+    assert value.media_type == "text/x-note"
 
 
 @pytest.mark.slow

@@ -61,7 +61,8 @@ def test_a_key_with_a_line_feed_is_not_confused_with_another(console: Console, c
     console.expect_value("this")
     console.delete()
     expect(console.result).to_contain_text("Deleted")
-    assert (get_text(client, f"{key}\nx"), get_text(client, f"{key}x")) == (None, '"that"')
+    assert get_text(client, f"{key}\nx") is None
+    assert get_text(client, f"{key}x") == '"that"'
 
 
 @pytest.mark.slow

@@ -52,7 +52,8 @@ def test_a_first_key_lasts(page: Page, node: PoisonNode, client: Client) -> None
     page.goto(f"{node.url}/docs")
     key = execute(page, "putValue").json()["data"]["key"]
     response = execute(page, "getValue")
-    assert (response.status, response.header_value("expires-at")) == (200, None)
+    assert response.status == 200
+    assert response.header_value("expires-at") is None
     client.delete(key)
 
 

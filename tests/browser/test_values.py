@@ -70,7 +70,8 @@ def test_an_edit_changes_nothing_else(console: Console, client: Client, key: str
         console.save()
         value = client.get(name)
         assert value is not None
-        assert (value.data, value.media_type) == (original.replace(old, new).encode(), media_type)
+        assert value.data == original.replace(old, new).encode()
+        assert value.media_type == media_type
 
 
 def test_a_value_that_was_not_edited_keeps_its_bytes(console: Console, client: Client, key: str) -> None:
@@ -86,7 +87,8 @@ def test_a_value_that_was_not_edited_keeps_its_bytes(console: Console, client: C
         value = client.get(name)
         assert value is not None
         assert value.expires_at is not None
-        assert (value.data, value.media_type) == (original, media_type)
+        assert value.data == original
+        assert value.media_type == media_type
 
 
 def test_a_value_of_1_mib_can_be_edited(console: Console, client: Client, key: str) -> None:
@@ -122,7 +124,8 @@ def test_a_value_is_edited_as_text_or_as_json(console: Console, client: Client, 
     for kind, media_type in (("Text", "text/plain; charset=utf-8"), ("JSON", "application/json")):
         console.edit_as(kind)
         console.save(changes_media_type=kind == "JSON")
-        assert (read(client, key).data, read(client, key).media_type) == (b"true", media_type)
+        assert read(client, key).data == b"true"
+        assert read(client, key).media_type == media_type
 
     console.enter_value("False")
     console.press("Save")
@@ -130,7 +133,8 @@ def test_a_value_is_edited_as_text_or_as_json(console: Console, client: Client, 
     console.press("Save as text")
     console.confirm("Change media type")
     expect(console.result).to_contain_text("Saved")
-    assert (read(client, key).data, read(client, key).media_type) == (b"False", "text/plain; charset=utf-8")
+    assert read(client, key).data == b"False"
+    assert read(client, key).media_type == "text/plain; charset=utf-8"
 
 
 def test_the_expiry_is_kept_exactly(console: Console, client: Client, key: str) -> None:
@@ -153,7 +157,8 @@ def test_the_expiry_is_kept_exactly(console: Console, client: Client, key: str) 
     console.delete()
     console.press("Undo")
     expect(console.result).to_have_text("Restored 1 key.")
-    assert (read(client, key).data, read(client, key).expires_at) == (b"3", expires_at)
+    assert read(client, key).data == b"3"
+    assert read(client, key).expires_at == expires_at
 
 
 def test_an_edit_of_a_key_that_has_expired_can_be_saved(console: Console, client: Client, key: str) -> None:
@@ -186,7 +191,8 @@ def test_a_forced_save_does_not_send_an_expiry_that_has_passed(console: Console,
 
     console.press("Save anyway")
     expect(console.result).to_contain_text("Saved")
-    assert (read(client, key).data, read(client, key).expires_at) == (b"2", None)
+    assert read(client, key).data == b"2"
+    assert read(client, key).expires_at is None
 
 
 def test_a_switch_to_text_is_announced_and_keeps_line_breaks(console: Console, client: Client, key: str) -> None:

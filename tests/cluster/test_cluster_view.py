@@ -52,7 +52,10 @@ def test_it_shows_every_process_and_server_and_no_password(topology: Topology, w
     view = wait_for(lambda _: True)
     servers = [server for tier in view.tiers.values() for server in tier.servers]
     roles = Counter(server.role for server in servers)
-    assert (roles["master"], roles["replica"], roles["sentinel"], roles["broker"]) == (1, 2, 3, 3)
+    assert roles["master"] == 1
+    assert roles["replica"] == 2
+    assert roles["sentinel"] == 3
+    assert roles["broker"] == 3
     assert roles["primary"] == 1 or roles["node"] == 3
     assert all(server.version for server in servers)
     assert {process.address for process in view.processes} == {part.address for part in topology.service.processes}
@@ -97,7 +100,8 @@ def test_a_redis_failover_appears_within_seconds(topology: Topology, wait_for: W
     master = topology.redis.current_master()
 
     def has_new_master(view: Cluster) -> bool:
-        assert (view.metrics.nodes, view.metrics.workers) == (2, 2)
+        assert view.metrics.nodes == 2
+        assert view.metrics.workers == 2
         servers = view.tiers["cache"].servers
         return any(
             server.role == "master" and server.status == "up" and server.address != master.address for server in servers
@@ -121,7 +125,8 @@ def test_a_crash_is_shown_while_the_store_hangs(topology: Topology, wait_for: Wa
         process.pause()
     crashed.kill()
     view = wait_for(lambda view: get_statuses(view)[crashed.address] == "gone" and view.tiers["store"].status == "down")
-    assert (view.metrics.nodes, view.metrics.workers) == (2, 1)
+    assert view.metrics.nodes == 2
+    assert view.metrics.workers == 1
     wait_for(
         lambda view: {get_statuses(view).get(server.address) for server in topology.database.processes} == {"down"}
     )

@@ -83,7 +83,8 @@ def update_during_faults(url: str, faults: Sequence[Callable[[], None]]) -> None
     print(f"the slowest update took {max(durations_s):.1f} s")
     assert sorted(counts) == list(range(1, total + 1))
     assert final is not None
-    assert (final.json(), final.expires_at) == (total, expires_at)
+    assert final.json() == total
+    assert final.expires_at == expires_at
 
 
 def update_repeatedly(url: str) -> list[tuple[int, float]]:

@@ -98,7 +98,8 @@ def test_deleting_a_prefix_covers_a_write_that_was_just_accepted(
         url = f"{writer}/kv/{key}/{number}/name"
         write = http.put(url, json="old")
         page = http.delete(f"{deleter}/keys", params={"prefix": f"{key}/{number}/", "ack": "stored"})
-        assert (write.status_code, page.json()["cursor"]) == (202, None)
+        assert write.status_code == 202
+        assert page.json()["cursor"] is None
         assert http.get(url).status_code == 404
         assert read_from_store(http, url, write).status_code == 404
 

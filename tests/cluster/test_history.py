@@ -101,4 +101,6 @@ def test_the_longest_time_without_service_is_measured() -> None:
     """It counts from the fault on, and writes that failed do not end it."""
     history = make_history(X1, X1, put("y", UNKNOWN), put("y", REFUSED), X1, get("x", "1"), stored=X)
     writes = next(stats for stats in availability(history, since_s=1) if stats.service is Service.WRITES)
-    assert (writes.served, writes.failed, writes.gap_s) == (2, 2, 3.0)
+    assert writes.served == 2
+    assert writes.failed == 2
+    assert writes.gap_s == 3.0

@@ -67,7 +67,8 @@ def test_services_that_share_the_servers_keep_apart(
             for number in range(20):
                 assert first.put(f"/kv/key/{number}", json="first").status_code == 202
                 assert second.put(f"/kv/key/{number}", json="second").status_code == 200
-                assert (read(first, f"key/{number}"), read(second, f"key/{number}")) == ("first", "second")
+                assert read(first, f"key/{number}") == "first"
+                assert read(second, f"key/{number}") == "second"
             assert "queue.rabbitmq.prefix" in second.get("/health").json()["components"]["queue"]["detail"]
             assert "belong to another database" in second.get("/health/ready").json()["detail"]
             wait_until(
@@ -108,7 +109,8 @@ def test_a_new_process_learns_of_a_failover_from_the_cache(
         pair.execute_on(pair.standby, "UPDATE kvcore_store SET replaced_by = ''", database=name)
         with running_node(old) as started_node, make_client(started_node) as started:
             response = started.put("/kv/counter?ack=stored", json=300)
-            assert (response.status_code, response.json()["outcome"]) == (503, "not-applied")
+            assert response.status_code == 503, response.text
+            assert response.json()["outcome"] == "not-applied"
             assert "former primary" in started.get("/health").json()["components"]["store"]["detail"]
             assert "former primary" in started.get("/health/ready").json()["detail"]
         with running_node(settings) as node, make_client(node) as client:

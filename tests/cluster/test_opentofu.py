@@ -170,7 +170,8 @@ def test_each_supported_lock_protects_the_state(url: str, tmp_path: Path, lock: 
         client.put(f"{name}/lock", {"ID": "crashed"}, ack="stored")
         for _ in range(2):
             checkout.run("tofu force-unlock -force crashed")
-        assert (client.get(f"{name}/state"), client.get(f"{name}/lock")) == (state, None)
+        assert client.get(f"{name}/state") == state
+        assert client.get(f"{name}/lock") is None
 
 
 @pytest.mark.parametrize("url", ["embedded"], indirect=True)

@@ -104,7 +104,8 @@ def test_ccache_shares_its_results(proxy: NginxProxy, tmp_path: Path) -> None:
     for machine, misses in (("first", "1"), ("second", "0")):
         lines = run(script, tmp_path, CCACHE_DIR=str(tmp_path / machine)).splitlines()
         counters = dict(line.split() for line in lines)
-        assert (counters["cache_miss"], counters["remote_storage_error"]) == (misses, "0")
+        assert counters["cache_miss"] == misses
+        assert counters["remote_storage_error"] == "0"
 
 
 def test_maven_deploys_with_a_password(proxy: NginxProxy, client: httpx.Client, tmp_path: Path) -> None:

@@ -27,7 +27,8 @@ def wait_for_reason(node: NodeProcess, reason: str) -> None:
     """Wait until the response and the log give this reason why a node is not ready."""
     wait_until(lambda: reason in node.get("/health/ready")[1], timeout_s=30, what=f"the response says: {reason}")
     wait_until(lambda: any("not ready" in line and reason in line for line in node.lines), timeout_s=30, what="a log")
-    assert (node.get("/health/ready")[0], node.get("/health/live")[0]) == (503, 200)
+    assert node.get("/health/ready")[0] == 503
+    assert node.get("/health/live")[0] == 200
     assert "is ready" not in "".join(node.lines)
 
 
@@ -52,4 +53,5 @@ def test_a_node_waits_until_it_can_use_its_store_and_then_stays_ready() -> None:
             )
             wait_until(lambda: "is ready" in "".join(node.lines), timeout_s=30, what="the node is ready")
             server.nodes[0].kill()
-            assert (node.get("/health")[0], node.get("/health/ready")[0]) == (503, 200)
+            assert node.get("/health")[0] == 503
+            assert node.get("/health/ready")[0] == 200

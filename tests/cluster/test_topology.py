@@ -123,7 +123,8 @@ def test_a_repeated_request_gets_its_first_response(nodes: list[httpx.Client], k
     """With the same Idempotency-Key a write happens once, even if it is repeated on another node."""
     headers = {"If-None-Match": "*", "Idempotency-Key": secrets.token_hex(8)}
     first, retry = (node.put(f"/kv/{key}", headers=headers, json=1) for node in nodes)
-    assert (first.status_code, retry.status_code) == (201, 201)
+    assert first.status_code == 201
+    assert retry.status_code == 201
     assert first.headers["etag"] == retry.headers["etag"]
 
 

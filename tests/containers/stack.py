@@ -75,7 +75,8 @@ class Stack:
     def start(self, *arguments: str) -> str:
         """Run `./start.sh production`, which ends when its smoke test has passed. Return its messages."""
         result = self.run(shlex.join(["./start.sh", "production", *arguments]))
-        assert (result.returncode, "Traceback" in result.stderr) == (0, False), result.stderr[-4000:]
+        assert result.returncode == 0, result.stderr[-4000:]
+        assert "Traceback" not in result.stderr, result.stderr[-4000:]
         self.output = result.stdout
         return "\n".join(line for line in result.stderr.splitlines() if not line.startswith("#"))
 

@@ -106,8 +106,11 @@ def test_a_wrong_setting_changes_nothing(stack: Stack, setting: str, advice: str
         _append(file, setting.format(port=taken.getsockname()[1], other=other) + "\n")
         result = stack.run("./start.sh production")
     file.write_bytes(original)
-    assert (result.returncode, advice in result.stderr, "Traceback" in result.stderr) == (1, True, False), result.stderr
-    assert (stack.containers(), (stack.folder / "ran").exists()) == (before, False)
+    assert result.returncode == 1, result.stderr
+    assert advice in result.stderr, result.stderr
+    assert "Traceback" not in result.stderr, result.stderr
+    assert stack.containers() == before
+    assert not (stack.folder / "ran").exists()
 
 
 def test_a_second_clone_does_not_take_over(stack: Stack, tmp_path: Path) -> None:
@@ -115,7 +118,8 @@ def test_a_second_clone_does_not_take_over(stack: Stack, tmp_path: Path) -> None
     second, before = Stack(tmp_path), stack.containers()
     for arguments in ("", "down --volumes"):
         result = second.run(f"./start.sh production {arguments}")
-        assert (result.returncode, str(stack.folder) in result.stderr) == (1, True), result.stderr
+        assert result.returncode == 1, result.stderr
+        assert str(stack.folder) in result.stderr, result.stderr
     assert stack.containers() == before
 
 
@@ -148,7 +152,8 @@ def test_servers_restart_on_request_and_a_node_leaves(stack: Stack) -> None:
         assert "old settings" not in stack.start("--servers", "--nodes", "3", "--workers", "2")
     after = stack.containers()
     assert {before[name] for name in _servers(before) - after.keys()} == {"rabbitmq-1", "rabbitmq-2", "rabbitmq-3"}
-    assert ("api-4" in after.values(), list(after.values()).count("worker")) == (False, 2)
+    assert "api-4" not in after.values()
+    assert list(after.values()).count("worker") == 2
     assert failures == []
 
 
@@ -177,7 +182,8 @@ def test_tls_and_its_renewal(stack: Stack, tmp_path: Path) -> None:
 
         replace_file(secrets / "tls_certificate", certificate.read_bytes())
         result = stack.run("docker compose run --rm setup")
-        assert (result.returncode, "does not belong" in result.stderr + result.stdout) == (1, True), result.stderr
+        assert result.returncode == 1, result.stderr
+        assert "does not belong" in result.stderr + result.stdout, result.stderr
         replace_file(secrets / "tls_key", key.read_bytes())
         stack.check("docker compose run --rm setup")
 
@@ -189,9 +195,11 @@ def test_tls_and_its_renewal(stack: Stack, tmp_path: Path) -> None:
 
         wait_until(is_renewed, timeout_s=30, what="NGINX serves the new certificate")
         assert json.loads(stack.paste_commands())["data"]["value"] == "bar"
-        assert (stack.containers(), stat.S_IMODE((secrets / "tls_key").stat().st_mode)) == (before, 0o600)
+        assert stack.containers() == before
+        assert stat.S_IMODE((secrets / "tls_key").stat().st_mode) == 0o600
         result = stack.run("sed -i /KVCORE_TRANSPORT/d .env; ./start.sh production")
-        assert (result.returncode, "has used TLS" in result.stderr) == (1, True), result.stderr
+        assert result.returncode == 1, result.stderr
+        assert "has used TLS" in result.stderr, result.stderr
     finally:
         stack.start("--plain")
 
@@ -227,7 +235,8 @@ def test_backup_and_restore(stack: Stack) -> None:
     stack.check("./start.sh production down --volumes")
     assert "kvcore-test" not in stack.check("docker volume ls")
     stack.start("restore", "my backup")
-    assert (read(), stack.output) == (("old", 404), output)
+    assert read() == ("old", 404)
+    assert stack.output == output
 
 
 def test_the_port_for_redis_clients_opens_and_closes(stack: Stack) -> None:

@@ -97,7 +97,8 @@ def test_a_refused_start_says_what_to_do(
     """It does so before it builds anything."""
     (tmp_path / "calls").touch()
     result = start(tmp_path, *arguments.split(), **variables)
-    assert (result.returncode, advice in result.stderr) == (1, True), result.stderr
+    assert result.returncode == 1, result.stderr
+    assert advice in result.stderr, result.stderr
     assert "build" not in (tmp_path / "calls").read_text()
 
 
@@ -105,7 +106,8 @@ def test_4_gb_are_enough_and_cockroachdb_needs_a_licence(tmp_path: Path) -> None
     """The script goes on to the build. It warns about the licence only with CockroachDB."""
     for arguments, has_warning in (([], True), (["--postgres"], False)):
         messages = start(tmp_path, *arguments).stderr
-        assert ("building the image" in messages, "7 days" in messages) == (True, has_warning)
+        assert "building the image" in messages
+        assert ("7 days" in messages) == has_warning
 
 
 @pytest.mark.parametrize("record", ["", "postgres"])
@@ -154,7 +156,8 @@ def test_each_node_has_the_same_settings(stack: dict[str, Any], transport: str) 
     """Each overlay lists the nodes again. The only mounted folder of the clone has a label for SELinux."""
     services = merge(stack, read(f"docker-compose.{transport}.yml"))["services"]
     for name in (f"api-{number}" for number in range(1, 9)):
-        assert (services[name]["hostname"], services[name]["environment"]) == (name, services["api-1"]["environment"])
+        assert services[name]["hostname"] == name
+        assert services[name]["environment"] == services["api-1"]["environment"]
     mounts = [mount for service in services.values() for mount in service["volumes"] if mount.startswith(".")]
     assert mounts == (["./secrets:/tls:ro,z"] if transport == "tls" else [])
 
@@ -237,7 +240,8 @@ def test_secrets_and_ports_are_closed(stack: dict[str, Any]) -> None:
         assert not [
             variable for variable in variables if re.search(r"(PASSWORD|TOKEN|SECRET|COOKIE)(?!.*_FILE$)", variable)
         ], name
-        assert (service["cap_drop"], service["read_only"]) == (["ALL"], True), name
+        assert service["cap_drop"] == ["ALL"], name
+        assert service["read_only"] is True, name
         assert name == "nginx" or all(port.startswith("127.0.0.1:") for port in service.get("ports", ())), name
 
 
@@ -252,7 +256,8 @@ def test_kvcore_accepts_the_settings(stack: dict[str, Any], tmp_path: Path) -> N
     variables = services["api-1"]["environment"]
     environment = {name: str(value).replace("/run/secrets", str(tmp_path)) for name, value in variables.items()}
     backends: Any = resolve(load_plugins(), file=copy, environment=environment).backends
-    assert (services["redis-1"]["environment"]["CACHE_MAX_MEMORY"], backends["cache"].max_keys) == ("100mb", 10_000)
+    assert services["redis-1"]["environment"]["CACHE_MAX_MEMORY"] == "100mb"
+    assert backends["cache"].max_keys == 10_000
     addresses = [*backends["cache"].sentinels, *backends["queue"].hosts, *backends["store"].hosts]
     assert {address.partition(":")[0] for address in addresses} <= services.keys()
 

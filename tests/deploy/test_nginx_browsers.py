@@ -53,8 +53,10 @@ def test_a_page_can_read_each_error(proxy: NginxProxy) -> None:
         ((b"PUT /raw?key=a HTTP/1.1", b"Content-Length: 99999999"), 413),
     ]:
         response = send_raw(proxy.port, request_head(*head, FROM_PAGE))
-        assert (response.status, response.headers.get_all("access-control-allow-origin")) == (status, [ORIGIN])
-        assert (response.headers["vary"], response.headers["access-control-expose-headers"]) == ("origin", "*")
+        assert response.status == status
+        assert response.headers.get_all("access-control-allow-origin") == [ORIGIN]
+        assert response.headers["vary"] == "origin"
+        assert response.headers["access-control-expose-headers"] == "*"
         other = send_raw(proxy.port, request_head(*head, FROM_PAGE.replace(b".com", b"-com")))
         assert "access-control-allow-origin" not in other.headers
 
@@ -83,4 +85,5 @@ def test_a_page_learns_that_no_node_responds() -> None:
         assert "authorization" in preflight.headers["access-control-allow-headers"]
         others = [send_raw(proxy.port, request_head(*head, FROM_PAGE)) for head in ((b"GET /kv/a HTTP/1.1",), resumes)]
     for response, status in zip((preflight, *others), (204, 503, 200), strict=True):
-        assert (response.status, response.headers["access-control-allow-origin"]) == (status, ORIGIN)
+        assert response.status == status
+        assert response.headers["access-control-allow-origin"] == ORIGIN

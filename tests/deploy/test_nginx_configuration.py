@@ -121,5 +121,6 @@ def test_the_default_ports_are_those_of_http(options: str, expected_ports: list[
 def test_the_command_explains_an_error(options: str, expected_error: str) -> None:
     """After an error the exit code is 1, and standard output is empty."""
     result = CliRunner().invoke(app, options.split())
-    assert (result.exit_code, result.stdout) == (1, "")
+    assert result.exit_code == 1, result.output
+    assert result.stdout == ""
     assert expected_error in result.stderr

@@ -41,10 +41,12 @@ def send_request(url: str, method: str, path: str = "/kv/a", **options: Any) -> 
 
 def assert_unavailable(response: httpx.Response, outcome: str) -> None:
     """Check that the response is 503 with this outcome."""
-    assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+    assert response.status_code == 503
+    assert response.headers["retry-after"] == "1"
     if response.request.method != "HEAD":
         problem = response.json()
-        assert (problem["type"], problem["outcome"]) == ("/problems/unavailable", outcome)
+        assert problem["type"] == "/problems/unavailable"
+        assert problem["outcome"] == outcome
 
 
 @pytest.mark.parametrize("method", [*READS, *WRITES])

@@ -83,11 +83,9 @@ def test_a_node_gets_only_end_to_end_headers(node: FakeNode, proxy: NginxProxy) 
     }
     assert headers.get_all("x-forwarded-for") == [HOST]
     assert [len(value) for value in headers.get_all("x-request-id", [])] == [32]
-    assert (headers["host"], headers["authorization"], headers["if-none-match"]) == (
-        "kv.example.com",
-        "Bearer x",
-        '"1"',
-    )
+    assert headers["host"] == "kv.example.com"
+    assert headers["authorization"] == "Bearer x"
+    assert headers["if-none-match"] == '"1"'
 
 
 def test_connections_to_nodes_are_reused(node: FakeNode, proxy: NginxProxy) -> None:
@@ -108,7 +106,8 @@ def test_a_client_gets_the_response_of_the_node(status: int) -> None:
                 request = request_head(b"%s /kv/a HTTP/1.1" % method, b"Accept-Encoding: gzip", b"Content-Length: 0")
                 response = send_raw(proxy.port, request)
                 assert (response.status, response.body) == (status, b"x" * 1000)
-                assert (response.headers["etag"], response.headers["retry-after"]) == ('"1"', "7")
+                assert response.headers["etag"] == '"1"'
+                assert response.headers["retry-after"] == "7"
         assert len(node.requests) == 4
 
 
@@ -295,7 +294,9 @@ def test_an_address_has_a_concurrency_limit() -> None:
         first = pool.submit(send_raw, proxy.port, GET)
         wait_until(lambda: bool(node.requests), timeout_s=60, what="the first request is in progress")
         response = send_raw(proxy.port, request_head(b"PUT /kv/a HTTP/1.1", b"Content-Length: 0"))
-        assert (response.status, response.problem, response.headers["retry-after"]) == (503, "overloaded", "1")
+        assert response.status == 503, response.problem
+        assert response.problem == "overloaded"
+        assert response.headers["retry-after"] == "1"
         assert b'"outcome":"not-applied"' in response.body
         node.released.set()
         assert first.result(60).status == 200
@@ -309,7 +310,9 @@ def test_during_maintenance_no_request_reaches_a_node() -> None:
         file.touch()
         for line in (b"GET /kv/a HTTP/1.1", b"PUT /kv HTTP/1.1", b"DELETE /kv/a HTTP/1.1", b"POST /batch HTTP/1.1"):
             response = send_raw(proxy.port, request_head(line, b"Content-Length: 0"))
-            assert (response.status, response.problem, response.headers["retry-after"]) == (503, "unavailable", "30")
+            assert response.status == 503, response.problem
+            assert response.problem == "unavailable"
+            assert response.headers["retry-after"] == "30"
             assert b'"outcome":"not-applied"' in response.body
         assert send_raw(proxy.port, request_head(b"GET /nginx/alive HTTP/1.1")).status == 200
         explanation = send_raw(proxy.port, request_head(b"GET /problems/unavailable HTTP/1.1"))

@@ -14,7 +14,8 @@ from kvcore.plugin import SettingsError, load_tls_context
 def test_it_verifies_the_server(certificates: Path, names: tuple[str | None, ...]) -> None:
     """This holds with the authorities of the system too."""
     context = load_tls_context("cache.example", *(name and str(certificates / name) for name in names))
-    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
+    assert context.verify_mode == ssl.CERT_REQUIRED
+    assert context.check_hostname
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,9 @@ def test_writes_queue_messages_that_begin_with_the_fields_of_0_1() -> None:
     """So that release can read them."""
     body = pack([MUTATION])
     ((key, entry, *rest),) = msgspec.msgpack.decode(body[1:])
-    assert (body[0], key, rest[:3]) == (1, "key", ["trace", True, "lease"])
+    assert body[0] == 1
+    assert key == "key"
+    assert rest[:3] == ["trace", True, "lease"]
     assert entry[:4] == msgspec.msgpack.decode(b"\x94" + ENTRY_FIELDS)
 
 
@@ -80,16 +82,19 @@ def test_finds_and_reads_rows_of_the_history() -> None:
 
 def test_cursors_stay_valid() -> None:
     """The next page may come from another release. The checkpoint of the cache is a position too."""
-    assert (encode_cursor("shop/", "shop/a"), decode_cursor("shop/", "cjd2Ysu7YQ")) == ("cjd2Ysu7YQ", "shop/a")
+    assert encode_cursor("shop/", "shop/a") == "cjd2Ysu7YQ"
+    assert decode_cursor("shop/", "cjd2Ysu7YQ") == "shop/a"
     position = Position((1, 0, 255), _checksum(HighWatermarks(epoch=7, numbers=(1,)), [5, 6]), (2, 3))
-    assert (str(position), Position.parse("e3765e6c.1.0.ff-2-3")) == ("e3765e6c.1.0.ff-2-3", position)
+    assert str(position) == "e3765e6c.1.0.ff-2-3"
+    assert Position.parse("e3765e6c.1.0.ff-2-3") == position
 
 
 def test_a_store_keeps_its_identity() -> None:
     """With another one, it would lose its cache and its queue."""
     identity = StoreIdentity(derive_store_id("token", 7, "kvcore", "public"), 255, 2)
     text = "fdc58d5c07150000000000ff00000002"
-    assert (str(identity), StoreIdentity.parse(text)) == (text, identity)
+    assert str(identity) == text
+    assert StoreIdentity.parse(text) == identity
 
 
 def test_reads_reports() -> None:

@@ -49,7 +49,9 @@ async def list_in_every_way(store: Store) -> None:
             key_range = KeyRange(bounds.start, bounds.end, reverse)
             expected: Sequence[str] = sorted((key for key in _LIVE_KEYS if key in key_range), reverse=reverse)
             page = await scan(key_range, 100)
-            assert ([item.key for item in page.items], page.after) == (expected, None)
+            assert [item.key for item in page.items] == expected
+            assert page.after is None
             request = FolderRequest(prefix="jobs/", delimiters=["/"], key_range=key_range, limit=100, max_bytes=1000)
             folders = await scan_folder(scan, request)
-            assert (folders.folders, folders.rest) == ([key.removesuffix("live") for key in expected], None)
+            assert folders.folders == [key.removesuffix("live") for key in expected]
+            assert folders.rest is None

@@ -124,11 +124,14 @@ async def test_a_django_session(
 def test_django_never_adopts_an_unknown_session_key(node: FakeNode, session: SessionStore) -> None:
     """An attacker could have chosen it. The new key makes Django send a new cookie."""
     node.respond_with(problem(404, "key-not-found"), write_response())
-    assert (session.load(), session.session_key) == ({}, None)
+    assert session.load() == {}
+    adopted_key = session.session_key
+    assert adopted_key is None
 
     session.modified = False
     session.create()
-    assert (session.modified, len(session.session_key or "")) == (True, 32)
+    assert session.modified is True
+    assert len(session.session_key or "") == 32
     assert "if-none-match=*" in describe_request(node.last_request)
 
 

@@ -24,8 +24,12 @@ def test_a_copy_keeps_the_class_and_the_other_attributes() -> None:
     """The original does not change, whatever its constructor is."""
     error = ShardError(shard=1)
     copy = error.with_outcome("not-applied").with_message("later")
-    assert (type(copy), str(copy), copy.outcome, copy.retry_after_s) == (ShardError, "later", "not-applied", 3)
-    assert (str(error), error.outcome) == ("shard 1 is down", "unknown")
+    assert type(copy) is ShardError
+    assert str(copy) == "later"
+    assert copy.outcome == "not-applied"
+    assert copy.retry_after_s == 3
+    assert str(error) == "shard 1 is down"
+    assert error.outcome == "unknown"
 
 
 def test_a_read_does_not_change_an_error_that_a_write_shares() -> None:
@@ -33,4 +37,6 @@ def test_a_read_does_not_change_an_error_that_a_write_shares() -> None:
     error, cause = ShardError(shard=1), OSError()
     with pytest.raises(ShardError, match="shard 1") as caught, outcome_not_applied():
         raise error from cause
-    assert (caught.value.outcome, caught.value.__cause__, error.outcome) == ("not-applied", cause, "unknown")
+    assert caught.value.outcome == "not-applied"
+    assert caught.value.__cause__ == cause
+    assert error.outcome == "unknown"

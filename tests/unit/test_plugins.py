@@ -51,10 +51,8 @@ def test_a_broken_plugin_does_not_stop_the_others(value: str) -> None:
     """The error for a missing backend says which are installed, and which plugin is broken."""
     points = {"bad": value, "good": "kvcore_store_memory"}
     plugins = load_plugins([EntryPoint(name, value, GROUP) for name, value in points.items()])
-    assert ({loaded.name for loaded in plugins.listing()}, [broken.name for broken in plugins.broken]) == (
-        {"good"},
-        ["bad"],
-    )
+    assert {loaded.name for loaded in plugins.listing()} == {"good"}
+    assert [broken.name for broken in plugins.broken] == ["bad"]
     assert plugins.choose("store", "memory").name == "memory"
     with pytest.raises(PluginError, match=r"'sqlight'.*memory.*'bad'"):
         plugins.choose("store", "sqlight")
@@ -128,7 +126,8 @@ def test_a_wrapper_sees_all_results_in_order_and_can_change_them(hook: str, styl
     seen.clear()
     assert call(plugins, hook) == [*get_items("last", last), *get_items("wrapper", added)]
     assert len(plugins.listing()) == 5
-    assert (seen, plugins.broken) == ([[first, middle, last]], [])
+    assert seen == [[first, middle, last]]
+    assert plugins.broken == []
 
 
 async def _async_hook() -> None:
@@ -191,7 +190,8 @@ def test_an_unknown_hook_refuses_the_whole_plugin_unless_it_is_optional(optional
     """No plugin is half registered."""
     hooks = {"kvcore_caches": hookimpl(lambda: backends("a")), "kvcore_new": hookimpl(optionalhook=optional)(bug)}
     plugins = load(sample=SimpleNamespace(**hooks))
-    assert (list(plugins.factories["cache"]), len(plugins.broken)) == ((["a"], 0) if optional else ([], 1))
+    assert list(plugins.factories["cache"]) == (["a"] if optional else [])
+    assert len(plugins.broken) == (0 if optional else 1)
 
 
 def test_a_plugin_may_exit_on_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

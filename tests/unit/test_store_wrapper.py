@@ -148,7 +148,8 @@ async def test_nodes_and_workers_use_the_wrappers_in_order(open_process: Any) ->
     async with open_process(resolve_mapping(plugins, {"profile": "memory"}), plugins) as process:
         assert list(map(type, iter_wrappers(process.tiers["store"].backend))) == [Compressed, Reversed]
     listed = {plugin.name: plugin for plugin in plugins.listing()}
-    assert (listed["a"].backends, listed["a"].hooks) == ([], ["kvcore_wrap_store"])
+    assert listed["a"].backends == []
+    assert listed["a"].hooks == ["kvcore_wrap_store"]
     assert [backend.name for backend in listed["store-memory"].backends] == ["memory"]
 
 

@@ -55,7 +55,8 @@ class ExpiryTests(StoreFixtures):
             await purge_all(store, bound)
             (entry,) = await store.get([prefix])
             assert entry is not None
-            assert (entry.version, entry.value) == (version(5), None)
+            assert entry.version == version(5)
+            assert entry.value is None
             results = await store.apply([Mutation(prefix, Entry(version(4), b"older"))])
             assert list(results) == [ApplyResult(ApplyStatus.SUPERSEDED, version(5))]
 

@@ -152,7 +152,8 @@ class ListingTests(StoreFixtures):
         for start, end in itertools.product([*keys, *(prefix + name for name in "ace")], repeat=2):
             page = await listing.scan(KeyRange(start, end, reverse), 9)
             expected = sorted((key for key in keys if start <= key < end), reverse=reverse)
-            assert ([item.key for item in page.items], page.after) == (expected, None), f"from {start} to {end}"
+            assert [item.key for item in page.items] == expected, f"from {start} to {end}"
+            assert page.after is None, f"from {start} to {end}"
 
         page = await listing.scan(KeyRange(keys[0], None, reverse), 1)
         first_key = page.items[0].key if page.items else page.after or ""

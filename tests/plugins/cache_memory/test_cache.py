@@ -95,7 +95,8 @@ async def test_removes_expired_entries_before_it_evicts() -> None:
     assert await cached_keys(cache, *"abcd") == []
     await fill(cache, "e")
     stats = await cache.stats()
-    assert (stats.keys_count, stats.evictions) == (1, 0)
+    assert stats.keys_count == 1
+    assert stats.evictions == 0
 
 
 async def test_an_empty_cache_reports_no_memory() -> None:
@@ -108,7 +109,8 @@ async def test_an_empty_cache_reports_no_memory() -> None:
     clock.now_s += 2
     await cache.install([InstallRequest(str(n), Entry(ZERO), "late", LONG_MS) for n in range(10)])
     stats = await cache.stats()
-    assert (stats.keys_count, stats.memory_used_bytes) == (0, 0)
+    assert stats.keys_count == 0
+    assert stats.memory_used_bytes == 0
 
 
 @pytest.mark.parametrize("value_bytes", [0, 1000])

@@ -176,7 +176,8 @@ async def test_a_full_server_evicts_pending_writes_last(start_redis: StartRedis,
         for start in range(0, 2000, 20):
             await fill(cache, {f"{n}": Entry(version(1), b"v" * 20_000) for n in range(start, start + 20)})
         stats = await cache.stats()
-        assert (stats.max_keys, stats.max_memory_bytes) == (None, 8 << 20)
+        assert stats.max_keys is None
+        assert stats.max_memory_bytes == 8 << 20
         assert stats.evictions > 1000
         assert await count(cache, list(pending)) == 20
         assert await count(cache, [f"{n}" for n in range(2000)]) > 20
@@ -242,7 +243,8 @@ async def test_flushall_removes_the_checkpoint_but_keeps_the_generation(
         assert await cache.save_checkpoint("", "after")
         async with open_redis(make_settings(private_server)) as other:
             await fill(cache, {"key": VALUE})
-            assert (await other.read(["key"]), await other.checkpoint()) == ([VALUE], "after")
+            assert await other.read(["key"]) == [VALUE]
+            assert await other.checkpoint() == "after"
 
 
 @pytest.mark.parametrize(
@@ -346,10 +348,12 @@ def test_tls_verifies_all_that_the_url_does_not_turn_off(url: str, verify_mode: 
     """Each of these URLs turns TLS on."""
     settings = RedisSettings(url=Secret(url))
     assert settings.parsed_url is not None
-    assert (settings.parsed_url.tls, settings.parsed_url.address) == (True, ("host", 6379))
+    assert settings.parsed_url.tls
+    assert settings.parsed_url.address == ("host", 6379)
 
     context = _tls_context(settings)
-    assert (context.verify_mode, context.check_hostname) == (verify_mode, checks_name)
+    assert context.verify_mode == verify_mode
+    assert context.check_hostname == checks_name
 
 
 async def test_the_url_selects_the_database(server: ServerProcess, make_settings: MakeSettings) -> None:

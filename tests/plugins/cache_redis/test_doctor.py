@@ -92,7 +92,8 @@ async def test_finds_a_forbidden_command(
     rule = f"user default on nopass ~* +@all -{command}" if how == "acl" else f'rename-command {command} ""'
     server = start_redis(extra_config=rule)
     (finding,) = await problems(make_settings(server))
-    assert (finding.level, "ACL" in finding.remedy) == ("error", True)
+    assert finding.level == "error"
+    assert "ACL" in finding.remedy
     async with open_redis(make_settings(server)) as cache:
         with pytest.raises(UnavailableError, match=f"(?i)forbids.*{command}"):
             await cache.ping()

@@ -176,7 +176,8 @@ async def test_an_interruption_keeps_entries_and_checkpoint(
         await eventually(is_lost_for_long, timeout_s=60, what="the loss")
         private_server.resume()
         await wait_for_master(cache, private_server)
-        assert (await cache.read(["key"]), await cache.checkpoint()) == ([OLD], "saved")
+        assert await cache.read(["key"]) == [OLD]
+        assert await cache.checkpoint() == "saved"
 
 
 async def test_one_slow_check_does_not_lose_the_master(

@@ -69,7 +69,9 @@ async def test_the_key_limit_spares_pending_writes_and_foreign_keys(
 
         await eventually(is_evicted, timeout_s=20, what="the evictions")
         stats = await cache.stats()
-        assert (stats.keys_count, stats.max_keys, await count(cache, list(pending))) == (101, 100, 50)
+        assert stats.keys_count == 101
+        assert stats.max_keys == 100
+        assert await count(cache, list(pending)) == 50
         await cache.clear()
         assert redis_command(private_server.port, "DBSIZE") == 3001  # with the record of the generation
 
@@ -122,7 +124,8 @@ async def test_counts_the_reads_of_clients_on_all_nodes(private_server: ServerPr
             response = await client.get("/cache/stats")
             assert response.is_success, response.text
             stats = response.json()
-            assert (stats["cache_hits"], stats["cache_misses"]) == (2 * nodes, nodes)
+            assert stats["cache_hits"] == 2 * nodes
+            assert stats["cache_misses"] == nodes
 
 
 @pytest.mark.slow

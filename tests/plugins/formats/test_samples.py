@@ -117,13 +117,16 @@ def _check_history(client: Client, key: str, versions: list[dict[str, Any]]) -> 
     oldest = versions[-1]
     client.revert(key, oldest["version"])
     reverted, *earlier = describe_history(client, key)
-    assert (reverted["value"], earlier) == (oldest["value"], versions)
+    assert reverted["value"] == oldest["value"]
+    assert earlier == versions
 
 
 def _check_undo(client: Client, prefix: str, expected: dict[str, Any]) -> None:
     """The deletion can be undone, and still has its fence."""
     deletion = client.deletion(expected["deletion_id"])
-    assert (deletion.prefix, deletion.author, deletion.complete) == (prefix, "operator", True)
+    assert deletion.prefix == prefix
+    assert deletion.author == "operator"
+    assert deletion.complete is True
 
     client.undo(deletion.id)
     restored = list(client.keys(prefix, values=True))
@@ -279,7 +282,10 @@ def test_accepts_the_tokens(release: Path, open_node: OpenNode, tmp_path: Path) 
         for name, token in tokens.items():
             with Client(url, token=token) as client:
                 caller = client.whoami()
-            assert (caller.name, set(caller.scopes), set(caller.prefixes)) == (name, *grants[name])
+            scopes, prefixes = grants[name]
+            assert caller.name == name
+            assert set(caller.scopes) == scopes
+            assert set(caller.prefixes) == prefixes
 
     assert "2100-01-01T00:00:00" in run_kvctl("token", "list", "--json", "--file", file)
 

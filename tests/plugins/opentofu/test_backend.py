@@ -61,7 +61,8 @@ def test_only_the_holder_changes_a_locked_state(http: httpx.Client) -> None:
     for method in ("POST", "PUT", "DELETE", "LOCK"):
         for query in ("", "?ID=", "?ID=b"):
             response = http.request(method, f"shop{query}", json={"ID": "b"})
-            assert (response.status_code, response.json()["Who"]) == (423, "a@host")
+            assert response.status_code == 423, response.text
+            assert response.json()["Who"] == "a@host"
     for query in ("", "?ID=", "?ID=b"):
         assert http.post(f"shop{query}", json={"serial": 9}).status_code == 423
         assert http.delete(f"shop{query}").status_code == 423

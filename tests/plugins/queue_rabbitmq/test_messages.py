@@ -41,4 +41,5 @@ def test_translates_every_error_of_the_driver(kind: type[Exception]) -> None:
     error = kind.__new__(kind)
     with pytest.raises(UnavailableError) as caught, translate_errors("not-applied"):
         raise error
-    assert (caught.value.outcome, caught.value.__cause__) == ("not-applied", error)
+    assert caught.value.outcome == "not-applied"
+    assert caught.value.__cause__ == error

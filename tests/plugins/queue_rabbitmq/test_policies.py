@@ -61,7 +61,8 @@ async def test_removed_messages_come_back(
     }
     assert {message.mutation for message in await drain(queue, 8)} == set(mutations(8))
     (letter,) = await eventually(lambda: queue.dead_letters(9), what="the dead letter")
-    assert (letter.id, letter.reason) == ("letter", "for a test")
+    assert letter.id == "letter"
+    assert letter.reason == "for a test"
 
 
 async def test_dead_letters_outlast_a_delivery_limit(queue: RabbitQueue, set_policy: SetPolicy) -> None:
@@ -107,5 +108,7 @@ async def test_keeps_the_messages_of_earlier_releases(settings: RabbitSettings, 
         await channel.default_exchange.publish(message, name)
     async with connected_queue(settings) as queue:
         (letter,) = await eventually(lambda: queue.dead_letters(9), timeout_s=20, what="the dead letter")
-        assert (letter.id, letter.reason, queue.warnings()) == ("old", "why", [])
+        assert letter.id == "old"
+        assert letter.reason == "why"
+        assert queue.warnings() == []
         assert await drain(queue, 1)

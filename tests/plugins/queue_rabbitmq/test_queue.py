@@ -109,7 +109,8 @@ async def test_a_nack_is_final_only_if_the_queue_is_full(
     monkeypatch.setattr(RabbitConnection, "inspect", AsyncMock(side_effect=[inspect_result]))
     with pytest.raises(UnavailableError) as caught:
         await queue.publish("writes", mutations(1))
-    assert (caught.value.outcome, isinstance(caught.value, OverloadedError)) == (outcome, outcome == "not-applied")
+    assert caught.value.outcome == outcome
+    assert isinstance(caught.value, OverloadedError) == (outcome == "not-applied")
 
 
 @pytest.mark.parametrize("action", ["replay", "discard"])
@@ -263,7 +264,8 @@ async def test_an_unreadable_message_becomes_a_dead_letter(
     await queue.publish("writes", mutations(1))
     assert [message.mutation for message in await drain(queue, 1)] == mutations(1)
     (letter,) = await queue.dead_letters(9)
-    assert (letter.id, letter.mutation.entry.value) == ("of-tomorrow", b"\x7fwords")
+    assert letter.id == "of-tomorrow"
+    assert letter.mutation.entry.value == b"\x7fwords"
     assert await queue.replay([letter.id]) == 0
     assert await queue.discard([letter.id]) == 1
     assert (await queue.stats()).waiting["writes"] == 0
@@ -326,7 +328,8 @@ async def test_a_mutation_that_is_rejected_twice_is_one_dead_letter(queue: Rabbi
             await (await next_delivery(deliveries)).settle([ApplyResult(ApplyStatus.REJECTED, reason="é" * 1_000_000)])
     assert (await queue.stats()).dead_letters == 2
     (letter,) = await queue.dead_letters(9)
-    assert (letter.mutation, letter.reason) == (mutations(1)[0], "é" * 4096)
+    assert letter.mutation == mutations(1)[0]
+    assert letter.reason == "é" * 4096
 
 
 async def test_a_full_queue_refuses_writes(settings: RabbitSettings) -> None:

@@ -106,7 +106,9 @@ async def test_every_statement_runs(empty_db: CockroachSettings, monkeypatch: py
     assert sorted(name for run in runs for name in run) == MIGRATIONS
 
     server, licence, zone = (await diagnose(empty_db)).findings
-    assert (server.level, zone.level, zone.evidence) == ("ok", "warning", "gc.ttlseconds = 14400")
+    assert server.level == "ok"
+    assert zone.level == "warning"
+    assert zone.evidence == "gc.ttlseconds = 14400"
     assert "7 days" in licence.summary
 
     async with open_store(empty_db) as store:

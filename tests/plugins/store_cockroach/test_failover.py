@@ -106,7 +106,8 @@ async def test_running_and_new_processes_use_only_the_promoted_server(
             async with open_store(settings) as started:
                 keys += await write_many(started, f"b{number}")
         former = at(settings, pair.standby.address)
-        assert (await list_keys(at(settings, pair.primary.address)), await list_keys(former)) == (keys, [])
+        assert await list_keys(at(settings, pair.primary.address)) == keys
+        assert await list_keys(former) == []
         roles = {state.address: (state.role, state.status) for state in await survey(running)}
         assert roles == {pair.primary.address: ("primary", "up"), pair.standby.address: ("second primary", "degraded")}
         (warning,) = running.warnings()

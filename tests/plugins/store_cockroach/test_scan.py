@@ -30,8 +30,9 @@ async def test_a_listing_continues_after_its_time_limit(store: PgwireStore, monk
     monkeypatch.setattr(scan, "_MAX_CALL_S", -1.0)
     await store.apply([Mutation(f"{n:04}", Entry(OLD, b"", expires_at_ms=1 if n % 100 else None)) for n in range(1000)])
     page = await store.scan(KeyRange().after("0001"), 2)
-    assert (page.items, page.after) == ([], "0004")
+    assert page.items == []
     keys, after = [], page.after
+    assert page.after == "0004"
     while after is not None:
         page = await store.scan(KeyRange().after(after), 40)
         keys += [item.key for item in page.items]

@@ -124,7 +124,8 @@ async def test_calls_wait_at_the_connection_limit(unprivileged: CockroachSetting
             await asyncio.wait([writes], timeout=0.5)
             await others[0].close()
             assert {result.status for (result,) in await writes} == {ApplyStatus.APPLIED}
-            assert (store.pool().open, store.pool().limit) == (1, 2)
+            assert store.pool().open == 1
+            assert store.pool().limit == 2
     finally:
         for connection in others:
             await connection.close()

@@ -89,5 +89,6 @@ async def test_parameters_take_effect_on_the_server(shared_db: CockroachSettings
     query = "schema=shop&pgbouncer=true&fallback_application_name=a+b&options=-c%20work_mem%3D7MB"
     settings = replace(shared_db, url=Secret(f"postgres:///?{query}&target_session_attrs=read-write"))
     async with await connect(settings, settings.hosts[0]) as connection:
-        assert (connection.schema, connection.is_behind_pooler) == ("shop", True)
+        assert connection.schema == "shop"
+        assert connection.is_behind_pooler is True
         assert await connection.run_script("SHOW application_name; SHOW work_mem") == [[("a+b",)], [("7MB",)]]

@@ -206,9 +206,9 @@ async def test_only_one_transaction_saves_a_result(
     await blocker.execute(end.encode())
     await task
     saved = [result for (result,) in await query(test_db, "SELECT result FROM kvcore_results")]
-    assert (seen, saved, await remote.versions(["b"])) == (
-        ([None, b"first"], [b"first"], [ZERO]) if end == "COMMIT" else ([None], [b"second"] * 2, [version(1)])
-    )
+    assert seen == ([None, b"first"] if end == "COMMIT" else [None])
+    assert saved == ([b"first"] if end == "COMMIT" else [b"second"] * 2)
+    assert await remote.versions(["b"]) == [ZERO if end == "COMMIT" else version(1)]
 
 
 async def test_transactions_with_the_same_digests_do_not_deadlock(

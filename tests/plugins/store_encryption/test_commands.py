@@ -48,7 +48,9 @@ def test_a_rewrite_repeats_until_no_value_is_old(node: FakeNode) -> None:
     started_at = datetime.now(UTC)
     result = json.loads(kvctl("encryption", "rewrite", "--json").stdout)
 
-    assert (result["key_id"], result["values"], result["rewritten"]) == ("new", 20, 3)
+    assert result["key_id"] == "new"
+    assert result["values"] == 20
+    assert result["rewritten"] == 3
     assert [json.loads(request.content)["after"] for request in node.requests[1:-1]] == [None, "k", None, None, "k"]
     assert (
         timedelta(hours=24) < datetime.fromisoformat(result["remove_other_keys_at"]) - started_at < timedelta(hours=25)
@@ -72,5 +74,6 @@ def test_a_rewrite_fails_while_an_old_key_may_be_needed(
     """Removing that key would lose values."""
     node.respond_with(*responses)
     result = kvctl("encryption", "rewrite")
-    assert (result.exit_code, result.stdout) == (1, "")
+    assert result.exit_code == 1, result.output
+    assert result.stdout == ""
     assert message in result.stderr

@@ -137,11 +137,14 @@ def test_a_wrong_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, wrong
         replaced = client.page("replaced").items[0]
         client.put("replaced", 2, if_match=replaced.version)
         bad, good = client.batch([Get("a"), Get("replaced")], from_store=True)
-        assert (type(bad), good) == (UnreadableValueError, client.get("replaced"))
+        assert type(bad) is UnreadableValueError
+        assert good == client.get("replaced")
         for after in (start, "beginning"):
             changes = {change.key: change for change in client.changes(after=after, values=True).changes}
             assert changes["replaced"].value == good
-            assert (changes["a"].deleted, changes["a"].size_bytes, changes["a"].version) == (False, 1, counter.version)
+            assert changes["a"].deleted is False
+            assert changes["a"].size_bytes == 1
+            assert changes["a"].version == counter.version
             with pytest.raises(UnreadableValueError, match=reason):
                 _ = changes["a"].value
         assert client.health().status == "healthy"
@@ -149,7 +152,8 @@ def test_a_wrong_key_gives_a_clear_error_and_loses_nothing(tmp_path: Path, wrong
     with running_node(settings | {KEYS: f"{OLD} {NEW} plaintext"}) as node, Client(node.url) as client:
         assert client.get("a") == counter == client.increment("a", 7, idempotency_key="first")
         assert client.increment("a", idempotency_key="second").json() == 8
-        assert (client.get("replaced"), client.get("c")) == (good, None)
+        assert client.get("replaced") == good
+        assert client.get("c") is None
 
 
 def test_a_key_is_replaced_on_two_nodes_under_load(database: Database, tmp_path: Path) -> None:
@@ -196,7 +200,8 @@ def test_a_key_is_replaced_on_two_nodes_under_load(database: Database, tmp_path:
             set_keys("node-2", NEW, OLD)
             wait_for_keys([NEW_ID, OLD_ID], [NEW_ID, OLD_ID])
             first_run, second_run = (json.loads(kvctl("encryption", "rewrite", *url, "--json").stdout) for _ in names)
-            assert (first_run["rewritten"] >= len(before), second_run["rewritten"]) == (True, 0)
+            assert first_run["rewritten"] >= len(before)
+            assert second_run["rewritten"] == 0
             assert f"{NEW_ID} is your new key" in kvctl("encryption", "rewrite", *url).stderr
             for name in names:
                 set_keys(name, NEW)

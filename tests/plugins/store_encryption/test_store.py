@@ -173,7 +173,8 @@ async def test_a_rewrite_changes_only_the_encryption(old: str, new: str) -> None
     await commit_entries(encrypted(inner, old), entries)
     for expected in (len(entries), 0):
         pages = await rewrite_all(encrypted(inner, new, old))
-        assert (sum(page.checked for page in pages), sum(page.rewritten for page in pages)) == (len(entries), expected)
+        assert sum(page.checked for page in pages) == len(entries)
+        assert sum(page.rewritten for page in pages) == expected
     assert (await read_snapshot(encrypted(inner, new), entries)).entries == entries
 
 
@@ -195,7 +196,8 @@ async def test_a_rewrite_undoes_no_concurrent_write(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(inner, "get", get_then_write)
     (page,) = await rewrite_all(store)
-    assert (page.old, page.rewritten) == (4, 1)
+    assert page.old == 4
+    assert page.rewritten == 1
     expected = after | {"same": ENTRY, "expired": Entry(ENTRY.version, expires_at_ms=5)}
     assert (await read_snapshot(store, before)).entries == expected
 

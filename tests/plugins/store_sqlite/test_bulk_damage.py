@@ -110,7 +110,8 @@ def test_an_export_goes_on_and_an_import_cures_the_value(path: Path, history: st
 
     with running_node(settings) as node:
         result = kvctl("export", "--output", file, "--url", node.url)
-        assert (result.exit_code, "'shop/150'" in result.stderr) == (1, True)
+        assert result.exit_code == 1, result.output
+        assert "'shop/150'" in result.stderr
         assert len(Path(f"{file}.incomplete").read_bytes().splitlines()) == 299
         assert kvctl("import", file, "--keep-versions", "--url", node.url).exit_code == 0
         assert kvctl("export", "--url", node.url).stdout == file.read_text()
@@ -129,7 +130,8 @@ async def test_a_repair_keeps_the_intact_values_of_an_undo(path: Path) -> None:
     async with serve_sqlite(path) as client:
         (deletion,) = (await client.get("/deletions")).json()["data"]
         counts = (await client.post("/undo", json={"id": deletion["id"]})).json()["data"]
-    assert (counts["restored"], [item["key"] for item in counts["skipped_keys"]]) == (99, ["shop/150"])
+    assert counts["restored"] == 99
+    assert [item["key"] for item in counts["skipped_keys"]] == ["shop/150"]
 
 
 @pytest.mark.parametrize(("value_bytes", "is_page_lost"), [(20, False), (100, False), (20_000, False), (20_000, True)])
@@ -194,4 +196,6 @@ async def test_an_undo_reports_a_page_that_is_gone(path: Path, is_erased: bool, 
 
         (deletion,) = (await client.get("/deletions")).json()["data"]
         counts = (await client.post("/undo", json={"id": deletion["id"]})).json()["data"]
-    assert (counts["restored"], counts["skipped"], counts["refused"]) == (9, refused, refused)
+    assert counts["restored"] == 9
+    assert counts["skipped"] == refused
+    assert counts["refused"] == refused

@@ -64,7 +64,8 @@ async def test_reports_damage(path: Path) -> None:
         file.write(b"\xff" * 30_000)
     target = path.with_name("copy.db")
     for result in (run("check", "--path", path), run("backup", target, "--path", path)):
-        assert (result.exit_code, result.stdout) == (1, "")
+        assert result.exit_code == 1, result.output
+        assert result.stdout == ""
         assert str(path) in result.stderr
     assert not list(path.parent.glob("*.partial*"))
     assert not target.exists()
@@ -77,7 +78,9 @@ async def test_a_backup_with_a_damaged_key_is_no_success(path: Path) -> None:
         connection.execute("UPDATE kvcore_external_values SET value = x'00'")
     target = path.with_name("copy.db")
     result = run("backup", target, "--path", path)
-    assert (result.exit_code, "damaged key" in result.stderr, target.exists()) == (1, True, True)
+    assert result.exit_code == 1, result.output
+    assert "damaged key" in result.stderr
+    assert target.exists()
 
 
 async def test_a_database_in_use_can_be_copied_and_checked(path: Path, store: SqliteStore) -> None:
@@ -107,7 +110,8 @@ async def test_restores_a_backup_and_keeps_the_old_database(path: Path) -> None:
     for file in crash_files:
         file.rename(file.with_suffix(""))
     result = json.loads(run("restore", copy, "--path", path, "--json").stdout)
-    assert (result["path"], result["keys"]) == (str(path), 2)
+    assert result["path"] == str(path)
+    assert result["keys"] == 2
     for database, later in ((path, None), (result["replaced"], ENTRY)):
         async with open_sqlite(SqliteSettings(path=str(database))) as store:
             assert list(await store.get(["key 0", "later"])) == [ENTRY, later]
@@ -142,7 +146,8 @@ async def test_restores_no_copy_that_lacks_the_writes(path: Path, store: SqliteS
     await store.apply([Mutation("key", ENTRY)])
     copy = Path(shutil.copy(path, path.with_name("copy.db")))
     result = run("restore", copy, "--path", path.with_name("new.db"))
-    assert (result.exit_code, "sqlite backup" in result.stderr) == (1, True)
+    assert result.exit_code == 1, result.output
+    assert "sqlite backup" in result.stderr
 
 
 @pytest.mark.parametrize("suffixes", [[""], ["", "-wal"]], ids=["stopped", "killed"])

@@ -51,10 +51,13 @@ async def test_a_damaged_entry_is_found_and_can_be_replaced(path: Path, text: by
         await store.apply([Mutation("account", ENTRY), Mutation("other", OTHER)])
     flip(path, text, mask)
     result = run("check", "--path", path)
-    assert (result.exit_code, "'account'" in result.stderr, "'other'" in result.stderr) == (1, True, False)
+    assert result.exit_code == 1, result.output
+    assert "'account'" in result.stderr
+    assert "'other'" not in result.stderr
     async with open_sqlite(settings) as store:
         damaged, other = await store.get(["account", "other"])
-        assert (is_damaged(damaged), other) == (True, OTHER)
+        assert is_damaged(damaged)
+        assert other == OTHER
         assert store.warnings() == [DAMAGE_WARNING]
         assert [item.key for item in (await store.scan(KeyRange(), 9)).items] == ["account", "other"]
         await store.purge(ZERO, 9)
@@ -145,7 +148,8 @@ class TestOnANode:
         assert [change["key"] for change in changes if "unreadable" in change] == list(self.DAMAGED)
         assert parse_problem(client.get("/history?key=kept/a")) == UNREADABLE
         retry = client.patch("/kv", json={"data": {"key": "n", "increment": 1}}, headers=self.RETRY)
-        assert (retry.status_code, get(client, "n").json()["data"]["value"]) == (503, 1)
+        assert retry.status_code == 503
+        assert get(client, "n").json()["data"]["value"] == 1
         assert client.get("/health").json()["status"] == "degraded"
         assert all(repr(key) in run("check", "--path", path).stderr for key in self.DAMAGED)
 
@@ -161,6 +165,7 @@ class TestOnANode:
         deletion = client.delete("/keys?prefix=a/").json()["data"]
         assert deletion["deleted"] == 4
         counts = client.post("/undo", json={"id": deletion["deletion_id"]}).json()["data"]
-        assert (counts["restored"], counts["refused"]) == (1, 3)
+        assert counts["restored"] == 1
+        assert counts["refused"] == 3
         assert [skipped["key"] for skipped in counts["skipped_keys"]] == list(self.DAMAGED)
         assert [get(client, key).status_code for key in (*self.DAMAGED, "a/good")] == [404, 404, 404, 200]

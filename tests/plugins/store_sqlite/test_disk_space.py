@@ -143,7 +143,8 @@ def fill_node(client: httpx.Client, prefix: str, value: bytes = VALUE) -> list[s
     keys: list[str] = []
     while (response := client.put(f"/kv/{prefix}{len(keys)}", content=value)).is_success:
         keys.append(f"{prefix}{len(keys)}")
-    assert (response.status_code, response.json()["outcome"]) == (503, "not-applied")
+    assert response.status_code == 503, response.text
+    assert response.json()["outcome"] == "not-applied"
     return keys
 
 

@@ -161,7 +161,8 @@ async def test_a_backup_of_a_damaged_page_gives_back_the_other_keys(path: Path) 
     backup, new = path.with_name("backup.db"), path.with_name("new.db")
     for command in (("backup", backup, "--path", path), ("restore", backup, "--path", new)):
         result = kvctl("sqlite", *command)
-        assert (result.exit_code, "--allow-damaged" in result.stderr) == (1, True)
+        assert result.exit_code == 1, result.output
+        assert "--allow-damaged" in result.stderr
     assert kvctl("sqlite", "restore", backup, "--path", new, "--allow-damaged").exit_code == 1
     assert sorted(ENTRIES.keys() - read(new).keys()) == repair(path)
 

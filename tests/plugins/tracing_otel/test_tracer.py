@@ -95,7 +95,8 @@ async def test_a_span_has_a_parent_links_attributes_and_a_status(collector: Coll
         tracer.begin("good", "consumer", (SAMPLED, OTHER), {"count": 2}).end({"done": "yes"})
         tracer.begin("bad", "client", (), {}).end({}, "UnavailableError")
     good, bad = collector.spans
-    assert (good.trace_id.hex(), good.parent_span_id.hex()) == ("a1" * 16, "b2" * 8)
+    assert good.trace_id.hex() == "a1" * 16
+    assert good.parent_span_id.hex() == "b2" * 8
     assert [(link.trace_id.hex(), link.span_id.hex()) for link in good.links] == [("c3" * 16, "d4" * 8)]
     attributes = {
         attribute.key: attribute.value.string_value or attribute.value.int_value for attribute in good.attributes
@@ -117,7 +118,8 @@ async def test_a_traceparent_makes_its_span_the_parent(collector: Collector) -> 
         parent.end({})
     inner, outer = collector.spans
     assert inner.parent_span_id == outer.span_id
-    assert (inner.kind, outer.kind) == (inner.SPAN_KIND_CLIENT, outer.SPAN_KIND_SERVER)
+    assert inner.kind == inner.SPAN_KIND_CLIENT
+    assert outer.kind == outer.SPAN_KIND_SERVER
 
 
 @pytest.mark.parametrize("ratio", [0.0, 1.0])
@@ -195,7 +197,8 @@ async def test_sends_headers_and_never_logs_them(collector: Collector, caplog: p
     async with collector.tracer(headers=Secret("authorization=Bearer%20s3cret,x-tenant=one")) as tracer:
         tracer.begin("work", "server", (), {}).end({})
     headers = collector.headers[0]
-    assert (headers["authorization"], headers["x-tenant"]) == ("Bearer s3cret", "one")
+    assert headers["authorization"] == "Bearer s3cret"
+    assert headers["x-tenant"] == "one"
     assert "403" in caplog.text
     assert "s3cret" not in caplog.text
 

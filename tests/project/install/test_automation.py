@@ -79,7 +79,8 @@ def test_the_npm_package_has_the_version_of_kvcore() -> None:
 def test_a_tag_of_another_version_is_refused() -> None:
     """The message names the right tag."""
     result = subprocess.run([ROOT / "scripts/release.sh", "v0.0.0"], capture_output=True, text=True, check=False)
-    assert (result.returncode, f"v{__version__}" in result.stderr) == (1, True)
+    assert result.returncode == 1, result.stderr
+    assert f"v{__version__}" in result.stderr
 
 
 @pytest.mark.slow

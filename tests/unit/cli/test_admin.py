@@ -26,10 +26,12 @@ def test_a_queue_without_workers_has_no_lag(node: FakeNode) -> None:
     """The exit code says that something is wrong; unknown statistics are null in JSON."""
     node.respond_with(data_response(QUEUE), problem(503, "unavailable", outcome="not-applied"))
     result = kvctl("queue", "stats", "--json")
-    assert (result.exit_code, json.loads(result.stdout)) == (1, QUEUE | {"lag_s": None})
+    assert result.exit_code == 1, result.output
+    assert json.loads(result.stdout) == QUEUE | {"lag_s": None}
     node.respond_with(data_response(QUEUE), data_response({"lag_s": 0.5}))
     result = kvctl("queue", "stats")
-    assert (result.exit_code, result.stdout.splitlines()[1].split()) == (0, ["writes", "9", "unknown", "0"])
+    assert result.exit_code == 0, result.output
+    assert result.stdout.splitlines()[1].split() == ["writes", "9", "unknown", "0"]
 
 
 @pytest.mark.parametrize(("status", "exit_code"), [("healthy", 0), ("degraded", 0), ("unhealthy", 1)])
@@ -37,11 +39,13 @@ def test_the_health_decides_the_exit_code(node: FakeNode, status: str, exit_code
     """It is printed in any case."""
     node.respond_with(httpx.Response(503 if exit_code else 200, json=HEALTH | {"status": status}))
     result = kvctl("health", "--json")
-    assert (result.exit_code, json.loads(result.stdout)["status"]) == (exit_code, status)
+    assert result.exit_code == exit_code, result.output
+    assert json.loads(result.stdout)["status"] == status
 
     node.respond_with(data_response(msgspec.to_builtins(make_view(make_process("a1", "a:1"))) | {"status": status}))
     result = kvctl("status")
-    assert (result.exit_code, result.stdout.splitlines()[0]) == (exit_code, f"the cluster is {status}")
+    assert result.exit_code == exit_code, result.output
+    assert result.stdout.splitlines()[0] == f"the cluster is {status}"
 
 
 @pytest.mark.parametrize(("ping_ms", "text"), [(2.5, "2.5 ms"), (999, "999 ms"), (1000, "1 s"), (61_000, "61 s")])
@@ -127,7 +131,9 @@ def test_status_watches_through_an_outage(node: FakeNode, monkeypatch: pytest.Mo
     view = data_response(msgspec.to_builtins(make_view(make_process("a1", "a:1"))))
     node.respond_with(view, *[httpx.ConnectError("refused")] * 30, view, problem(403, "forbidden"))
     result = kvctl("status", "--watch", "--json")
-    assert (result.exit_code, len(result.stdout.splitlines()), "reconnecting" in result.stderr) == (1, 2, True)
+    assert result.exit_code == 1, result.output
+    assert len(result.stdout.splitlines()) == 2
+    assert "reconnecting" in result.stderr
 
 
 @pytest.fixture
@@ -145,7 +151,8 @@ def test_keys_are_exported_and_imported(memory_node: MemoryNode, tmp_path: Path)
     path = tmp_path / "out.jsonl"
     assert json.loads(kvctl("export", "--output", path, "--json").stdout)["summary"]["keys"] == 1
     imported = json.loads(kvctl("import", path, "--json").stdout)
-    assert (imported["failed_file"], imported["summary"]["written"]) == (None, 1)
+    assert imported["failed_file"] is None
+    assert imported["summary"]["written"] == 1
 
 
 def test_the_options_of_a_transfer_take_effect(memory_node: MemoryNode, tmp_path: Path) -> None:
@@ -169,7 +176,8 @@ def test_an_unfinished_export_is_imported_with_a_failure(memory_node: MemoryNode
     """A script must not take it for a complete restore."""
     path = tmp_path / "out.jsonl.part"
     path.write_text('{"key": "a", "value": 1}')
-    assert (kvctl("import", path).exit_code, list(memory_node.entries)) == (1, ["a"])
+    assert kvctl("import", path).exit_code == 1
+    assert list(memory_node.entries) == ["a"]
 
 
 @pytest.mark.parametrize("command", ["export", "get a"])
@@ -185,8 +193,10 @@ def test_output_goes_through_a_link(
     make_link(target, link)
 
     assert kvctl(*command.split(), "--output", link).exit_code == 0
-    assert ("tea" in target.read_text(), "old" in target.read_text()) == (True, False)
-    assert (target.stat().st_mode & 0o777, set(tmp_path.iterdir())) == (0o640, {target, link})
+    assert "tea" in target.read_text()
+    assert "old" not in target.read_text()
+    assert target.stat().st_mode & 0o777 == 0o640
+    assert set(tmp_path.iterdir()) == {target, link}
 
 
 def test_a_node_that_cannot_write_can_be_exported(memory_node: MemoryNode) -> None:
@@ -204,7 +214,9 @@ def test_an_import_names_the_file_with_the_failed_lines(memory_node: MemoryNode,
         assert json.loads(kvctl("import", path, "--dry-run", "--json").stdout)["summary"]["failed"] == 1
     assert memory_node.entries == {}
     result = kvctl("import", path)
-    assert (result.exit_code, f"{path}.failed.jsonl" in result.stderr, list(memory_node.entries)) == (1, True, ["a"])
+    assert result.exit_code == 1, result.output
+    assert f"{path}.failed.jsonl" in result.stderr
+    assert list(memory_node.entries) == ["a"]
     assert json.loads(Path(f"{path}.failed.jsonl").read_bytes())["line"] == "no"
 
 
@@ -222,7 +234,8 @@ def test_an_import_stops_if_the_server_is_not_a_node(node: FakeNode, tmp_path: P
     node.respond_with(response)
     (tmp_path / "in.jsonl").write_bytes(b'{"key":"a","value":1}\n')
     result = kvctl("import", tmp_path / "in.jsonl")
-    assert (result.exit_code, "is it a node?" in result.stderr) == (1, True)
+    assert result.exit_code == 1, result.output
+    assert "is it a node?" in result.stderr
     assert [path.name for path in tmp_path.iterdir()] == ["in.jsonl"]
 
 
@@ -237,7 +250,8 @@ def test_a_pipe_can_be_imported(memory_node: MemoryNode, tmp_path: Path, monkeyp
     os.close(writer)
     assert kvctl("import", f"/dev/fd/{reader}").exit_code == 1
     os.close(reader)
-    assert (list(memory_node.entries), [path.name for path in tmp_path.iterdir()]) == (["a"], ["stdin.failed.jsonl"])
+    assert list(memory_node.entries) == ["a"]
+    assert [path.name for path in tmp_path.iterdir()] == ["stdin.failed.jsonl"]
 
 
 def test_the_value_of_a_dead_letter_can_be_saved(node: FakeNode, tmp_path: Path) -> None:

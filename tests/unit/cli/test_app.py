@@ -80,7 +80,8 @@ def test_ctrl_c_has_exit_code_130(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_output_that_cannot_be_written_is_no_traceback() -> None:
     """A full disk is a failure, reported in one line; a reader that has seen enough is not."""
     full = shell("kvctl --version > /dev/full")
-    assert (full.returncode, full.stderr.count("\n")) == (1, 1)
+    assert full.returncode == 1, full.stderr
+    assert full.stderr.count("\n") == 1
     assert shell("kvctl config show --profile memory | head -1").stderr == ""
 
 
@@ -121,7 +122,8 @@ def test_a_plugin_with_wrong_commands_is_named(monkeypatch: pytest.MonkeyPatch, 
     install(monkeypatch, *map(GreetingPlugin, names))
     assert kvctl("--version").exit_code == 0
     result = kvctl("--help")
-    assert (result.exit_code, "plugin-0" in result.stderr) == (0, True)
+    assert result.exit_code == 0, result.output
+    assert "plugin-0" in result.stderr
     install(monkeypatch, *map(GreetingPlugin, names))
     assert [broken["name"] for broken in json.loads(kvctl("plugins", "--json").stdout)["broken"]] == ["plugin-0"]
 
@@ -140,7 +142,9 @@ def test_kvctl_names_a_plugin_whose_hook_stops_the_start(monkeypatch: pytest.Mon
     assert [plugin["name"] for plugin in listing["plugins"]] == ["plugin-0", "plugin-1"]
     assert [broken["reason"] for broken in listing["broken"]] == ["kvcore_stores: RuntimeError: no stores today"]
     result = kvctl("config", "check")
-    assert (result.exit_code, "'plugin-1'" in result.stderr, "no stores today" in result.stderr) == (1, True, True)
+    assert result.exit_code == 1, result.output
+    assert "'plugin-1'" in result.stderr
+    assert "no stores today" in result.stderr
 
 
 def test_plugins_are_listed_with_their_capabilities(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,4 +162,6 @@ def test_plugins_are_listed_with_their_capabilities(monkeypatch: pytest.MonkeyPa
     )
     result = kvctl("plugins", "--json")
     [broken] = json.loads(result.stdout)["broken"]
-    assert (broken["name"], "kvcore_missing" in broken["reason"], "broken" in result.stderr) == ("broken", True, True)
+    assert broken["name"] == "broken"
+    assert "kvcore_missing" in broken["reason"]
+    assert "broken" in result.stderr

@@ -84,7 +84,8 @@ def test_the_options_of_merge_reach_the_request(node: FakeNode, options: str, wo
 def test_a_merge_with_if_match_creates_no_key(node: FakeNode) -> None:
     """The exit code is that of any failed condition."""
     node.respond_with(problem(404, "key-not-found"))
-    assert (kvctl("merge", "k", "{}", "--if-match", "*").exit_code, node.last_request.method) == (4, "GET")
+    assert kvctl("merge", "k", "{}", "--if-match", "*").exit_code == 4
+    assert node.last_request.method == "GET"
 
 
 @pytest.mark.parametrize(
@@ -164,7 +165,9 @@ def test_two_forms_send_the_same_requests(node: FakeNode, line: str, meaning: st
 def test_wrong_usage_sends_nothing(node: FakeNode, line: str) -> None:
     """The exit code is 2, and no password is repeated."""
     result = kvctl(*line.split())
-    assert (result.exit_code, result.stdout, node.requests) == (2, "", [])
+    assert result.exit_code == 2, result.output
+    assert result.stdout == ""
+    assert node.requests == []
     assert "hunter2" not in result.stderr
 
 
@@ -173,7 +176,8 @@ def test_a_pattern_without_keys_gets_a_hint(node: FakeNode, command: str) -> Non
     """It is sent as it is, because a key can contain a star."""
     node.respond_with(data_response([], cursor=None))
     result = kvctl(*command.split(), "a*")
-    assert (result.exit_code, node.last_request.url.params["prefix"]) == (0, "a*")
+    assert result.exit_code == 0, result.output
+    assert node.last_request.url.params["prefix"] == "a*"
     assert "prefix 'a'" in result.stderr
     assert kvctl(*command.split(), "a").stderr == ""
 
@@ -198,7 +202,9 @@ def test_a_url_needs_no_scheme(text: str, url: str) -> None:
 def test_a_ca_file_needs_tls(node: FakeNode) -> None:
     """The user expects TLS, but the token would go out in clear text."""
     result = kvctl("get", "k", "--url", "node:1", "--ca-file", "ca.crt")
-    assert (result.exit_code, "https://" in result.stderr, node.requests) == (1, True, [])
+    assert result.exit_code == 1, result.output
+    assert "https://" in result.stderr
+    assert node.requests == []
 
 
 @pytest.mark.parametrize(("prefix", "exit_code"), [("confg/", 0), ("backup.jsonl", 2)])

@@ -65,7 +65,9 @@ def test_check_names_what_cannot_work(folder: Path) -> None:
         ("--set auth.file=missing", ["auth.file", "missing"]),
     ):
         result = kvctl("config", "check", *options.split())
-        assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (1, "", 1)
+        assert result.exit_code == 1, result.output
+        assert result.stdout == ""
+        assert result.stderr.count("\n") == 1
         assert all(name in result.stderr for name in names)
 
 
@@ -93,7 +95,9 @@ def test_init_does_not_replace_a_file() -> None:
     file.write_text("# mine\n", encoding="utf-8")
     for arguments, name in (([], "--force"), (["--profile", "fancy"], "fancy"), (["none/a.toml"], "none/a.toml")):
         result = kvctl("config", "init", *arguments)
-        assert (result.exit_code, result.stderr.count("\n"), name in result.stderr) == (1, 1, True)
+        assert result.exit_code == 1, result.output
+        assert result.stderr.count("\n") == 1
+        assert name in result.stderr
     assert file.read_text(encoding="utf-8") == "# mine\n"
     assert kvctl("config", "init", "--force").exit_code == 0
     assert "[http]" in file.read_text(encoding="utf-8")
@@ -127,7 +131,9 @@ def test_a_token_is_printed_once_and_only_its_digest_kept() -> None:
     assert token not in FILE.read_text(encoding="utf-8") + result.stderr
     assert stat.S_IMODE(FILE.stat().st_mode) == 0o600
     (entry,) = tokens()
-    assert (entry.scopes, entry.prefixes, entry.digest) == (("read", "write"), ("a/",), hash_token(token))
+    assert entry.scopes == ("read", "write")
+    assert entry.prefixes == ("a/",)
+    assert entry.digest == hash_token(token)
     assert entry.expires is not None
     assert abs(entry.expires - datetime.now(UTC) - timedelta(days=90)) < timedelta(hours=1)
 
@@ -145,7 +151,9 @@ def test_an_expiry_has_its_offset_or_is_in_local_time(text: str, expires: dateti
 def test_an_empty_prefix_is_refused() -> None:
     """A shell variable that is not set does not make a token for all keys."""
     result = kvctl("token", "create", "one", "--scope", "read", "--prefix", "a/", "--prefix", "", "--file", FILE)
-    assert (result.exit_code, "--prefix" in result.stderr, FILE.exists()) == (2, True, False)
+    assert result.exit_code == 2, result.output
+    assert "--prefix" in result.stderr
+    assert not FILE.exists()
 
 
 def test_without_a_file_the_entry_for_the_configuration_is_printed() -> None:
@@ -153,13 +161,16 @@ def test_without_a_file_the_entry_for_the_configuration_is_printed() -> None:
     result = kvctl("token", "create", "own", "--scope", "read", "--prefix", 'quo"te\\')
     toml = result.stderr.partition("\n\n")[2]
     (entry,) = tomllib.loads(toml)["auth"]["tokens"]
-    assert (entry["sha256"], entry["prefixes"]) == (hash_token(result.stdout.strip()).hex(), ['quo"te\\'])
+    assert entry["sha256"] == hash_token(result.stdout.strip()).hex()
+    assert entry["prefixes"] == ['quo"te\\']
     Path("kvcore.toml").write_text(f'auth.file = "{FILE}"\n{toml}', encoding="utf-8")
     assert kvctl("token", "create", "one", "--scope", "read").exit_code == 0
     assert kvctl("config", "check").exit_code == 0
     for command in (["create", "own", "--scope", "read"], ["revoke", "own"]):
         result = kvctl("token", *command)
-        assert (result.exit_code, "own" in result.stderr, names()) == (1, True, ["one"])
+        assert result.exit_code == 1, result.output
+        assert "own" in result.stderr
+        assert names() == ["one"]
     assert "auth.mode" in kvctl("token", "list", "--set", "auth.mode=none").stderr
 
 
@@ -176,15 +187,19 @@ def test_changing_the_file_keeps_everything_else() -> None:
     before = FILE.stat()
     kvctl("token", "create", "two", "--scope", "read", "--file", link)
     after = FILE.stat()
-    assert (after.st_mode, after.st_uid, after.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
+    assert after.st_mode == before.st_mode
+    assert after.st_uid == before.st_uid
+    assert after.st_gid == before.st_gid
     assert after.st_ino != before.st_ino  # it was replaced, so that no node reads half of it
-    assert (tokens()[0], names()) == (first, ["one", "two"])
+    assert tokens()[0] == first
+    assert names() == ["one", "two"]
     revoked = kvctl("token", "revoke", "two", "--file", link)
     assert revoked.exit_code == 0
     assert revoked.stdout == "revoked two\n"
     assert "from link.toml only" in revoked.stderr
     assert kvctl("token", "revoke", "two", "--file", link).exit_code == 1
-    assert (tokens(), link.is_symlink()) == ([first], True)
+    assert tokens() == [first]
+    assert link.is_symlink()
 
 
 def test_comments_in_the_file_are_kept() -> None:
@@ -230,7 +245,9 @@ def test_an_invalid_token_is_not_created(folder: Path, options: str, exit_code: 
     """A file that cannot be read is not replaced."""
     (folder / "broken.toml").write_text('[[tokens]]\nname = "one"\n', encoding="utf-8")
     result = kvctl("token", "create", "one", *options.split())
-    assert (result.exit_code, result.stdout, name in result.stderr) == (exit_code, "", True)
+    assert result.exit_code == exit_code, result.output
+    assert result.stdout == ""
+    assert name in result.stderr
     assert [path.read_text(encoding="utf-8") for path in folder.iterdir()] == ['[[tokens]]\nname = "one"\n']
 
 
@@ -246,7 +263,9 @@ def test_the_list_shows_what_tokens_allow_but_not_the_tokens() -> None:
     assert digest[:12] not in text + document
     assert all(name in text for name in ("one", "read", "a/", "two", "2020"))
     first, second = json.loads(document)
-    assert (first["prefixes"], first["expired"], second["expired"]) == (["a/"], False, True)
+    assert first["prefixes"] == ["a/"]
+    assert first["expired"] is False
+    assert second["expired"] is True
 
 
 @pytest.mark.parametrize(

@@ -190,7 +190,8 @@ def test_doctor_accepts_any_response(node: FakeNode, status: int) -> None:
     """A server that is not a node is an error and not a crash."""
     node.respond_with(httpx.Response(status, text="<html>"))
     result = kvctl("doctor", "--url", A)
-    assert (result.exit_code, "error    address" in result.stdout) == (1, True)
+    assert result.exit_code == 1, result.output
+    assert "error    address" in result.stdout
 
 
 def test_doctor_takes_the_url_from_the_variable(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -72,7 +72,8 @@ def test_control_characters_reach_a_pipe_but_not_a_terminal(node: FakeNode, monk
     ):
         node.respond_with(response)
         output = kvctl(*command.split(), "k").stdout
-        assert (output[-1], output[:-1].replace("\t", "").isprintable()) == ("\n", True), command
+        assert output[-1] == "\n", command
+        assert output[:-1].replace("\t", "").isprintable(), command
     assert "\x9b" not in kvctl("expire", "k", "5", hostile).stderr
 
 
@@ -114,7 +115,9 @@ def test_an_error_is_one_line_that_says_what_to_do(node: FakeNode, response: Any
     """Only a key that does not exist has exit code 3, so that a script can tell it from a failure."""
     node.respond_with(response)
     result = kvctl("get", "k")
-    assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (exit_code, "", 1)
+    assert result.exit_code == exit_code, result.output
+    assert result.stdout == ""
+    assert result.stderr.count("\n") == 1
     assert hint in result.stderr
 
 
@@ -136,7 +139,9 @@ def test_an_error_is_one_line_that_says_what_to_do(node: FakeNode, response: Any
 def test_put_stores_text_json_or_bytes(node: FakeNode, arguments: list[str], stdin: bytes | None, body: bytes) -> None:
     """Text is never taken for JSON unless the user says so, and stdin is read to the last byte."""
     assert kvctl("put", "k", *arguments, stdin=stdin).stdout == f"stored {VERSION}\n"
-    assert (node.last_request.method, node.last_request.url.path, node.last_request.content) == ("PUT", "/raw", body)
+    assert node.last_request.method == "PUT"
+    assert node.last_request.url.path == "/raw"
+    assert node.last_request.content == body
     assert node.last_request.headers["content-type"] == ("image/png" if "--file" in arguments else "application/json")
 
 
@@ -179,7 +184,9 @@ def test_wrong_usage_is_refused_before_anything_is_sent(
 ) -> None:
     """The exit code is 2, also if a prefix would be deleted and nobody can confirm it."""
     result = kvctl(*arguments, stdin=stdin)
-    assert (result.exit_code, result.stdout, node.requests) == (2, "", [])
+    assert result.exit_code == 2, result.output
+    assert result.stdout == ""
+    assert node.requests == []
 
 
 def test_write_options_are_sent(node: FakeNode) -> None:
@@ -192,7 +199,8 @@ def test_write_options_are_sent(node: FakeNode) -> None:
     assert node.last_request.headers["if-none-match"] == "*"
     assert "idempotency-key" not in node.last_request.headers
     kvctl("delete", "k", "--if-match", "*", "--idempotency-key", "mine")
-    assert (node.last_request.method, node.last_request.headers["if-match"]) == ("DELETE", "*")
+    assert node.last_request.method == "DELETE"
+    assert node.last_request.headers["if-match"] == "*"
     assert node.last_request.headers["idempotency-key"] == "mine"
 
 
@@ -205,7 +213,8 @@ def test_writes_print_their_result(node: FakeNode) -> None:
     node.respond_with(problem(412, "condition-failed"))
     for command in (["put", "k", "v", "--if-none-match"], ["delete", "k", "--if-match", VERSION]):
         failure = kvctl(*command)
-        assert (failure.exit_code, failure.stdout) == (4, "")
+        assert failure.exit_code == 4, failure.output
+        assert failure.stdout == ""
 
 
 def test_a_generated_idempotency_key_works_for_five_minutes(node: FakeNode) -> None:
@@ -218,7 +227,8 @@ def test_a_generated_idempotency_key_works_for_five_minutes(node: FakeNode) -> N
     for age_s, exit_code in ((0, 0), (300, 2)):
         node.requests.clear()
         result = kvctl("put", "k", "v", "--if-none-match", "--idempotency-key", f"{start}@{int(created_s) - age_s}")
-        assert (result.exit_code, bool(node.requests)) == (exit_code, not exit_code)
+        assert result.exit_code == exit_code, result.output
+        assert bool(node.requests) == (not exit_code)
 
 
 def test_a_retry_whose_value_is_gone_succeeds(node: FakeNode) -> None:
@@ -227,11 +237,13 @@ def test_a_retry_whose_value_is_gone_succeeds(node: FakeNode) -> None:
     node.respond_with(value_response(b"{}"), data_response(gone, detail="stored"))
     for command in (("merge", "k", "{}"), ("expire", "k", "60")):
         result = kvctl(*command, "--json")
-        assert (result.exit_code, json.loads(result.stdout)) == (0, gone)
+        assert result.exit_code == 0, result.output
+        assert json.loads(result.stdout) == gone
     node.respond_with(data_response([{"status": 200, **gone}]))
     for options in ((), ("--atomic",)):
         result = kvctl("batch", "-", *options, stdin=b'{"op": "patch", "key": "k", "ttl": 60}')
-        assert (result.exit_code, json.loads(result.stdout)) == (0, {"op": "patch", **gone})
+        assert result.exit_code == 0, result.output
+        assert json.loads(result.stdout) == {"op": "patch", **gone}
 
 
 def test_an_unknown_outcome_says_how_to_repeat_the_write(node: FakeNode) -> None:
@@ -241,11 +253,9 @@ def test_an_unknown_outcome_says_how_to_repeat_the_write(node: FakeNode) -> None
     assert f"--idempotency-key {node.last_request.headers['idempotency-key']}" in message
     assert "--idempotency-key 'a;b'" in kvctl("delete", "k", "--if-match", "*", "--idempotency-key", "a;b").stderr
     without_key = kvctl("delete", "k", "--if-match", "*", "--idempotency-key", "")
-    assert (without_key.exit_code, "read the key" in without_key.stderr, "safe" in without_key.stderr) == (
-        1,
-        True,
-        False,
-    )
+    assert without_key.exit_code == 1, without_key.output
+    assert "read the key" in without_key.stderr
+    assert "safe" not in without_key.stderr
     assert "safe" in kvctl("put", "k", "v").stderr
 
 
@@ -253,10 +263,12 @@ def test_a_repeated_merge_is_the_same_request(node: FakeNode) -> None:
     """The message has the version that kvctl has added. With the user's idempotency key, it adds none."""
     node.respond_with(value_response(b"{}"), UNKNOWN)
     message = kvctl("merge", "k", "{}").stderr
-    assert (node.last_request.headers["idempotency-key"] in message, f"--if-match {VERSION}" in message) == (True, True)
+    assert node.last_request.headers["idempotency-key"] in message
+    assert f"--if-match {VERSION}" in message
     node.respond_with(value_response(b"{}"), UNKNOWN)
     kvctl("merge", "k", "{}", "--idempotency-key", "mine")
-    assert (node.last_request.method, "if-match" in node.last_request.headers) == ("PATCH", False)
+    assert node.last_request.method == "PATCH"
+    assert "if-match" not in node.last_request.headers
 
 
 def test_a_merge_that_always_loses_ends(node: FakeNode) -> None:
@@ -273,11 +285,13 @@ def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pyt
     node.respond_with(data_response({"deleted": 2}, cursor="c"), data_response({"deleted": 1}, cursor=None))
     result = kvctl("delete", "--prefix", "a/", "--yes")
     warning = "warning: the node keeps no deletions (history.undo_s), so you cannot undo this\n"
-    assert (result.stdout, result.stderr) == ("deleted 3\n", f"kvctl: {warning}")  # the responses have no id
+    assert result.stdout == "deleted 3\n"
+    assert result.stderr == f"kvctl: {warning}"  # the responses have no id
     monkeypatch.setattr(_options, "has_terminal", lambda: True)
     node.respond_with(page("a/1"), data_response([], cursor=None, enabled=False))
     refused = kvctl("delete", "--prefix", "a/", stdin=b"n\n")
-    assert (refused.exit_code, [request.method for request in node.requests[2:]]) == (1, ["GET", "GET"])
+    assert refused.exit_code == 1, refused.output
+    assert [request.method for request in node.requests[2:]] == ["GET", "GET"]
     assert f"{warning}Delete all keys that begin with 'a/'" in refused.stderr
     forbidden = problem(403, "forbidden")  # it may only write
     node.respond_with(forbidden, forbidden, data_response({"deleted": 1}, cursor=None))
@@ -312,7 +326,8 @@ def test_undo_last_leaves_the_deletions_of_others_alone(node: FakeNode) -> None:
     assert kvctl("undo", "--last", "--yes").exit_code == 0
     assert json.loads(node.last_request.content)["id"] == VERSION
     node.respond_with(data_response([other], cursor=None))
-    assert (kvctl("undo", "--last", "--yes").exit_code, node.last_request.method) == (3, "GET")
+    assert kvctl("undo", "--last", "--yes").exit_code == 3
+    assert node.last_request.method == "GET"
 
 
 def test_undo_lists_all_deletions(node: FakeNode) -> None:
@@ -321,7 +336,8 @@ def test_undo_lists_all_deletions(node: FakeNode) -> None:
     full_page = [deletion(prefix=text, author=text)] * 100
     node.respond_with(data_response(full_page, cursor="c"), data_response(full_page[:1], cursor=None))
     output = kvctl("undo").stdout
-    assert (output.count("\n"), "\x1b" in output) == (102, False)
+    assert output.count("\n") == 102
+    assert "\x1b" not in output
     assert "2025-11-24T03:40:23Z" in output
 
 
@@ -337,7 +353,8 @@ def test_list_prints_one_key_on_each_line(node: FakeNode) -> None:
     assert dict(node.last_request.url.params) == {"prefix": "p/", "limit": "1000", "cursor": "y"}
     node.respond_with(write_response())
     kvctl("put", "--", '"d\\u000ae"', '"b c"')  # commands take a key in this form, but not a value
-    assert (node.last_request.url.params["key"], json.loads(node.last_request.content)) == ("d\ne", '"b c"')
+    assert node.last_request.url.params["key"] == "d\ne"
+    assert json.loads(node.last_request.content) == '"b c"'
 
 
 @pytest.mark.parametrize("separator", [(), ("--",)], ids=["plain", "after --"])
@@ -376,11 +393,13 @@ def test_a_listed_key_arrives_unchanged_or_is_refused(
         node.requests.clear()
         result = kvctl("delete", *separator, *words.decode().split("\0")[:-1])
         if splitter.startswith("tr") or (key in harmless and splitter.startswith("xargs")):
-            assert (node.last_request.url.host, node.last_request.url.params["key"]) == ("127.0.0.1", key)
+            assert node.last_request.url.host == "127.0.0.1"
+            assert node.last_request.url.params["key"] == key
         elif splitter.startswith("set") and " " not in key:  # the shell leaves the line whole
             assert node.last_request.url.params["key"] == key
         else:
-            assert (result.exit_code, node.requests) == (2, []), key
+            assert result.exit_code == 2, key
+            assert node.requests == [], key
 
 
 @pytest.mark.parametrize("refusal", [problem(403, "forbidden"), UNKNOWN], ids=str)
@@ -388,7 +407,9 @@ def test_a_delete_works_if_the_key_cannot_be_read(node: FakeNode, refusal: httpx
     """The token may only write, or the store may be down while the queue works."""
     node.respond_with(refusal, write_response())
     result = kvctl("delete", "k")
-    assert (result.exit_code, result.stdout, result.stderr) == (0, f"deleted {VERSION}\n", "")
+    assert result.exit_code == 0, result.output
+    assert result.stdout == f"deleted {VERSION}\n"
+    assert result.stderr == ""
 
 
 def test_a_token_can_come_from_a_pipe(node: FakeNode) -> None:
@@ -405,7 +426,8 @@ def test_a_listing_can_be_limited(node: FakeNode) -> None:
     """It ends after so many keys; with --json it has all that is known of them."""
     node.respond_with(page("a", "b", cursor="x"), page("c", "d", cursor="y"))
     assert kvctl("list", "--limit", "3").stdout == "a\nb\nc\n"
-    assert (len(node.requests), node.last_request.url.params["cursor"]) == (2, "x")
+    assert len(node.requests) == 2
+    assert node.last_request.url.params["cursor"] == "x"
     node.respond_with(page("a"))
     assert json.loads(kvctl("list", "--json", "--values").stdout) == KEY_METADATA | {"key": "a"}
     assert node.last_request.url.params["values"] == "true"
@@ -430,15 +452,20 @@ def test_batch_prints_a_result_for_each_line(node: FakeNode) -> None:
     ]
     node.respond_with(data_response(results))
     result = kvctl("batch", "-", "--ack", "stored", stdin="\n\n".join(operations).encode())
-    assert (result.exit_code, dict(node.last_request.url.params)) == (1, {"ack": "stored"})
+    assert result.exit_code == 1, result.output
+    assert dict(node.last_request.url.params) == {"ack": "stored"}
     assert json.loads(node.last_request.content)["operations"] == list(map(json.loads, operations))
     assert b"1.10" in node.last_request.content
     output = [json.loads(line) for line in result.stdout.splitlines()]
     assert [(line["op"], line["key"]) for line in output] == list(
         zip(["put", "get", "get", "put", "delete"], "abcde", strict=True)
     )
-    assert (output[0]["created"], output[1]["value"], output[4]["detail"]) == (True, [1], "queued")
-    assert ("error" in output[2], output[3]["error"], output[3]["version"]) == (False, "condition-failed!", VERSION)
+    assert output[0]["created"] is True
+    assert output[1]["value"] == [1]
+    assert output[4]["detail"] == "queued"
+    assert "error" not in output[2]
+    assert output[3]["error"] == "condition-failed!"
+    assert output[3]["version"] == VERSION
 
 
 @pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["plain", "atomic"])
@@ -489,7 +516,8 @@ def test_batch_says_whether_a_failed_operation_can_be_retried(node: FakeNode) ->
     node.respond_with(data_response([failed_result("a", 503, "unavailable", outcome="unknown")]))
     for members, is_safe in (('"if_match":"*"', False), ('"if_match":"*","idempotency_key":"n"', True)):
         line = json.loads(kvctl("batch", "-", stdin=f'{{"op":"delete","key":"a",{members}}}'.encode()).stdout)
-        assert (line["outcome"], "is safe" in line["error"]) == ("unknown", is_safe)
+        assert line["outcome"] == "unknown"
+        assert ("is safe" in line["error"]) == is_safe
 
 
 @pytest.mark.parametrize(
@@ -511,7 +539,9 @@ def test_batch_says_whether_a_failed_operation_can_be_retried(node: FakeNode) ->
 def test_batch_names_an_invalid_line(node: FakeNode, line: bytes) -> None:
     """Nothing of the same request is sent."""
     result = kvctl("batch", "-", stdin=b'{"op":"delete","key":"a"}\n' + line)
-    assert (result.exit_code, node.requests, "line 2" in result.stderr) == (1, [], True)
+    assert result.exit_code == 1, result.output
+    assert node.requests == []
+    assert "line 2" in result.stderr
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
@@ -519,7 +549,8 @@ def test_batch_reads_what_powershell_writes(node: FakeNode, encoding: str) -> No
     """Its files are in UTF-16, or begin with a byte order mark."""
     node.respond_with(data_response([stored_result("é")]))
     result = kvctl("batch", "-", stdin='{"op":"delete","key":"é"}\r\n'.encode(encoding))
-    assert (result.exit_code, json.loads(node.last_request.content)["operations"][0]["key"]) == (0, "é")
+    assert result.exit_code == 0, result.output
+    assert json.loads(node.last_request.content)["operations"][0]["key"] == "é"
 
 
 def test_batch_says_where_it_stopped_when_nobody_reads_its_output(
@@ -534,7 +565,8 @@ def test_batch_says_where_it_stopped_when_nobody_reads_its_output(
     node.respond_with(data_response([stored_result(key) for key in keys[:1000]]))
     monkeypatch.setattr("kvcore.cli._batch.show", raise_broken_pipe)
     result = kvctl("batch", "-", stdin="".join(f'{{"op":"delete","key":"{key}"}}\n\n' for key in keys).encode())
-    assert (result.exit_code, len(node.requests)) == (1, 1)
+    assert result.exit_code == 1, result.output
+    assert len(node.requests) == 1
     assert "line 2000" in result.stderr  # blank lines count
 
 
@@ -543,7 +575,8 @@ def test_a_401_has_the_hint_of_kvctl(node: FakeNode, command: str) -> None:
     """The hint of the Python client does not appear."""
     node.respond_with(problem(401, "unauthenticated"))
     output = kvctl(*command.split()).output
-    assert ("--token-file" in output, "`token`" in output) == (True, False)
+    assert "--token-file" in output
+    assert "`token`" not in output
 
 
 def test_the_token_comes_from_a_file_or_the_environment(
@@ -555,7 +588,8 @@ def test_the_token_comes_from_a_file_or_the_environment(
     assert "authorization" not in node.last_request.headers
     monkeypatch.setenv("KVCORE_TOKEN", TOKEN)
     message = kvctl("get", "k").stderr
-    assert ("KVCORE_TOKEN" in message, TOKEN in message) == (True, False)
+    assert "KVCORE_TOKEN" in message
+    assert TOKEN not in message
     assert node.last_request.headers["authorization"] == f"Bearer {TOKEN}"
     (tmp_path / "token").write_text("another\n")
     assert str(tmp_path / "token") in kvctl("get", "k", "--token-file", tmp_path / "token").stderr
@@ -574,7 +608,8 @@ def test_a_closed_stdout_is_an_error() -> None:
     """The result would otherwise be lost silently."""
     command = ["sh", "-c", '"$0" -m kvcore.cli --version >&-', sys.executable]
     process = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
-    assert (process.returncode, process.stderr.count("\n")) == (1, 1)
+    assert process.returncode == 1, process.stderr
+    assert process.stderr.count("\n") == 1
 
 
 @pytest.mark.parametrize("content", [None, b"", f"{TOKEN} {TOKEN}".encode(), b"\xff"])
@@ -583,7 +618,9 @@ def test_a_file_without_a_token_is_refused(node: FakeNode, tmp_path: Path, conte
     if content is not None:
         (tmp_path / "token").write_bytes(content)
     result = kvctl("get", "k", "--token-file", tmp_path / "token")
-    assert (result.exit_code, result.stderr.count("\n"), node.requests) == (1, 1, [])
+    assert result.exit_code == 1, result.output
+    assert result.stderr.count("\n") == 1
+    assert node.requests == []
     assert TOKEN not in result.stderr
 
 
@@ -592,7 +629,8 @@ def test_get_saves_the_exact_bytes(node: FakeNode, tmp_path: Path) -> None:
     file = tmp_path / "value"
     node.respond_with(value_response(b'"v"'))
     assert kvctl("get", "k", "-o", str(file)).stdout == ""
-    assert (file.read_bytes(), file.stat().st_mode & 0o077) == (b'"v"', 0)
+    assert file.read_bytes() == b'"v"'
+    assert file.stat().st_mode & 0o077 == 0
 
 
 def test_get_can_leave_out_the_value(node: FakeNode) -> None:
@@ -600,10 +638,12 @@ def test_get_can_leave_out_the_value(node: FakeNode) -> None:
     node.respond_with(value_response())
     result = kvctl("get", "k", "--head", "--json", "--min-version", VERSION, "--wait", "2")
     assert json.loads(result.stdout) == KEY_METADATA | {"key": "k"}
-    assert (node.last_request.method, node.last_request.url.params["wait"]) == ("HEAD", "2000")
+    assert node.last_request.method == "HEAD"
+    assert node.last_request.url.params["wait"] == "2000"
     node.respond_with(httpx.Response(304))
     result = kvctl("get", "k", "--if-none-match", VERSION)
-    assert (result.exit_code, result.stdout) == (4, "")
+    assert result.exit_code == 4, result.output
+    assert result.stdout == ""
 
 
 def test_a_limited_listing_can_be_continued(node: FakeNode) -> None:

@@ -39,8 +39,12 @@ def test_serve_passes_its_options_to_the_node(monkeypatch: pytest.MonkeyPatch) -
     options = "--host ::1 --port 0 --profile memory --config my.toml --with-worker"
     assert kvctl("serve", *options.split(), "--set", "cache.missing_ttl_s=3", "--set", "http.port=1").exit_code == 0
     settings = calls[0].settings
-    assert (settings.http.host, settings.http.port, settings.profile) == ("::1", 0, "memory")
-    assert (settings.worker.in_node, settings.cache.ttl_s, settings.cache.missing_ttl_s) == (True, 7, 3)
+    assert settings.http.host == "::1"
+    assert settings.http.port == 0
+    assert settings.profile == "memory"
+    assert settings.worker.in_node
+    assert settings.cache.ttl_s == 7
+    assert settings.cache.missing_ttl_s == 3
 
 
 SERVERS = ("--store=postgres://user@db/shop", "--queue=amqp://user:password@broker")
@@ -50,11 +54,14 @@ def test_a_worker_gets_its_options_and_needs_the_cache_named(monkeypatch: pytest
     """Without the cache of the nodes, it would leave rejected writes there."""
     calls: list[ResolvedSettings] = []
     monkeypatch.setattr(server, "run_worker", lambda resolved, plugins: calls.append(resolved))
-    assert (kvctl("worker", *SERVERS).exit_code, calls) == (1, [])
+    assert kvctl("worker", *SERVERS).exit_code == 1
+    assert calls == []
 
     assert kvctl("worker", *SERVERS, "--cache=redis://cache", "--host=::1", "--port=0").exit_code == 0
     settings = calls[0].settings
-    assert (settings.worker.host, settings.worker.port, settings.cache.backend) == ("::1", 0, "redis")
+    assert settings.worker.host == "::1"
+    assert settings.worker.port == 0
+    assert settings.cache.backend == "redis"
 
 
 def test_a_store_is_accepted_only_after_confirmation() -> None:
@@ -74,7 +81,9 @@ def test_a_store_is_accepted_only_after_confirmation() -> None:
 def test_a_worker_without_a_shared_queue_is_refused(command: str, setting: str) -> None:
     """Otherwise it would wait forever for messages that cannot reach it."""
     result = kvctl(*command.split())
-    assert (result.exit_code, result.stderr.count("\n"), setting in result.stderr) == (1, 1, True)
+    assert result.exit_code == 1, result.output
+    assert result.stderr.count("\n") == 1
+    assert setting in result.stderr
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)])
@@ -100,4 +109,5 @@ def test_a_worker_reports_its_health_until_a_signal_ends_it(signum: signal.Signa
             _, rest = process.communicate(timeout=60)
         finally:
             process.kill()
-    assert (process.returncode, "Traceback" in rest) == (0, False)
+    assert process.returncode == 0, rest
+    assert "Traceback" not in rest

@@ -39,7 +39,8 @@ def test_the_cursor_file_overrides_after(node: FakeNode) -> None:
         node.respond_with(changes_response("0"), changes_response("1", "a"), changes_response("2"), CURSOR_EXPIRED)
         result = kvctl("watch", "--after", "beginning", "--cursor-file", "saved")
         assert node.requests[-3].url.params["after"] == start
-        assert (result.exit_code, "--after beginning" in result.stderr) == (1, True)
+        assert result.exit_code == 1, result.output
+        assert "--after beginning" in result.stderr
 
 
 def test_a_key_cannot_inject_a_command(node: FakeNode) -> None:
@@ -57,7 +58,9 @@ def test_a_failing_command_keeps_its_change(node: FakeNode, failing: str, cursor
     """The file and the message have the cursor before it."""
     node.respond_with(changes_response("0"), changes_response("1", "a", "b", "c"), CURSOR_EXPIRED)
     result = kvctl("watch", "--cursor-file", "saved", "--exec", f'test "$KV_KEY" != {failing}')
-    assert (result.exit_code, result.stderr.split()[-1], Path("saved").read_text()) == (1, cursor, f"{cursor}\n")
+    assert result.exit_code == 1, result.output
+    assert result.stderr.split()[-1] == cursor
+    assert Path("saved").read_text() == f"{cursor}\n"
 
 
 def test_an_outage_is_reported_once(node: FakeNode) -> None:
@@ -71,14 +74,16 @@ def test_an_outage_is_reported_once(node: FakeNode) -> None:
     )
     result = kvctl("watch")
     assert json.loads(result.stdout)["key"] == "a"
-    assert (result.stderr.count("reconnecting"), result.stderr.count("reconnected")) == (1, 1)
+    assert result.stderr.count("reconnecting") == 1
+    assert result.stderr.count("reconnected") == 1
 
 
 def test_a_wrong_address_is_an_error(node: FakeNode) -> None:
     """At the start, kvctl does not wait for a node."""
     node.respond_with(*[httpx.ConnectError("")] * 9, CURSOR_EXPIRED)
     result = kvctl("watch", "--after", "beginning")
-    assert (result.exit_code, "--url" in result.stderr) == (1, True)
+    assert result.exit_code == 1, result.output
+    assert "--url" in result.stderr
 
 
 @pytest.mark.parametrize("file", ["/", "missing/saved"])
@@ -86,7 +91,9 @@ def test_an_unusable_cursor_file_is_an_error(node: FakeNode, file: str) -> None:
     """The message names the file."""
     node.respond_with(changes_response("0"), changes_response("1", "a"), CURSOR_EXPIRED)
     result = kvctl("watch", "--cursor-file", file)
-    assert (result.exit_code, result.stdout, f"{file}:" in result.stderr) == (1, "", True)
+    assert result.exit_code == 1, result.output
+    assert result.stdout == ""
+    assert f"{file}:" in result.stderr
 
 
 def test_a_watch_from_now_keeps_its_prefix_and_its_first_cursor(node: FakeNode) -> None:
@@ -97,4 +104,5 @@ def test_a_watch_from_now_keeps_its_prefix_and_its_first_cursor(node: FakeNode) 
     kvctl("watch", "p/", "--exec", "echo $KV_DELETED > deleted")
 
     polls = [(request.url.params["prefix"], request.url.params["after"]) for request in node.requests]
-    assert (polls, Path("deleted").read_text()) == ([("p/", "now"), ("p/", "0"), ("p/", "1")], "false\n")
+    assert polls == [("p/", "now"), ("p/", "0"), ("p/", "1")]
+    assert Path("deleted").read_text() == "false\n"

@@ -69,7 +69,8 @@ def test_dead_letters_are_read(node: FakeNode, client: Any) -> None:
     assert client.admin.dead_letter("3f0c/0").value == Value(data=b"1.1", media_type=JSON, version=VERSION)
     assert node.last_request.url.raw_path == b"/admin/dead-letters/3f0c%2F0"
     letter = client.admin.dead_letter("x")
-    assert (letter.value.data, letter.expires_at) == (b"\x00\xff", EXPIRES_AT)
+    assert letter.value.data == b"\x00\xff"
+    assert letter.expires_at == EXPIRES_AT
     assert client.admin.dead_letter("x").value is None
 
 
@@ -138,13 +139,17 @@ def test_restore_sends_versions_and_returns_a_result_for_each_key(node: FakeNode
             ENTRY,
         ]
     )
-    assert (result_a, result_b) == (RestoreOutcome("a", VERSION, "restored"), RestoreOutcome("b", VERSION, "newer"))
+    assert result_a == RestoreOutcome("a", VERSION, "restored")
+    assert result_b == RestoreOutcome("b", VERSION, "newer")
     assert isinstance(result_c, RejectedByStoreError)
     assert node.last_request.url.path == "/admin/restore"
     assert b'"value":{"n":1.0}' in node.last_request.content
     first, second, _ = json.loads(node.last_request.content)["entries"]
-    assert (first["version"], first["expires_at"]) == (VERSION, "2030-01-01T00:00:00Z")
-    assert (second["value_base64"], second["media_type"], second["expires_at"]) == ("/w==", "image/png", None)
+    assert first["version"] == VERSION
+    assert first["expires_at"] == "2030-01-01T00:00:00Z"
+    assert second["value_base64"] == "/w=="
+    assert second["media_type"] == "image/png"
+    assert second["expires_at"] is None
 
 
 def test_restore_retries_all_entries_if_one_may_succeed_later(node: FakeNode, client: Any) -> None:

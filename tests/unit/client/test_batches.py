@@ -47,10 +47,8 @@ def test_operations_are_sent_in_the_form_of_the_api(node: FakeNode, client: Any)
         ack="stored",
         from_store=True,
     )
-    assert (dict(node.last_request.url.params), node.last_request.headers["cache-control"]) == (
-        {"ack": "stored"},
-        "no-cache",
-    )
+    assert dict(node.last_request.url.params) == {"ack": "stored"}
+    assert node.last_request.headers["cache-control"] == "no-cache"
     image = {"value_base64": "AA==", "media_type": "image/png"}
     assert json.loads(node.last_request.content)["operations"] == [
         {"op": "put", "key": "a", "value": [1], "ttl": 5, "if_match": VERSION},
@@ -71,7 +69,8 @@ def test_each_operation_has_its_result(node: FakeNode, client: Any) -> None:
     ]
     node.respond_with(data_response(lines))
     created, conflict, missing, value = client.batch([Put("a", 1), Put("b", 1), Get("c"), Get("d")])
-    assert (created.created, created.stored) == (True, True)
+    assert created.created is True
+    assert created.stored is True
     assert isinstance(conflict, ConditionFailedError)
     assert conflict.version == VERSION
     assert missing is None
@@ -144,7 +143,8 @@ def test_results_survive_a_later_request_that_fails(node: FakeNode, client: Any)
     assert stored.version == VERSION
     assert isinstance(refused, ForbiddenError)
     assert isinstance(unsent, UnavailableError)
-    assert (unsent.outcome, len(node.requests)) == ("not-applied", 4)
+    assert unsent.outcome == "not-applied"
+    assert len(node.requests) == 4
 
 
 def test_a_value_that_did_not_fit_into_the_response_is_read_alone(node: FakeNode, client: Any) -> None:
@@ -165,8 +165,10 @@ def test_operations_that_failed_are_sent_again_as_if_alone(node: FakeNode, clien
     operations = [Put("a", 1), Put("b", 1), Put("c", 1, if_absent=True), Delete("d", if_match="*")]
     results = client.batch(operations)
     assert [getattr(result, "key", None) for result in results] == ["a", "b", None, "d"]
-    assert (results[2].outcome, get_keys(node.last_request)) == ("unknown", ["b", "d"])
-    assert (len(node.requests), len(clock.slept_s)) == (2, 1)
+    assert results[2].outcome == "unknown"
+    assert get_keys(node.last_request) == ["b", "d"]
+    assert len(node.requests) == 2
+    assert len(clock.slept_s) == 1
 
 
 def test_a_failed_operation_is_retried_a_limited_number_of_times(node: FakeNode, client: Any) -> None:
@@ -176,7 +178,8 @@ def test_a_failed_operation_is_retried_a_limited_number_of_times(node: FakeNode,
     )
     node.respond_with(data_response([unknown]), data_response([not_applied]))
     [result] = client.batch([Put("a", 1)])
-    assert (result.outcome, len(node.requests)) == ("unknown", 4)
+    assert result.outcome == "unknown"
+    assert len(node.requests) == 4
     node.respond_with(data_response([not_applied]), problem(403, "forbidden"))
     assert isinstance(client.batch([Put("a", 1)])[0], UnavailableError)
 

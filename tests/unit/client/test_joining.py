@@ -95,8 +95,10 @@ async def test_only_calls_of_one_kind_share_a_batch(node: FakeNode) -> None:
     assert [written.version for written in results[5:]] == [VERSION] * 9
     requests = {"".join(get_keys(request)): request for request in node.requests}
     assert sorted(requests) == ["ab", "cd", "e", "ef", "gh", "ij", "k", "l"]
-    assert (requests["e"].method, requests["gh"].url.query) == ("PUT", b"ack=stored")
-    assert (requests["cd"].headers["cache-control"], "cache-control" in requests["ab"].headers) == ("no-cache", False)
+    assert requests["e"].method == "PUT"
+    assert requests["gh"].url.query == b"ack=stored"
+    assert requests["cd"].headers["cache-control"] == "no-cache"
+    assert "cache-control" not in requests["ab"].headers
 
 
 async def test_increments_of_one_key_share_a_batch_within_its_limit(node: FakeNode) -> None:
@@ -114,7 +116,8 @@ async def test_each_call_follows_its_own_retry_rules(node: FakeNode) -> None:
     safe, unsafe = await gather(
         client.put("a", 1, if_absent=True), client.put("b", 1, if_absent=True, idempotency_key=False)
     )
-    assert (safe.version, unsafe.outcome) == (VERSION, "unknown")
+    assert safe.version == VERSION
+    assert unsafe.outcome == "unknown"
     batch, retry = node.requests
     assert json.loads(batch.content)["operations"][0]["idempotency_key"] == retry.headers["idempotency-key"]
 
@@ -125,7 +128,8 @@ async def test_only_the_failed_operation_is_retried(node: FakeNode) -> None:
     node.respond_with(data_response([stored_result("a"), unknown]), problem(503, "overloaded", outcome="not-applied"))
     client = connect(node)
     stored, failed = await gather(client.put("a", 1), client.put("b", 1))
-    assert (stored.version, failed.outcome) == (VERSION, "unknown")
+    assert stored.version == VERSION
+    assert failed.outcome == "unknown"
     assert list(map(get_keys, node.requests)) == [["a", "b"], ["b"], ["b"], ["b"]]
 
 
@@ -135,7 +139,8 @@ async def test_a_refused_batch_fails_no_other_call(node: FakeNode, refusal: http
     node.respond_with(lambda request: refusal if "bad" in get_keys(request) else echo(request))
     client = connect(node, Retries(tries=1))
     good, bad = await gather(client.put("good", 1), client.put("bad", 1))
-    assert (good.version, type(bad)) == (VERSION, RequestError)
+    assert good.version == VERSION
+    assert type(bad) is RequestError
 
 
 async def test_a_rate_limit_does_not_multiply_the_requests(node: FakeNode) -> None:
@@ -143,7 +148,9 @@ async def test_a_rate_limit_does_not_multiply_the_requests(node: FakeNode) -> No
     node.respond_with(problem(429, "rate-limited"))
     client = connect(node, Retries(tries=1))
     first, second = await gather(client.get("a"), client.get("b"))
-    assert (type(first), type(second), len(node.requests)) == (RateLimitedError, RateLimitedError, 1)
+    assert type(first) is RateLimitedError
+    assert type(second) is RateLimitedError
+    assert len(node.requests) == 1
     assert first is not second
 
 
@@ -249,7 +256,8 @@ async def test_threads_that_wait_for_a_connection_share_a_batch(interrupts: bool
         )
         is_released.set()
     values = {key: future.result() for key, future in futures.items() if not future.exception()}
-    assert (len(values), list(map(len, requests[:2]))) == (4 - interrupts, [1, 3])
+    assert len(values) == 4 - interrupts
+    assert list(map(len, requests[:2])) == [1, 3]
     assert all(value and value.json() == key for key, value in values.items())
 
 
@@ -273,7 +281,8 @@ def test_a_thread_that_waits_for_a_connection_keeps_its_deadline() -> None:
             client.put("b", 1)
         is_released.set()
     assert client.get("c")
-    assert (raised.value.outcome, list(map(get_keys, requests))) == ("not-applied", [["a"], ["c"]])
+    assert raised.value.outcome == "not-applied"
+    assert list(map(get_keys, requests)) == [["a"], ["c"]]
 
 
 def test_a_group_without_a_sender_frees_its_connection(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:

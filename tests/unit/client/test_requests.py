@@ -83,11 +83,9 @@ def test_bytes_are_sent_unchanged_and_everything_else_as_json(
 ) -> None:
     """The type of a value decides how it is stored; text is a JSON string."""
     client.put("k", payload, media_type=media_type)
-    assert (node.last_request.method, node.last_request.content, node.last_request.headers["content-type"]) == (
-        "PUT",
-        body,
-        sent_type,
-    )
+    assert node.last_request.method == "PUT"
+    assert node.last_request.content == body
+    assert node.last_request.headers["content-type"] == sent_type
 
 
 @pytest.mark.parametrize(
@@ -132,21 +130,25 @@ def test_options_become_parameters_and_headers(node: FakeNode, client: Any) -> N
     """Options that are not given are not sent."""
     node.respond_with(write_response(status=201), write_response(status=202), write_response())
     created = client.put("k", 1, ttl_s=60, ack="stored", if_absent=True)
-    assert (created.created, created.stored) == (True, True)
+    assert created.created is True
+    assert created.stored is True
     assert dict(node.last_request.url.params) == {"key": "k", "ttl": "60", "ack": "stored"}
     assert node.last_request.headers["if-none-match"] == "*"
     queued = client.delete("k", ack="accepted", if_match=VERSION, idempotency_key="order-4711")
-    assert (queued.created, queued.stored) == (False, False)
+    assert queued.created is False
+    assert queued.stored is False
     assert dict(node.last_request.url.params) == {"key": "k", "ack": "accepted"}
     assert node.last_request.headers["if-match"] == f'"{VERSION}"'
     assert node.last_request.headers["idempotency-key"] == "order-4711"
     client.delete("k", if_match="*")
-    assert (node.last_request.url.query, node.last_request.headers["if-match"]) == (b"key=k", "*")
+    assert node.last_request.url.query == b"key=k"
+    assert node.last_request.headers["if-match"] == "*"
     client.put("k", 1)
     assert not {"if-match", "if-none-match", "idempotency-key"} & set(node.last_request.headers)
     node.respond_with(value_response())
     client.get("k", from_store=True)
-    assert (node.last_request.url.query, node.last_request.headers["cache-control"]) == (b"key=k", "no-cache")
+    assert node.last_request.url.query == b"key=k"
+    assert node.last_request.headers["cache-control"] == "no-cache"
 
 
 OPTIONS: dict[str, tuple[object, str]] = {
@@ -238,8 +240,10 @@ def test_head_returns_the_metadata_without_the_value(node: FakeNode, client: Any
         key="a/b", version=VERSION, size_bytes=7, media_type="image/png", expires_at=EXPIRES_AT
     )
     (request,) = node.requests
-    assert (request.method, request.url.raw_path) == ("HEAD", f"/raw?key=a/b&min_version={VERSION}&wait=5000".encode())
-    assert (request.headers["cache-control"], request.headers["accept-encoding"]) == ("no-cache", "identity")
+    assert request.method == "HEAD"
+    assert request.url.raw_path == f"/raw?key=a/b&min_version={VERSION}&wait=5000".encode()
+    assert request.headers["cache-control"] == "no-cache"
+    assert request.headers["accept-encoding"] == "identity"
 
 
 def test_head_retries_with_get_if_the_response_is_not_clear(node: FakeNode, client: Any) -> None:
@@ -304,8 +308,12 @@ def test_an_undo_adds_up_its_pages(node: FakeNode, client: Any) -> None:
     handled: list[int] = []
     total = client.undo(VERSION, dry_run=True, progress=handled.append)
 
-    assert (total.restored, total.already_restored, total.skipped, total.refused) == (10, 6, 4, 2)
-    assert (len(total.skipped_keys), handled) == (2, [10, 20])
+    assert total.restored == 10
+    assert total.already_restored == 6
+    assert total.skipped == 4
+    assert total.refused == 2
+    assert len(total.skipped_keys) == 2
+    assert handled == [10, 20]
     assert describe_request(node.last_request) == {"POST", "/undo", "id=V", "cursor=c", "dry_run=true"}
 
 

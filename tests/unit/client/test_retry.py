@@ -85,7 +85,8 @@ def test_a_condition_without_an_idempotency_key_is_not_retried(node: FakeNode, c
     node.respond_with(failure, write_response())
     with pytest.raises(UnavailableError) as raised:
         client.put("k", 1, if_absent=True, idempotency_key=False)
-    assert (raised.value.outcome, len(node.requests)) == ("unknown", 1)
+    assert raised.value.outcome == "unknown"
+    assert len(node.requests) == 1
     assert "idempotency-key" not in node.last_request.headers
 
 
@@ -123,7 +124,8 @@ def test_the_number_of_attempts_is_limited(node: FakeNode, connect: Connect, clo
         node.respond_with(NOT_APPLIED[0])
         with pytest.raises(OverloadedError):
             connect(retries=retries).get("k")
-        assert (len(node.requests), len(clock.slept_s)) == (tries, tries - 1)
+        assert len(node.requests) == tries
+        assert len(clock.slept_s) == tries - 1
 
 
 def test_pauses_double_up_to_the_maximum(node: FakeNode, connect: Connect, clock: Any) -> None:

@@ -72,7 +72,8 @@ def test_no_retry_follows_a_long_sleep_of_the_machine(
     node.respond_with(LOST, problem(400, "invalid-request"))
     with pytest.raises(UnavailableError) as exc_info:
         write(client)
-    assert (exc_info.value.outcome, len(node.requests)) == ("unknown", 1)
+    assert exc_info.value.outcome == "unknown"
+    assert len(node.requests) == 1
 
 
 def test_a_retry_whose_value_is_gone_has_a_known_outcome(node: FakeNode, client: Any) -> None:
@@ -87,4 +88,5 @@ def test_a_retry_whose_value_is_gone_has_a_known_outcome(node: FakeNode, client:
         client.transaction([Get("k"), Increment("n")])
     results: Any
     for results in (exc_info.value.results, client.batch([Merge("k", {}), Increment("n")])):
-        assert (type(results[0]), results[1].json()) == (ValueGoneError, 5)
+        assert type(results[0]) is ValueGoneError
+        assert results[1].json() == 5

@@ -110,4 +110,5 @@ def test_a_batch_that_reads_too_old_a_version_reads_again(node: FakeNode, client
     node.respond_with(write_response(V5), data_response([old]), value_response(version=V5))
     session.put("k", 1)
     assert session.batch([Get("k")])[0].version == V5
-    assert (node.last_request.url.path, last_min_version(node)) == ("/raw", V5)
+    assert node.last_request.url.path == "/raw"
+    assert last_min_version(node) == V5

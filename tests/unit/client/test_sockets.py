@@ -149,7 +149,8 @@ def test_a_refused_connection_has_changed_nothing(connect: Connect) -> None:
     """The error names the node."""
     url = f"http://{HOST}:{free_port()}"
     error = get_error(lambda: connect(url).put("k", 1))
-    assert (error.outcome, str(error).startswith(f"no node responds at {url}")) == ("not-applied", True)
+    assert error.outcome == "not-applied"
+    assert str(error).startswith(f"no node responds at {url}")
 
 
 @pytest.mark.parametrize("ending", ["close", "reset", "half a response", "no HTTP"])
@@ -178,7 +179,8 @@ def test_a_frozen_node_is_a_timeout(connect: Connect, size: int, monkeypatch: py
     with socket.create_server((HOST, 0)) as listener:
         client = connect(f"http://{HOST}:{listener.getsockname()[1]}", timeout_s=0.3)
         error = get_error(lambda: client.put("k", bytes(size)))
-    assert (error.outcome, str(error).endswith("no response in time")) == ("unknown", True)
+    assert error.outcome == "unknown"
+    assert str(error).endswith("no response in time")
 
 
 @pytest.mark.parametrize("part", ["upload", "body"])
@@ -204,7 +206,8 @@ def test_a_slow_node_cannot_extend_the_deadline(connect: Connect, serve: Serve, 
         error = get_error(lambda: client.put("k", bytes(60 << 20 if part == "upload" else 1)))
     finally:
         has_ended.set()
-    assert (error.outcome, str(error).endswith("no response in time")) == ("unknown", True)
+    assert error.outcome == "unknown"
+    assert str(error).endswith("no response in time")
     assert time.monotonic() - started_at < 10
     assert sum(received) < 50 << 20
 
@@ -316,9 +319,11 @@ def test_tls_trusts_only_the_named_authority(
         connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
     error = get_error(lambda: put(lambda peer: respond_with_tls(authority, peer)))
-    assert (error.outcome, "SSL_CERT_FILE" in str(error)) == ("not-applied", True)
+    assert error.outcome == "not-applied"
+    assert "SSL_CERT_FILE" in str(error)
     error = get_error(lambda: put(respond_without_tls))
-    assert (error.outcome, "speaks http" in str(error)) == ("not-applied", True)
+    assert error.outcome == "not-applied"
+    assert "speaks http" in str(error)
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     authority.configure_trust(context)
@@ -357,10 +362,13 @@ def test_https_goes_through_a_tunnel(
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     authority.configure_trust(context)
     assert put(tunnel)
-    assert (heads[0][0].startswith(b"connect node:443"), PROXY_LOGIN in heads[0]) == (True, True)
+    assert heads[0][0].startswith(b"connect node:443")
+    assert PROXY_LOGIN in heads[0]
     assert b"secret" not in b"".join(heads[0])
     error = get_error(lambda: put(lambda peer: respond(peer, b"", b"403 Forbidden")))
-    assert (error.outcome, "NO_PROXY" in str(error), "p@ss" in str(error)) == ("not-applied", True, False)
+    assert error.outcome == "not-applied"
+    assert "NO_PROXY" in str(error)
+    assert "p@ss" not in str(error)
 
 
 def test_a_proxy_can_use_tls_itself(

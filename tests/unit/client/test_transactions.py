@@ -90,4 +90,6 @@ def test_a_read_only_transaction_needs_no_idempotency_key(client: Any, node: Fak
     """It is retried without one."""
     node.respond_with(httpx.ReadTimeout(""), data_response([VALUE | {"status": 200}, {"key": "k", "status": 200}]))
     value, check = client.transaction([Get("k"), Check("k", value=1)])
-    assert (value.json(), check, node.last_request.headers.get("idempotency-key")) == (1, None, None)
+    assert value.json() == 1
+    assert check is None
+    assert node.last_request.headers.get("idempotency-key") is None

@@ -22,7 +22,8 @@ def test_a_long_poll_may_outlast_the_deadline(client: Any, node: FakeNode) -> No
     """The time that the node waits is added to the timeouts."""
     node.respond_with(changes_response("1", "a"))
     page = client.changes("a&", after="0", values=True, wait_s=60, limit=5)
-    assert (page.changes[0].key, page.cursor) == ("a", "1")
+    assert page.changes[0].key == "a"
+    assert page.cursor == "1"
     assert dict(node.last_request.url.params) == {
         "prefix": "a&",
         "after": "0",
@@ -56,7 +57,9 @@ def test_a_watch_outlasts_any_outage(client: Any, node: FakeNode, clock: Clock) 
     node.respond_with(changes_response("1"), *outage, changes_response("2"), refused, changes_response("3", "a"))
     errors: list[UnavailableError] = []
     assert next(client.watch(on_retry=errors.append)).key == "a"
-    assert (len(errors), max(clock.slept_s), node.last_request.headers["connection"]) == (51, 5, "close")
+    assert len(errors) == 51
+    assert max(clock.slept_s) == 5
+    assert node.last_request.headers["connection"] == "close"
     assert clock.slept_s[-1] <= 0.1
 
 

@@ -74,7 +74,8 @@ def test_each_layer_overrides_the_one_before() -> None:
         ("log.format", "auto", "profile production"),
         ("http.keep_alive_s", 75, None),
     ):
-        assert (values[path], resolved.sources.get(path)) == (value, source)
+        assert values[path] == value
+        assert resolved.sources.get(path) == source
     assert "store.remote.url" not in values
 
 
@@ -311,7 +312,9 @@ def test_other_defaults_follow_the_size_of_values() -> None:
     resolved = resolve_settings(f"[limits]\nmax_value_bytes = {32 << 20}\nread_deadline_s = 3")
     settings = resolved.settings
     assert settings.limits.batch_bytes > (32 << 20) * 4 / 3 + 6 * settings.limits.max_key_bytes
-    assert (settings.limits.read_deadline_s, settings.limits.write_deadline_s) == (3, 16)
-    assert (settings.store.deadline_s, settings.cache.deadline_s) == (6.4, 0.8)
+    assert settings.limits.read_deadline_s == 3
+    assert settings.limits.write_deadline_s == 16
+    assert settings.store.deadline_s == 6.4
+    assert settings.cache.deadline_s == 0.8
     assert "limits.max_value_bytes" in resolved.sources["store.deadline_s"]
     assert resolve_settings(f"[limits]\nmax_value_bytes = {4 << 20}").settings.limits.write_deadline_s == 2

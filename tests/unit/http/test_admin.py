@@ -100,7 +100,8 @@ async def test_every_administration_request_is_checked_and_not_cached(
                     continue
                 caplog.clear()
                 response = await client.request(method, path, json=example)
-                assert (response.status_code, response.headers["cache-control"]) == (200, "no-store"), path
+                assert response.status_code == 200, path
+                assert response.headers["cache-control"] == "no-store", path
                 lines = [record.getMessage() for record in caplog.records if record.name == "kvcore.admin"]
                 assert ["operator" in line for line in lines] == [True] * (method == "post"), path
                 response = await client.request(method, path, json=example, headers={"if-match": "*"})
@@ -128,7 +129,8 @@ async def test_the_queue_shows_its_depth_and_lag() -> None:
         assert (await client.get("/admin/queue")).json() == {"data": expected}
     async with serve_node(FakePlugin(), queue__backend="fake") as (_, client):
         stats = (await client.get("/admin/queue")).json()["data"]
-        assert (stats["channels"]["writes"]["consumers"], stats["dead_letters"]) == (None, None)
+        assert stats["channels"]["writes"]["consumers"] is None
+        assert stats["dead_letters"] is None
 
 
 async def test_a_write_that_the_store_refuses_can_be_replayed() -> None:
@@ -140,7 +142,9 @@ async def test_a_write_that_the_store_refuses_can_be_replayed() -> None:
         assert status_and_type(refused) == (400, "/problems/rejected-by-store")
         await node.tiers["queue"].backend.probe(Mutation("key", Entry(OLD, b"[1]")))
         (line,) = (await client.get("/admin/dead-letters")).json()["data"]
-        assert (line["key"], line["reason"], line["size"]) == ("key", "poison", 3)
+        assert line["key"] == "key"
+        assert line["reason"] == "poison"
+        assert line["size"] == 3
         letter = (await client.get(f"/admin/dead-letters/{line['id']}")).json()["data"]
         assert letter == line | {"value": [1]}
         store.rejected_values.clear()

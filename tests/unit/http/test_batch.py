@@ -179,7 +179,8 @@ async def test_a_deletion_that_fails_says_what_happened(
         await asyncio.sleep(0.01)  # virtual time: the purge at startup must not take a fault
         node.tiers["store"].backend.faults.planned.extend(faults)
         response = await client.delete("/keys?prefix=key&undo=false")
-        assert (response.status_code, response.json()["outcome"]) == (503, outcome)
+        assert response.status_code == 503, response.text
+        assert response.json()["outcome"] == outcome
         assert int(response.headers["retry-after"]) >= 1
 
 

@@ -164,7 +164,8 @@ async def test_watchers_share_a_page_only_with_their_equals(from_beginning: bool
 
         with patch.object(changes._WatchResponse, "_join_into_blocks", autospec=True, side_effect=join) as spy:
             await asyncio.gather(*(watch(*kind) for kind in kinds * 5))
-        assert (spy.call_count, node.memory.used_bytes) == (len(kinds), 0)
+        assert spy.call_count == len(kinds)
+        assert node.memory.used_bytes == 0
 
 
 async def test_long_pages_are_sent_in_several_iterations() -> None:
@@ -209,11 +210,15 @@ async def test_costly_chunks_are_parsed_in_several_iterations(extension: bytes, 
     await asyncio.sleep(0)
     protocol.flow.pause_reading()
     protocol.flow.resume_reading()  # as uvicorn does when the application has caught up
-    assert (0 < len(received) < count / 4, transport.reading_enabled) == (True, False)
+    assert 0 < len(received) < count / 4
+    has_resumed_early = transport.reading_enabled
+    assert not has_resumed_early
 
     await harness.finish_requests()
     assert bytes(received) == body
-    assert (transport.count_responses(200), transport.reading_enabled, harness.memory.used_bytes) == (2, True, 0)
+    assert transport.count_responses(200) == 2
+    assert transport.reading_enabled
+    assert harness.memory.used_bytes == 0
 
 
 async def test_endless_chunks_after_a_refusal_close_the_connection() -> None:
@@ -222,7 +227,8 @@ async def test_endless_chunks_after_a_refusal_close_the_connection() -> None:
         (transport,) = server.send(CHUNKED + b"1\r\nx\r\n" * 40_000)
         while not transport.reading_enabled:
             await asyncio.sleep(0)
-        assert (transport.written.count(b"HTTP/1.1 4"), transport.is_half_closed) == (1, True)
+        assert transport.written.count(b"HTTP/1.1 4") == 1
+        assert transport.is_half_closed
 
 
 def test_a_burst_of_connections_is_accepted_in_a_few_iterations() -> None:

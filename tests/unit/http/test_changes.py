@@ -346,7 +346,8 @@ async def test_an_unavailable_log_is_not_served(harness: FeedHarness) -> None:
     start = await harness.current_cursor()
     harness.store.failure = "the log is locked"
     problem = await harness.page(after="beginning")
-    assert (problem["status"], problem["outcome"]) == (503, "not-applied")
+    assert problem["status"] == 503
+    assert problem["outcome"] == "not-applied"
     response = await harness.client.get("/changes", headers={"Accept": "text/event-stream", "Last-Event-ID": start})
     assert response.status_code == 200
     assert "event: problem" in response.text

@@ -21,12 +21,14 @@ async def test_only_the_preflight_of_a_configured_origin_needs_no_token() -> Non
     """It allows the token, but not the credentials of the browser."""
     async with serve_node(http__cors_origins=ORIGINS, auth__tokens=TOKENS) as (_, client):
         response = await client.options("/raw?key=a", headers=PREFLIGHT | {"Origin": ORIGIN})
-        assert (response.status_code, response.headers["access-control-allow-origin"]) == (204, ORIGIN)
+        assert response.status_code == 204
+        assert response.headers["access-control-allow-origin"] == ORIGIN
         assert "authorization" in response.headers["access-control-allow-headers"]
         assert "access-control-allow-credentials" not in response.headers
         for other in ("null", f"{ORIGIN}:8443", f"{ORIGIN}.evil.example", "http://app.example.com"):
             response = await client.options("/kv", headers=PREFLIGHT | {"Origin": other})
-            assert (response.status_code, response.headers["vary"]) == (401, "origin")
+            assert response.status_code == 401
+            assert response.headers["vary"] == "origin"
             assert not any(name.startswith("access-control") for name in response.headers)
         assert (await client.options("/kv", headers={"Origin": ORIGIN})).status_code == 401
         assert (await client.put("/kv/a", headers=PREFLIGHT | {"Origin": ORIGIN})).status_code == 401

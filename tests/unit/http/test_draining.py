@@ -25,7 +25,8 @@ async def test_a_draining_connection_ends_with_its_next_response() -> None:
     assert CLOSE not in transport.written
     protocol.data_received(GET + GET)
     await harness.finish_requests()
-    assert (transport.count_responses(200), transport.written.count(CLOSE)) == (2, 1)
+    assert transport.count_responses(200) == 2
+    assert transport.written.count(CLOSE) == 1
     assert transport.is_half_closed
     protocol.data_received(GET)
     await harness.finish_requests()

@@ -28,11 +28,13 @@ async def test_nodes_with_and_without_the_bundle_serve_one_console(
     async with serve_pages() as client:
         (folder,) = set(re.findall(r"/console/[0-9a-f]+/", (await client.get("/")).text))
         empty = await client.get(folder + bundle.name)
-    assert (empty.text, empty.headers["cache-control"]) == ("export {};\n", "no-cache")
+    assert empty.text == "export {};\n"
+    assert empty.headers["cache-control"] == "no-cache"
 
     bundle.write_text("export class EditorView {}")
     async with serve_pages() as client:
         built = await client.get(folder + bundle.name, headers={"if-none-match": empty.headers["etag"]})
         again = await client.get(folder + bundle.name, headers={"if-none-match": built.headers["etag"]})
-    assert (built.text, built.headers["content-type"]) == (bundle.read_text(), "text/javascript; charset=utf-8")
+    assert built.text == bundle.read_text()
+    assert built.headers["content-type"] == "text/javascript; charset=utf-8"
     assert again.status_code == 304

@@ -113,7 +113,8 @@ async def open_server(
         await harness.run()  # the first purge would use up a planned fault
         yield server
         await server.wait_until_idle()
-        assert (app.monitor.in_progress, harness.memory.used_bytes) == (0, 0)
+        assert app.monitor.in_progress == 0
+        assert harness.memory.used_bytes == 0
 
 
 def fake_tracer(*decisions: bool) -> Mock:
@@ -566,7 +567,8 @@ async def test_requests_that_arrive_together_need_one_task() -> None:
         assert len(server.harness.connections.tasks) == 1
         await server.wait_until_idle()
         assert len({json.loads(transport.written.split()[-1])["data"]["version"] for transport in transports}) == 50
-        assert (server.store.faults.calls["apply"], server.store.entries["a"].value) == (1, b"49")
+        assert server.store.faults.calls["apply"] == 1
+        assert server.store.entries["a"].value == b"49"
 
 
 @pytest.mark.parametrize("form", DELETE_FORMS)
@@ -618,7 +620,8 @@ async def test_a_read_without_the_cache_joins_no_earlier_call(in_flight: str) ->
             server.store.entries["a"] = Entry(NEWER, b"2")
             (later,) = server.send(read)
             await server.wait_until_idle()
-    assert (earlier.written[-1:], later.written[-1:]) == (b"1", b"2")
+    assert earlier.written[-1:] == b"1"
+    assert later.written[-1:] == b"2"
 
 
 @pytest.mark.parametrize("header", ["Cache-Control: no-store", "Cache-Control: max-age=0"])
@@ -646,7 +649,8 @@ async def test_conditional_reads_are_grouped(in_process: bool) -> None:
         )
         assert len(server.harness.connections.tasks) == 1
         await asyncio.sleep(0.001)  # virtual time: all tasks wait
-        assert ([transport.count_responses(200) for transport in satisfied], waiting.written) == ([1] * 20, b"")
+        assert [transport.count_responses(200) for transport in satisfied] == [1] * 20
+        assert waiting.written == b""
         server.store.entries["a"] = Entry(NEWER, b"2")
         await server.wait_until_idle()
         assert waiting.written.endswith(b"\r\n2")
@@ -745,9 +749,11 @@ async def test_a_request_that_waits_for_a_queued_version_delays_no_other(line: s
         waiting, other = server.send(build("a", NEWER), build("b", OLD))
         assert len(server.harness.connections.tasks) == 1
         await asyncio.sleep(0.001)  # virtual time: all tasks wait
-        assert (waiting.written, other.count_responses(200)) == (b"", 1)
+        assert waiting.written == b""
+        assert other.count_responses(200) == 1
         await server.wait_until_idle()
-        assert (waiting.count_responses(412), len(other.writes)) == (1, 1)
+        assert waiting.count_responses(412) == 1
+        assert len(other.writes) == 1
 
 
 async def test_patches_and_transactions_are_grouped() -> None:
@@ -761,7 +767,8 @@ async def test_patches_and_transactions_are_grouped() -> None:
             server.send(*(request(line, body, (HOST, JSON_TYPE, f"Idempotency-Key: {line[:2]}{n}")) for n in range(20)))
             assert len(server.harness.connections.tasks) == 1
             await server.wait_until_idle()
-        assert (server.store.faults.calls["transact"], server.store.entries["a"].value) == (2, b"40")
+        assert server.store.faults.calls["transact"] == 2
+        assert server.store.entries["a"].value == b"40"
 
 
 @pytest.mark.parametrize("fast_path", [False, True])
@@ -827,7 +834,8 @@ async def test_a_cached_key_does_not_wait_for_the_store(size: int) -> None:
         server.store.faults.always = "hang"
         missing, cached = server.send(request("GET /kv/missing"), request("GET /kv/cached"))
         await asyncio.sleep(0.001)  # virtual time: all tasks wait
-        assert (cached.count_responses(200), missing.written) == (1, b"")
+        assert cached.count_responses(200) == 1
+        assert missing.written == b""
         await server.wait_until_idle()
         assert missing.count_responses(503) == 1
 
@@ -839,7 +847,8 @@ async def test_reads_are_served_part_by_part() -> None:
         server.store.faults.planned += (None, "hang")
         first, second = server.send(request("GET /kv/a"), request("GET /kv/b"))
         await asyncio.sleep(0.001)  # virtual time: all tasks wait
-        assert (first.count_responses(404), second.written) == (1, b"")
+        assert first.count_responses(404) == 1
+        assert second.written == b""
 
 
 async def test_a_read_does_not_wait_for_the_lease_on_another_key() -> None:
@@ -848,7 +857,8 @@ async def test_a_read_does_not_wait_for_the_lease_on_another_key() -> None:
         server.cache.slots["leased"] = (Lease("of another node"), 2 * EPOCH_MS)
         leased, other = server.send(request("GET /kv/leased"), request("GET /kv/other"))
         await asyncio.sleep(0.001)  # virtual time: all tasks wait
-        assert (other.count_responses(404), leased.written) == (1, b"")
+        assert other.count_responses(404) == 1
+        assert leased.written == b""
 
 
 async def test_a_key_that_is_read_twice_gets_one_response_for_each_request() -> None:
@@ -880,9 +890,11 @@ async def test_a_write_does_not_wait_for_the_second_try_of_another() -> None:
         server.store.entries["hot"] = Entry(version_at(loop_ms() + 1000), b"1")
         hot, other = server.send(request("PUT /kv/hot", b"2"), request("PUT /kv/other", b"2"))
         await asyncio.sleep(0.001)  # virtual time: all tasks wait
-        assert (hot.count_responses(200), other.count_responses(200)) == (0, 1)
+        assert hot.count_responses(200) == 0
+        assert other.count_responses(200) == 1
         await server.wait_until_idle()
-        assert (hot.count_responses(200), other.count_responses(200)) == (1, 1)
+        assert hot.count_responses(200) == 1
+        assert other.count_responses(200) == 1
 
 
 async def test_the_server_of_a_node_serves_all_forms_on_the_fast_path() -> None:
@@ -917,7 +929,8 @@ async def test_a_late_body_is_left_to_the_handlers() -> None:
         server.harness.advance()
         protocol.data_received(b"3")
         await server.wait_until_idle()
-        assert (refused.count_responses(401), server.store.entries["a"].value) == (1, b"123")
+        assert refused.count_responses(401) == 1
+        assert server.store.entries["a"].value == b"123"
 
 
 async def test_a_client_that_reads_no_responses_gets_no_more() -> None:
@@ -938,7 +951,9 @@ async def test_a_node_that_stops_responds_to_all_requests() -> None:
         server.harness.connections.is_draining = True
         (drained,) = server.send(request("PUT /kv/a", b"1") * 2)
         await server.wait_until_idle()
-        assert (drained.count_responses(200), CLOSE in drained.written, drained.is_half_closed) == (1, True, True)
+        assert drained.count_responses(200) == 1
+        assert CLOSE in drained.written
+        assert drained.is_half_closed
         server.store.faults.always = "hang"
         transports = server.send(request("PUT /kv/a", b"1"), request("PUT /kv/b", b"1"))
         await server.harness.run()
@@ -995,7 +1010,8 @@ async def test_a_late_body_is_not_sampled_again() -> None:
         server.harness.advance()
         protocol.data_received(b"3")
         await server.wait_until_idle()
-    assert (transport.count_responses(200), tracer.begin.call_count) == (1, 0)
+    assert transport.count_responses(200) == 1
+    assert tracer.begin.call_count == 0
 
 
 @pytest.mark.parametrize("fast_path", [False, True])

@@ -38,7 +38,8 @@ def test_every_line_of_a_repeated_header_counts() -> None:
     headers += [(b"if-none-match", f'"{version(number)}"'.encode()) for number in (1, 2)]
     parsed = parse_read_headers(headers)
 
-    assert (parsed.from_store, bypasses_cache(headers)) == (True, True)
+    assert parsed.from_store
+    assert bypasses_cache(headers)
     assert [parsed.has_version(version(number)) for number in (1, 2, 3)] == [True, True, False]
 
 

@@ -193,7 +193,8 @@ class TestVersions:
         deleted: Any = (await api.service.write([Write("h/b")]))[0]
         api.skip(100)
         old = await api.send("GET", "/history/value", "bob", key="h/b", version=first.version)
-        assert (old.content, old.headers["content-type"]) == (b"text", "text/plain")
+        assert old.content == b"text"
+        assert old.headers["content-type"] == "text/plain"
         gone = await api.send("GET", "/history/value", key="h/b", version=deleted.version)
         assert problem(gone) == (404, "key-not-found")
         stale = await api.send("POST", "/history/revert", key="h/b", version=first.version, headers={"If-Match": "*"})
@@ -203,7 +204,9 @@ class TestVersions:
         newest = listed["data"][0]
         assert listed["enabled"]
         assert newest["version"] == reverted.json()["data"]["version"] > deleted.version
-        assert (newest["author"], newest["size"], newest["media_type"]) == ("bob", 4, "text/plain")
+        assert newest["author"] == "bob"
+        assert newest["size"] == 4
+        assert newest["media_type"] == "text/plain"
         assert api.store._entries["h/b"].expires_at_ms == api.node.clock.now_ms() + 60_000
         await api.send("POST", "/history/revert", key="h/b", version=deleted.version)
         assert await api.values() == {}
@@ -243,7 +246,8 @@ class TestVersions:
         """They get no rows."""
         await api.put("k", value=b"1")
         await api.put("k", value=b"2")
-        assert (await api.history("k"), await api.rows()) == ([(b"2", None)], {})
+        assert await api.history("k") == [(b"2", None)]
+        assert await api.rows() == {}
         assert (await api.send("GET", "/history", key="missing")).json() == {"data": [], "enabled": False}
 
     async def test_the_largest_keys_and_values_of_a_store_fit(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -265,7 +269,8 @@ class TestVersions:
             await open_api().__aenter__()
         async with open_api(history__prefixes="[]") as api:
             await api.put("k")
-            assert (await api.delete(""), await api.values()) == (None, {})
+            assert await api.delete("") is None
+            assert await api.values() == {}
 
 
 class TestUndo:
@@ -334,7 +339,8 @@ class TestUndo:
             await api.undo(deletion_id)
         await api.store.apply(queued)
         await api.undo(deletion_id)
-        assert (await api.values(), api.store._entries["a"].value) == ({"a": b"old"}, b"old")
+        assert await api.values() == {"a": b"old"}
+        assert api.store._entries["a"].value == b"old"
 
     @pytest.mark.parametrize("undo", ["true", "false"])
     async def test_a_later_deletion_that_finds_no_key_does_not_affect_it(self, api: Api, undo: str) -> None:
@@ -342,7 +348,8 @@ class TestUndo:
         await api.put("a")
         deletion_id = await api.delete("a")
         await api.delete("", undo=undo)
-        assert (await api.undo(deletion_id), await api.values()) == ((1, 0, {}), {"a": b"1"})
+        assert await api.undo(deletion_id) == (1, 0, {})
+        assert await api.values() == {"a": b"1"}
 
     async def test_opting_out_keeps_nothing(self, api: Api) -> None:
         """A deletion that finds no key is not listed either."""
@@ -350,7 +357,8 @@ class TestUndo:
         assert await api.delete("", undo="false", limit=1, ack="stored") is None
         assert await api.rows() == {}
         await api.delete("")
-        assert (await api.values(), await api.deletions()) == ({}, [])
+        assert await api.values() == {}
+        assert await api.deletions() == []
         assert b"secret" not in b"".join((await api.rows()).values())
 
     @pytest.mark.parametrize("undo_s", [0, 1])
@@ -396,10 +404,14 @@ class TestUndo:
             assert (await api.send(method, path, token, **arguments)).status_code == 403, (path, token)
         with patch.object(api.service.validator, "check_value", side_effect=RequestError("a rule")):
             (page,) = await api.pages("POST", "/undo", by="writer", id=own)
-        assert (page["skipped"], page["refused"], page["skipped_keys"]) == (1, 1, [])
+        assert page["skipped"] == 1
+        assert page["refused"] == 1
+        assert page["skipped_keys"] == []
         await api.put("shop/b")
         (page,) = await api.pages("POST", "/undo", by="writer", id=own)
-        assert (page["skipped"], page["refused"], page["skipped_keys"]) == (1, 0, [])
+        assert page["skipped"] == 1
+        assert page["refused"] == 0
+        assert page["skipped_keys"] == []
 
 
 class TestOutcomes:
@@ -411,7 +423,8 @@ class TestOutcomes:
         api.store._entries["a/old"] = replace(api.store._entries["a/old"], media_type="@lost:1 text/plain")
         queued = Mutation("a/new", Entry(api.node.clock.stamp(), b"1"))
         response = await api.send("DELETE", "/keys", prefix="a/")
-        assert (problem(response), response.json()["outcome"]) == ((500, "unreadable-value"), "unknown")
+        assert problem(response) == (500, "unreadable-value")
+        assert response.json()["outcome"] == "unknown"
         assert "nothing" not in response.text.lower()
         assert (await api.store.apply([queued]))[0].stopped_by == "prefix_fence"
 
@@ -422,7 +435,8 @@ class TestOutcomes:
         cursor = (await api.send("DELETE", "/keys", prefix="", limit=1, undo=undo)).json()["cursor"]
         with patch.object(api.store, "scan", side_effect=OverloadedError("too many requests")):
             response = await api.send("DELETE", "/keys", prefix="", cursor=cursor, undo=undo)
-        assert (response.status_code, response.json()["outcome"]) == (503, "unknown")
+        assert response.status_code == 503, response.text
+        assert response.json()["outcome"] == "unknown"
 
     @pytest.mark.parametrize(("dry_run", "outcome"), [(False, "unknown"), (True, None)])
     async def test_a_later_page_of_an_undo(self, api: Api, dry_run: bool, outcome: str | None) -> None:
@@ -432,7 +446,8 @@ class TestOutcomes:
         cursor = (await undo()).json()["cursor"]
         await api.pages("DELETE", "/admin/history", prefix="")
         response = await undo(cursor=cursor)
-        assert (problem(response), response.json().get("outcome")) == ((404, "not-in-history"), outcome)
+        assert problem(response) == (404, "not-in-history")
+        assert response.json().get("outcome") == outcome
 
     async def test_an_erasure_that_meets_an_unreadable_deletion(self, api: Api) -> None:
         """It has erased the versions by then."""
@@ -440,7 +455,8 @@ class TestOutcomes:
         name = DELETIONS + await api.delete("h/")
         api.store._entries[name] = replace(api.store._entries[name], media_type="@lost:1 text/plain")
         response = await api.send("DELETE", "/admin/history", key="h/a")
-        assert (problem(response), response.json()["outcome"]) == ((500, "unreadable-value"), "unknown")
+        assert problem(response) == (500, "unreadable-value")
+        assert response.json()["outcome"] == "unknown"
         assert await api.history("h/a") == []
 
 
@@ -510,7 +526,8 @@ class TestLimits:
                 await api.put(key, value=b"1" * 10_000)
                 await api.service.history_size.measure()
             health = await api.node.health()
-            assert (health.status, "raise history.max_bytes" in health.detail) == ("degraded", True)
+            assert health.status == "degraded", health.detail
+            assert "raise history.max_bytes" in health.detail
             assert sum(health.detail == message for message in caplog.messages) == 1
             await api.pages("DELETE", "/admin/history", key="h/big")
             await asyncio.sleep(1)  # in virtual time
@@ -531,7 +548,8 @@ class TestLimits:
             row = RESERVED_PREFIX + "k."
             await api.store.apply([Mutation(row, Entry(api.node.clock.stamp(), b"1" * 80_000))])
             refused = await api.send("DELETE", "/keys", prefix="a")
-            assert (problem(refused), "outcome" in refused.json()) == ((409, "history-full"), False)
+            assert problem(refused) == (409, "history-full")
+            assert "outcome" not in refused.json()
             assert not api.store._prefix_fences
             await api.store.apply([Mutation(row, Entry(api.node.clock.stamp()))])
             assert await api.undo(await api.delete("a")) == (1, 0, {})
@@ -556,7 +574,8 @@ class TestLimits:
             first = (await api.send("DELETE", "/keys", prefix="", limit=2)).json()
             await api.put("c", value=b"1" * 40_000)
             stopped = await api.send("DELETE", "/keys", prefix="", cursor=first["cursor"])
-            assert (problem(stopped)[1], stopped.json()["outcome"]) == ("history-full", "unknown")
+            assert problem(stopped)[1] == "history-full"
+            assert stopped.json()["outcome"] == "unknown"
             assert await api.undo(first["data"]["deletion_id"]) == (2, 0, {})
             assert list(await api.values()) == ["a", "b", "c"]
 
@@ -574,7 +593,8 @@ class TestLimits:
         CURRENT_REQUESTER.set(lambda: requester)
         with patch.object(api.store, "scan", scan_and_leave), pytest.raises(UnavailableError) as raised:
             await api.service.delete_prefix("k", limit=1)
-        assert (len(scans), raised.value.outcome) == (1, "not-applied")
+        assert len(scans) == 1
+        assert raised.value.outcome == "not-applied"
 
     @pytest.mark.parametrize("value_bytes", [1, 5000])
     async def test_the_largest_deletion_has_space_for_its_versions(self, value_bytes: int) -> None:
@@ -600,7 +620,8 @@ class TestLimits:
             with patch.object(api.store, "scan", wraps=api.store.scan) as scan:
                 await api.put("h/k")
                 await asyncio.sleep(1)  # the same
-            assert (scan.call_count, await api.history("h/k")) == (0, [(b"1", "ada")])
+            assert scan.call_count == 0
+            assert await api.history("h/k") == [(b"1", "ada")]
 
     async def test_a_full_disk_can_be_emptied(self, api: Api) -> None:
         """Deletes work without their records, and so does erasing."""
@@ -612,7 +633,8 @@ class TestLimits:
         await api.delete("", undo="false", ack="stored")
         assert await api.history("h/b") == [(None, None), (b"1", "ada")]
         await api.pages("DELETE", "/admin/history", prefix="")
-        assert (await api.values(), await api.rows()) == ({}, {})
+        assert await api.values() == {}
+        assert await api.rows() == {}
 
     @pytest.mark.parametrize("arguments", [{"key": "h/a"}, {"prefix": "h/a"}])
     async def test_erasing_removes_versions_and_deleted_values(self, api: Api, arguments: dict[str, str]) -> None:

@@ -21,10 +21,13 @@ async def test_a_queue_of_jobs_is_listed_in_one_page(tmp_path: Path, backend: st
         await node.tiers["store"].backend.apply([Mutation(key, Entry(version(1))) for key in keys])
         for options in ("reverse=false", "reverse=true", "start=jobs/a&end=jobs/d", "values=true"):
             page = (await client.get(f"/keys?prefix=jobs/&{options}")).json()
-            assert ([item["key"] for item in page["data"]], page["cursor"]) == (["jobs/b/last"], None), options
+            assert [item["key"] for item in page["data"]] == ["jobs/b/last"], options
+            assert page["cursor"] is None, options
         page = (await client.get("/keys?prefix=jobs/&delimiter=/")).json()
-        assert (page["prefixes"], page["cursor"]) == (["jobs/b/"], None)
+        assert page["prefixes"] == ["jobs/b/"]
+        assert page["cursor"] is None
         page = (await client.get("/changes?prefix=jobs/&after=beginning")).json()
         assert [change["key"] for change in page["data"]] == ["jobs/b/last"]
         page = (await client.delete("/keys?prefix=jobs/")).json()
-        assert (page["data"]["deleted"], page["cursor"]) == (1, None)
+        assert page["data"]["deleted"] == 1
+        assert page["cursor"] is None

@@ -134,7 +134,8 @@ async def test_a_read_whose_values_do_not_fit_is_refused(name: str, fast_path: b
         holder.close()
         (retry,) = server.send(REQUESTS[name])
         await server.wait_until_idle()
-        assert (retry.count_responses(200), len(retry.written) > len(LARGE)) == (1, True)
+        assert retry.count_responses(200) == 1
+        assert len(retry.written) > len(LARGE)
 
 
 @pytest.mark.parametrize("fast_path", [True, False])
@@ -150,7 +151,8 @@ async def test_the_retry_of_a_committed_transaction_is_never_called_not_applied(
         (retry,) = server.send(request)
         await server.wait_until_idle()
         holder.close()
-        assert (first.count_responses(200), retry.count_responses(503)) == (1, 1)
+        assert first.count_responses(200) == 1
+        assert retry.count_responses(503) == 1
         assert b'"outcome":"unknown"' in retry.written
         assert server.store.entries["counter"].value == b"1"
 
@@ -181,7 +183,8 @@ async def test_any_large_response_needs_memory(path: str) -> None:
     async with serve_node() as (node, client):
         node.memory.add(node.memory.max_bytes * 7 // 8)
         response = await client.get(path)
-        assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+        assert response.status_code == 503
+        assert response.headers["retry-after"] == "1"
         node.memory.add(-node.memory.max_bytes * 7 // 8)
         assert (await client.get(path)).status_code == 200
         assert node.memory.used_bytes == 0
@@ -191,7 +194,8 @@ async def test_a_list_of_ids_is_too_short_to_fill_the_memory() -> None:
     """Parsed, 8 MiB of short ids would take 100 MB."""
     async with serve_node() as (_, client):
         response = await client.post("/admin/dead-letters/discard", json={"ids": ["ab"] * 200_000})
-        assert (response.status_code, response.json()["limit_bytes"]) == (413, 512 << 10)
+        assert response.status_code == 413, response.text
+        assert response.json()["limit_bytes"] == 512 << 10
 
 
 def test_a_batch_is_not_refused_as_a_whole_if_a_write_may_have_been_applied() -> None:
@@ -213,7 +217,8 @@ async def test_a_few_large_transfers_leave_memory_for_ordinary_requests(name: st
 
         (transport,) = server.send(REQUESTS[name])
         await server.wait_until_idle()
-        assert (transport.count_responses(200), b'"status":503' in transport.written) == (1, False)
+        assert transport.count_responses(200) == 1
+        assert b'"status":503' not in transport.written
         assert not waiting.done()
 
         holder.close()

@@ -78,8 +78,11 @@ async def test_a_request_is_counted_and_logged(
         labels = {"operation": operation, "status": str(status)}
         assert node.metrics.registry.get_sample_value("kvcore_http_request_duration_seconds_count", labels) == 1
     (line,) = [line for line in log_lines if "operation" in line]
-    assert (line["operation"], line["status"], line["client"]) == (operation, status, "203.0.113.7")
-    assert (line["request_id"], line["trace_id"]) == ("mine", "a1" * 16)
+    assert line["operation"] == operation
+    assert line["status"] == status
+    assert line["client"] == "203.0.113.7"
+    assert line["request_id"] == "mine"
+    assert line["trace_id"] == "a1" * 16
     assert line.get("key") == (None if key is None else hash_key(key))
 
 
@@ -126,5 +129,6 @@ async def test_an_unexpected_error_returns_500_and_is_logged(
     (line,) = [line for line in log_lines if line["level"] == "error"]
     assert line["request_id"] == response.headers["x-request-id"]
     assert line["request_id"] in response.json()["detail"]
-    assert (line["trace_id"], line.get("key")) == ("a1" * 16, hash_key("k") if "key=" in path else None)
+    assert line["trace_id"] == "a1" * 16
+    assert line.get("key") == (hash_key("k") if "key=" in path else None)
     assert "RuntimeError: a bug" in line["exception"]

@@ -213,7 +213,8 @@ async def test_a_route_can_log_and_replace_the_common_headers() -> None:
         handler, stub(get("/b", response_headers={"Cross-Origin-Resource-Policy": "cross-origin"}))
     ) as client:
         response = await client.get("/a")
-        assert (response.status_code, response.headers["retry-after"]) == (429, "5")
+        assert response.status_code == 429
+        assert response.headers["retry-after"] == "5"
         assert response.headers.get_list("x-request-id") == ["mine"]
         assert (await client.get("/b")).headers.get_list("cross-origin-resource-policy") == ["cross-origin"]
 

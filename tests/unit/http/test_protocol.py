@@ -90,7 +90,8 @@ async def test_a_client_is_not_disconnected_because_the_node_is_slow(payload: by
     protocol, transport = harness.connect(payload)
     await asyncio.sleep(0)
     harness.advance(1000)
-    assert (transport.close_state, transport.written) == ("", b"")
+    assert transport.close_state == ""
+    assert transport.written == b""
     protocol.connection_lost(None)
     await harness.finish_requests()
 
@@ -523,7 +524,8 @@ async def test_a_delete_that_has_started_is_not_refused(method: bytes, refusals:
     protocol, transport = harness.connect(PUT.replace(b"PUT", method) % 5)
     await harness.run()
     protocol.evict()
-    assert (transport.is_half_closed, transport.written.count(b"not-applied")) == (True, refusals)
+    assert transport.is_half_closed
+    assert transport.written.count(b"not-applied") == refusals
     await harness.finish_requests()
 
 
@@ -533,5 +535,6 @@ async def test_a_crash_while_checking_one_connection_ends_only_that_one(monkeypa
     (_, broken), (_, slow) = harness.connect(), harness.connect(GET[:5])
     monkeypatch.setattr(broken, "get_write_buffer_size", lambda: 1 // 0)
     harness.connections.check(harness.clock.now_s + 10)
-    assert (broken.close_state, slow.count_responses(408)) == ("aborted", 1)
+    assert broken.close_state == "aborted"
+    assert slow.count_responses(408) == 1
     assert harness.metrics.registry.get_sample_value("kvcore_task_crashes_total", {"task": "connections"}) == 1

@@ -99,7 +99,8 @@ async def test_a_client_that_has_ended_its_side_gets_its_response(
         peer.tls.unwrap()
     peer.protocol.data_received(request + peer.outgoing.read())
     await harness.finish_requests()
-    assert (peer.read().endswith(b"ok"), peer.transport.close_state) == (True, "closed")
+    assert peer.read().endswith(b"ok")
+    assert peer.transport.close_state == "closed"
 
 
 async def test_an_invalid_record_ends_the_connection(create_protocol: partial[HttpsProtocol], tmp_path: Path) -> None:
@@ -109,7 +110,8 @@ async def test_an_invalid_record_ends_the_connection(create_protocol: partial[Ht
     peer.protocol.data_received(peer.encrypt(GET))
     peer.protocol.data_received(peer.encrypt(GET)[:-8] + bytes(8))
     await harness.finish_requests()
-    assert (peer.transport.is_half_closed, harness.memory.used_bytes) == (True, 0)
+    assert peer.transport.is_half_closed
+    assert harness.memory.used_bytes == 0
     with pytest.raises(ssl.SSLError, match="BAD_RECORD_MAC"):
         peer.read()
 
@@ -159,7 +161,8 @@ async def test_a_second_handshake_closes_the_connection(
     number, header, empty_hello = (1).to_bytes(8), b"\x16\x03\x03", b"\x01\0\0\0"
     sealed = AESGCM(keys[:16]).encrypt(keys[32:36] + number, empty_hello, number + header + (4).to_bytes(2))
     peer.protocol.data_received(header + (8 + len(sealed)).to_bytes(2) + number + sealed)
-    assert (was_stopped, peer.protocol.reader.is_stopped) == (False, True)
+    assert not was_stopped
+    assert peer.protocol.reader.is_stopped
     with pytest.raises(ssl.SSLError, match="NO_RENEGOTIATION"):  # so the record itself was valid
         peer.read()
 
@@ -168,7 +171,8 @@ async def test_a_second_handshake_closes_the_connection(
 def test_half_a_configuration_does_not_fall_back_to_plain_http(setting: str) -> None:
     """The operator expects TLS."""
     result = kvctl("config", "check", "--profile=memory", f"--set=http.{setting}=file")
-    assert (result.exit_code, f"http.{setting} needs" in result.stderr) == (1, True)
+    assert result.exit_code == 1, result.output
+    assert f"http.{setting} needs" in result.stderr
 
 
 async def test_tiny_records_are_decrypted_in_several_iterations(

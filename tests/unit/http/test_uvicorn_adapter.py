@@ -64,9 +64,11 @@ async def test_receive_resumes_reading() -> None:
     """A large body pauses the transport until the application takes it."""
     request, connection = make_request()
     request.feed_body(bytes(1 << 17))
-    assert (connection.flow.read_paused, connection.transport.reading_enabled) == (True, False)
+    assert connection.flow.read_paused
+    assert not connection.transport.reading_enabled
     await request.receive()
-    assert (connection.flow.read_paused, connection.transport.reading_enabled) == (False, True)
+    assert not connection.flow.read_paused
+    assert connection.transport.reading_enabled
 
 
 async def test_receive_sends_100_continue() -> None:

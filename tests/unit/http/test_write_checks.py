@@ -252,8 +252,10 @@ async def test_an_undo_skips_the_keys_that_are_refused() -> None:
         deletion_id = (await node.service.delete_prefix("", limit=10)).deletion_id or ""
         guard.check = refuse_k
         result = await node.service.undo(deletion_id, caller="ada")
-        assert (result.undone, [key.reason for key in result.skipped]) == (0, ["refused"])
-        assert (guard.seen[-1].value, guard.seen[-1].caller) == (b"1", "ada")
+        assert result.undone == 0
+        assert [key.reason for key in result.skipped] == ["refused"]
+        assert guard.seen[-1].value == b"1"
+        assert guard.seen[-1].caller == "ada"
         assert {write.key for write in guard.seen} == {"", "k"}
         guard.check = lambda write: None
         assert (await node.service.undo(deletion_id)).undone == 1
@@ -274,7 +276,8 @@ async def test_an_undo_holds_no_locks_while_plugins_check_it(monkeypatch: pytest
         monkeypatch.setattr(history.committer, "_transact_long_running", count_checks)
         guard.seen.clear()
         assert (await node.service.undo(deletion_id)).undone == 1
-        assert (len(guard.seen), set(checks_in_commits)) == (1, {0})
+        assert len(guard.seen) == 1
+        assert set(checks_in_commits) == {0}
 
 
 @pytest.mark.parametrize("refused", ["the prefix", "a key on a later page", "a queued key"])

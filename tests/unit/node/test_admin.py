@@ -86,11 +86,12 @@ async def test_the_lag_probe_changes_nothing(is_used: bool) -> None:
         if is_used:
             await cluster.service.put("kvcore.probe", b"of a client", ack="stored")
             await cluster.service.get("kvcore.probe")
-    before = dict(cluster.store.entries), dict(cluster.cache.slots)
+    entries, slots = dict(cluster.store.entries), dict(cluster.cache.slots)
     async with cluster.run_worker(metrics=metrics):
         assert await InspectableAdministration(cluster).lag_s() > 0
         await cluster.wait_until_drained()
-    assert (cluster.store.entries, cluster.cache.slots) == before
+    assert cluster.store.entries == entries
+    assert cluster.cache.slots == slots
     assert not cluster.queue.rejected
     counts = (family for family in metrics.registry.collect() if family.name == "kvcore_mutations")
     assert not any(sample.value for family in counts for sample in family.samples)

@@ -130,8 +130,12 @@ def test_the_cache_learns_the_highest_version_that_the_store_holds(
     other = (make_mutation("b", 1), ApplyResult(APPLIED, make_version(1)))
     writes = [mutation for mutation, _ in [*pairs, other]]
     refresh, other_refresh = build_refreshes(writes, [result for _, result in [*pairs, other]], TTL_POLICY)
-    assert (refresh.key, refresh.version, refresh.entry, refresh.ttl_ms) == ("a", version, entry, 11_000)
-    assert (other_refresh.key, other_refresh.version) == ("b", make_version(1))
+    assert refresh.key == "a"
+    assert refresh.version == version
+    assert refresh.entry == entry
+    assert refresh.ttl_ms == 11_000
+    assert other_refresh.key == "b"
+    assert other_refresh.version == make_version(1)
 
 
 def test_ttls_depend_on_what_is_cached() -> None:

@@ -95,7 +95,8 @@ async def test_items_go_together_in_order_within_the_limits() -> None:
     assert echo.calls == ["abc"]
     echo = Echo()
     assert await asyncio.gather(*map(partial(call, echo.batcher(batch=2, in_flight=2)), "abcdefg")) == [*"ABCDEFG"]
-    assert (echo.calls, echo.max_running) == (["ab", "cd", "ef", "g"], 2)
+    assert echo.calls == ["ab", "cd", "ef", "g"]
+    assert echo.max_running == 2
 
 
 async def test_calls_and_waiting_items_are_limited_in_bytes() -> None:
@@ -165,7 +166,8 @@ async def test_an_inline_call_has_only_the_items_of_its_caller() -> None:
     first.cancel()
     echo.gate.set()
     assert await asyncio.gather(*others) == [["C"], ["D"]]
-    assert (first.cancelled(), echo.calls) == (True, ["ab", "cd"])
+    assert first.cancelled()
+    assert echo.calls == ["ab", "cd"]
 
 
 class UncopyableError(Exception):

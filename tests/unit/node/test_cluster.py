@@ -176,7 +176,8 @@ async def test_the_figures_are_those_of_all_nodes() -> None:
             third.metrics.http.requests.labels(operation, status).observe(0.002)
         await asyncio.sleep(3)
         metrics = await first.view.metrics()
-    assert (metrics.nodes, metrics.cache_staleness_s) == (3, 7)
+    assert metrics.nodes == 3
+    assert metrics.cache_staleness_s == 7
     assert metrics.requests_per_s["reads"] == pytest.approx(30, rel=0.1)
     assert metrics.errors_per_s == {"503": pytest.approx(0.1, rel=0.25)}
     assert metrics.hit_ratio == pytest.approx(0.9, abs=0.03)
@@ -196,7 +197,8 @@ async def test_a_process_that_ends_is_shown_and_then_forgotten() -> None:
         await asyncio.sleep(11)
         assert await first.statuses() == {"a": "healthy", "b": "stopped", "c": "gone"}
         view = await first.view.read()
-        assert (view.status, view.metrics.nodes) == ("degraded", 1)
+        assert view.status == "degraded"
+        assert view.metrics.nodes == 1
         await asyncio.sleep(360)
         assert await first.statuses() == {"a": "healthy"}
         assert list(store.saved) == ["a"]
@@ -236,7 +238,8 @@ async def test_the_view_is_complete_while_one_tier_is_down(kind: Kind, fault: An
                 view = await first.view.read()
             assert view.metrics.nodes == 2
         view = await first.view.read()
-        assert (view.tiers[kind].status, view.status) == ("down", "degraded")
+        assert view.tiers[kind].status == "down"
+        assert view.status == "degraded"
         assert first.tiers[kind].breaker.state == "closed"
 
 
@@ -315,7 +318,9 @@ async def test_servers_stay_in_the_view_while_their_backend_hangs() -> None:
         store.faults.always = "hang"
         await asyncio.sleep(15)
         (server,) = (await first.view.read()).tiers["store"].servers
-    assert (server.address, server.version, server.status) == ("db:5432", "Fake 1.0", "down")
+    assert server.address == "db:5432"
+    assert server.version == "Fake 1.0"
+    assert server.status == "down"
 
 
 async def test_the_cost_does_not_grow_with_the_number_of_consoles() -> None:
@@ -359,6 +364,7 @@ async def test_a_shared_store_without_the_capability_shows_this_node_and_says_so
 
     async with running({"store": PlainServer()}) as (first, _):
         view = await first.view.read()
-    assert (view.status, [process.id for process in view.processes]) == ("healthy", ["a"])
+    assert view.status == "healthy"
+    assert [process.id for process in view.processes] == ["a"]
     assert "`reports`" in view.metrics.detail
     assert [(server.version, server.status) for server in view.tiers["store"].servers] == [("Fake 1.0", "up")]

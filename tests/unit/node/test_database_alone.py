@@ -61,9 +61,11 @@ async def test_a_node_without_a_cache_reads_its_writes(queue: str) -> None:
         assert isinstance(write_result, WriteResult)
         assert isinstance(result, ReadResult)
         assert result.entry is not None
-        assert (result.entry.version, result.cache) == (write_result.version, "bypass")
+        assert result.entry.version == write_result.version
+        assert result.cache == "bypass"
         health = await node.health()
-        assert (health.status, "cache" in health.components) == ("healthy", False)
+        assert health.status == "healthy"
+        assert "cache" not in health.components
         assert "invalidator" not in {task.get_name() for task in asyncio.all_tasks()}
         with pytest.raises(UnsupportedError, match="no cache"):
             await node.administration.cache_stats()

@@ -141,7 +141,8 @@ async def test_a_value_that_expires_during_a_slow_reply_of_the_cache_is_a_hit() 
     """It was live when the read began, so the store is not asked."""
     cluster = await start_cluster(age_s=1.7)
     result = await cluster.node(cache=DistantCache(cluster.cache)).get("key")
-    assert (result.entry, result.cache) == (cluster.store.entries["key"], "hit")
+    assert result.entry == cluster.store.entries["key"]
+    assert result.cache == "hit"
 
 
 async def test_a_key_that_has_expired_long_ago_is_a_hit() -> None:

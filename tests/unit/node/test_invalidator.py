@@ -121,7 +121,8 @@ async def test_a_private_cache_needs_the_log_only_after_a_write_without_a_respon
     node = cluster.node(cache=PrivateCache())
     await node.put("key", b"old")
     await asyncio.sleep(10)
-    assert (await read(node), cluster.store.faults.calls["log_watermarks"]) == ((b"old", "hit"), 0)
+    assert await read(node) == (b"old", "hit")
+    assert cluster.store.faults.calls["log_watermarks"] == 0
     cluster.store.faults.planned.append("hang")
     assert await write_status(node.put("key", b"new")) == "unknown"
     await asyncio.sleep(60)

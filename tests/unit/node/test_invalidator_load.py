@@ -148,8 +148,9 @@ async def test_a_repairer_that_falls_behind(has_faster_process: bool) -> None:
         invalidator._turn.is_mine = invalidator is slow
 
     cluster.write(950, key_bytes=65_000)
-    is_within_bound = await cluster.watch_lag_s(13) < 5
-    assert (is_within_bound, cluster.counts["clear"]) == ((True, 0) if has_faster_process else (False, 1))
+    lag_s = await cluster.watch_lag_s(13)
+    assert (lag_s < 5) == has_faster_process
+    assert cluster.counts["clear"] == (0 if has_faster_process else 1)
     assert slow.trusts_cache()
 
 

@@ -38,7 +38,8 @@ async def test_only_the_store_gets_a_large_value() -> None:
     assert written.stored
     for _ in range(2):
         result = await cluster.service.get("key")
-        assert (result.entry and result.entry.version, result.cache == "hit") == (written.version, False)
+        assert (result.entry and result.entry.version) == written.version
+        assert result.cache != "hit"
     assert await cluster.cache.read(["key"]) == [None]
 
 

@@ -327,6 +327,7 @@ async def test_a_value_that_cannot_be_decoded_never_reaches_the_plugin() -> None
     async with recorder.open() as node:
         await node.service.transact([Write("a", b"?", "@missing:1 application/json")])
         await asyncio.sleep(5)  # in virtual time
-        assert (recorder.keys, "UnreadableValueError" in (await node.health()).detail) == ([], True)
+        assert recorder.keys == []
+        assert "UnreadableValueError" in (await node.health()).detail
         await node.service.transact([Write("a", b"1")])
         await recorder.wait_for("a")

@@ -181,7 +181,9 @@ def test_a_line_has_the_trace_that_it_is_about() -> None:
         return actual
 
     with request_context(RequestContext("", (OTHER,))):
-        assert (trace_id(), trace_id(traceparent=TRACEPARENT), trace_id(traceparent="")) == ("c3" * 16, "a1" * 16, None)
+        assert trace_id() == "c3" * 16
+        assert trace_id(traceparent=TRACEPARENT) == "a1" * 16
+        assert trace_id(traceparent="") is None
     with request_context(RequestContext("", (TRACEPARENT, OTHER))):
         assert trace_id() is None
 
@@ -207,7 +209,8 @@ def test_the_format_depends_on_the_setting_and_the_stream(
         record(**log_fields(key="customer:7"))
     )
     line = pipe.read()
-    assert (line.startswith("{"), "\x1b[31m" in line) == (is_json, use_color)
+    assert line.startswith("{") == is_json
+    assert ("\x1b[31m" in line) == use_color
     assert hash_key("customer:7") in line
 
 
@@ -232,7 +235,8 @@ def test_an_announcement_is_written_at_every_level(pipe: Pipe) -> None:
         announce("kvcore is ready, 100 %s")
     text, line = pipe.read().splitlines()
     assert text == "kvcore is ready, 100 %s"
-    assert (json.loads(line)["message"], json.loads(line)["node"]) == (text, "b3d0e9b2")
+    assert json.loads(line)["message"] == text
+    assert json.loads(line)["node"] == "b3d0e9b2"
 
 
 def test_a_full_pipe_loses_lines_and_reports_how_many(pipe: Pipe) -> None:
@@ -256,7 +260,9 @@ def test_a_line_after_a_torn_line_is_whole(pipe: Pipe) -> None:
     assert "\n" not in pipe.read()
     pipe.write("whole")
     end_of_torn, report, last = pipe.read().splitlines()
-    assert (end_of_torn, report[:2], last) == ("", "1 ", "whole")
+    assert end_of_torn == ""
+    assert report[:2] == "1 "
+    assert last == "whole"
 
 
 def test_a_closed_pipe_is_no_error(pipe: Pipe) -> None:

@@ -144,7 +144,8 @@ def test_a_group_is_judged_request_by_request() -> None:
     group = MemoryClaim(budget, is_group=True)
     for _ in range(6):
         group.take(MIB)
-    assert (group.fits(MIB), group.fits(SMALL_BYTES)) == (False, True)
+    assert not group.fits(MIB)
+    assert group.fits(SMALL_BYTES)
 
 
 def test_a_shared_page_counts_once() -> None:

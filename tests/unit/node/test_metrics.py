@@ -189,7 +189,8 @@ async def test_concurrent_reads_are_one_call_of_many_items() -> None:
         items, batches = get_samples(node.metrics, "batch_items_sum"), get_samples(node.metrics, "batch_items_count")
         calls = get_samples(node.metrics, "backend_call_duration_seconds_count")
         for operation in ("cache read", "store fill"):
-            assert (items[operation], batches[operation]) == (5, 1)
+            assert items[operation] == 5
+            assert batches[operation] == 1
         for operation in ("cache read", "cache reserve", "store get", "cache install"):
             assert calls[f"{operation} ok"] == 1
 

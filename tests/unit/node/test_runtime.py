@@ -106,13 +106,15 @@ async def test_a_background_task_that_crashes_is_restarted_and_shows_in_health(
         monkeypatch.setattr(node.retention, "_purge", crash)
         await asyncio.sleep(1.5)  # of virtual time, as below
         health = await node.health()
-        assert (health.status, "purge" in health.detail) == ("degraded", True)
+        assert health.status == "degraded", health.detail
+        assert "purge" in health.detail
         await asyncio.sleep(3)
         assert (await node.health()).status == "unhealthy"
         monkeypatch.undo()
         plugin.opened["FakeStore"].purgeable_rows = 1
         await asyncio.sleep(12)
-        assert ((await node.health()).status, node.metrics.purged.value) == ("healthy", 1)
+        assert (await node.health()).status == "healthy"
+        assert node.metrics.purged.value == 1
 
 
 async def test_a_clock_that_was_set_back_stops_no_node_that_has_its_store_for_itself() -> None:

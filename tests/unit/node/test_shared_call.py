@@ -26,7 +26,8 @@ async def test_a_fresh_result_is_not_from_a_call_that_has_begun() -> None:
     await asyncio.sleep(1)
     impatient.cancel()
     assert await asyncio.gather(*early, *late) == [1, 1, 1, 2, 2]
-    assert (await call.fresh(), call.last) == (3, None)
+    assert await call.fresh() == 3
+    assert call.last is None
 
 
 async def test_a_recent_result_serves_until_the_interval_ends() -> None:
@@ -45,6 +46,8 @@ async def test_each_caller_gets_the_error() -> None:
 
     call = SharedCall(fail)
     first, second = await asyncio.gather(call.fresh(), call.fresh(), return_exceptions=True)
-    assert (type(first), str(second), first is second) == (UnavailableError, "down", False)
+    assert type(first) is UnavailableError
+    assert str(second) == "down"
+    assert first is not second
     with pytest.raises(UnavailableError):
         await call.recent(1)

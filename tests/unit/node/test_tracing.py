@@ -181,4 +181,6 @@ async def test_a_write_that_the_store_rejects_always_has_a_line(caplog: pytest.L
     async with cluster.run_worker():
         await cluster.wait_until_drained()
     (line,) = key_log_lines(caplog)
-    assert (line["level"], line["key"], line["trace_id"]) == ("error", hash_key("bad"), "c3" * 16)
+    assert line["level"] == "error"
+    assert line["key"] == hash_key("bad")
+    assert line["trace_id"] == "c3" * 16

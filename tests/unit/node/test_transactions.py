@@ -74,7 +74,8 @@ async def test_operations_see_earlier_writes() -> None:
         [Get("b"), Write("a", b"1"), Patch("a", 2), Check("a", value=b" 3"), Get("a")]
     )
     assert values(entries) == [None, None, b"3", None, b"3"]
-    assert (cluster.cache.slot("a"), cluster.cache.slot("b")) == (entries[-1], None)
+    assert cluster.cache.slot("a") == entries[-1]
+    assert cluster.cache.slot("b") is None
 
 
 async def test_concurrent_requests_share_a_commit() -> None:
@@ -204,7 +205,8 @@ async def test_a_failure_is_saved(value: bytes | None, operations: list[Operatio
     await service.transact([Write("a", b"0")])
     (second,) = await service.transact_many([TransactionRequest(operations, b"x")])
     assert type(first) is type(second) is error_type
-    assert (str(first), vars(first)) == (str(second), vars(second))
+    assert str(first) == str(second)
+    assert vars(first) == vars(second)
 
 
 @pytest.mark.parametrize("error", [RejectedByStoreError("no"), DiskFullError("full")])

@@ -15,7 +15,9 @@ DAY_S = 86_400
 def test_the_defaults_are_an_hour_and_a_day() -> None:
     """A key that was never written is remembered for half a minute."""
     policy = TtlPolicy(make_settings(), rng=lambda: 0.0)
-    assert (policy.entry_ms(Entry(ZERO)), policy.entry_ms(None), policy.accepted_ms) == (30_000, 3_600_000, 86_400_000)
+    assert policy.entry_ms(Entry(ZERO)) == 30_000
+    assert policy.entry_ms(None) == 3_600_000
+    assert policy.accepted_ms == 86_400_000
 
 
 def test_accepted_entries_outlive_all_others() -> None:

@@ -100,7 +100,8 @@ def test_a_traceback_has_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_other_text_is_left_alone(text: str) -> None:
     """A password that is a common word is not hidden in sentences."""
     register_secrets(Secret("postgres://postgres:postgres@db"))
-    assert (redact(text), has_password(text)) == (text, False)
+    assert redact(text) == text
+    assert not has_password(text)
 
 
 @pytest.mark.parametrize(

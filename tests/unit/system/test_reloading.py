@@ -112,7 +112,8 @@ def test_a_secret_follows_its_file(tmp_path: Path) -> None:
     secret = read_secret(file, "password")
     for text, is_used in (("second-4711\n", True), ("", False)):
         file.write_text(text)
-        assert (reload_all()[str(file)], secret.reveal()) == (is_used, "second-4711")
+        assert reload_all()[str(file)] == is_used
+        assert secret.reveal() == "second-4711"
     assert "4711" not in redact("first-4711 or second-4711")
 
 
@@ -134,4 +135,5 @@ def test_only_the_credentials_of_a_url_can_change(url: str, is_used: bool, tmp_p
     (file := tmp_path / "url").write_text(first := "redis://user:word@cache/1")
     secret = read_secret(file, "url")
     file.write_text(url)
-    assert (reload_all()[str(file)], secret.reveal()) == (is_used, url.strip() if is_used else first)
+    assert reload_all()[str(file)] == is_used
+    assert secret.reveal() == (url.strip() if is_used else first)

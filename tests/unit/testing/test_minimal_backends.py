@@ -81,7 +81,8 @@ async def test_the_other_plugins_of_the_guide_work(guide_plugins: PluginRegistry
     async with open_node(resolved, guide_plugins) as node, run_plugins(node, guide_plugins):
         assert isinstance((await node.service.write([Write("config/a")]))[0], RefusedByPluginError)
         assert node.metrics.registry.get_sample_value("counter_keys") == 0
-        assert ((await node.health()).status, guide_plugins.broken) == ("healthy", [])
+        assert (await node.health()).status == "healthy"
+        assert guide_plugins.broken == []
 
 
 @pytest.mark.slow

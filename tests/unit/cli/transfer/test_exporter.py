@@ -122,7 +122,8 @@ def test_kvctl_continues_an_export_only_on_request(
     connect_kvctl(monkeypatch, node)
     kvctl("export", "--prefix", "k/", "--output", path, *options)
     lines = path.read_text().splitlines()
-    assert (len(lines), "changed" in lines[0]) == (len(KEYS), not options)
+    assert len(lines) == len(KEYS)
+    assert ("changed" in lines[0]) == (not options)
 
 
 def test_only_the_owner_can_read_an_export(node: MemoryNode, tmp_path: Path) -> None:

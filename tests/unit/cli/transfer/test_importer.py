@@ -94,7 +94,10 @@ def test_values_are_written_unchanged(node: MemoryNode, run: ImportRunner) -> No
         "b": (b" 1 ", JSON),
         "c": (b"\x00\xff", "image/png"),
     }
-    assert (summary.read, summary.written, summary.failed, summary.bytes) == (3, 3, 0, 3 + 9 + 3 + 2)
+    assert summary.read == 3
+    assert summary.written == 3
+    assert summary.failed == 0
+    assert summary.bytes == 3 + 9 + 3 + 2
     assert list(run.path.parent.iterdir()) == [run.path]
     assert acks == ["stored"]  # what is only queued could still fail, and nobody would know
 
@@ -105,7 +108,9 @@ def test_a_failed_line_is_kept_and_affects_no_other(node: MemoryNode, run: Impor
     data = [line("a"), b"{nonsense\n", b"\n", line("invalid"), line("secret/1"), b'{"key":"\xff"}\n', line("c")]
     summary = run(b"".join(data) + b'{"key":"d"')
     assert sorted(node.entries) == ["a", "c"]
-    assert (summary.read, summary.written, summary.failed) == (7, 2, 5)
+    assert summary.read == 7
+    assert summary.written == 2
+    assert summary.failed == 5
     assert run.failures() == [2, 4, 5, 6, 8]
     with pytest.raises(SettingsError, match=str(run.failed)):
         run(line("a"))  # it would replace the failed lines
@@ -146,7 +151,9 @@ def test_failed_lines_can_be_imported(node: MemoryNode, run: ImportRunner) -> No
     run.failed.unlink()
     node.invalid_keys = set()
     summary = run(failed)
-    assert (summary.written, summary.failed, run.failures()) == (1, 1, [3])
+    assert summary.written == 1
+    assert summary.failed == 1
+    assert run.failures() == [3]
     assert {key: value.data for key, value in node.entries.items()} == {"a": b"1", "e": b"1"}
     assert failed.endswith(run.failed.read_bytes())
 
@@ -156,7 +163,8 @@ def test_a_file_without_valid_entries_is_refused(node: MemoryNode, run: ImportRu
     for data in (b'{"a":"test","b":{"n": 1}}', b'[{"id":1,"name":"x"}]', b"[1,2]", b"SQLite format 3\0", b"a,b\n1,2\n"):
         with pytest.raises(SettingsError, match="the first one"):
             run(data)
-    assert (node.requests, list(run.path.parent.iterdir())) == ([], [run.path])
+    assert node.requests == []
+    assert list(run.path.parent.iterdir()) == [run.path]
 
 
 @pytest.mark.parametrize("between", [1, 1500])
@@ -181,7 +189,9 @@ def test_a_key_expires_when_it_would_have(node: MemoryNode, run: ImportRunner) -
     summary = run(b"".join(line(key, expires_at=(NOW + timedelta(seconds=s)).isoformat()) for key, s in times.items()))
     expected = {key: NOW + timedelta(seconds=times[key]) for key in ("later", "soon")}
     assert {key: value.expires_at for key, value in node.entries.items()} == expected
-    assert (summary.written, summary.skipped.expired, summary.failed) == (2, 2, 0)
+    assert summary.written == 2
+    assert summary.skipped.expired == 2
+    assert summary.failed == 0
 
 
 def test_other_members_are_dropped_and_counted(node: MemoryNode, run: ImportRunner) -> None:
@@ -209,9 +219,13 @@ def test_versions_can_be_kept(node: MemoryNode, run: ImportRunner) -> None:
     expires_at = NOW + timedelta(days=1)
     data = line("a", version=OLD, expires_at=expires_at.isoformat()) + line("newer", version=OLD) + line("none")
     summary = run(data, keep_versions=True)
-    assert (node.entries["a"].version, node.entries["a"].expires_at) == (OLD, expires_at)
-    assert (node.entries["newer"].data, node.entries["newer"].version) == (b"0", NEW)
-    assert (summary.written, summary.skipped.newer, run.failures()) == (1, 1, [3])
+    assert node.entries["a"].version == OLD
+    assert node.entries["a"].expires_at == expires_at
+    assert node.entries["newer"].data == b"0"
+    assert node.entries["newer"].version == NEW
+    assert summary.written == 1
+    assert summary.skipped.newer == 1
+    assert run.failures() == [3]
 
 
 def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: ImportRunner) -> None:
@@ -219,7 +233,9 @@ def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: Impor
     bad = b'{"key":1,"value":""},{"key":"x","value":"?","flags":0},"text",7'
     data = b'[{"key":"a","flags":7,"value":"MQ=="},%s,{"key":"b","flags":0,"value":""}]' % bad
     summary = run(data, prefix="consul/")
-    assert (summary.written, summary.dropped, run.failures()) == (2, {"flags": 1}, [2, 3, 4, 5])
+    assert summary.written == 2
+    assert summary.dropped == {"flags": 1}
+    assert run.failures() == [2, 3, 4, 5]
     assert {key: value.data for key, value in node.entries.items()} == {"consul/a": b"1", "consul/b": b""}
     run.failed.unlink()
     revisions = b'"create_revision":1,"mod_revision":1,"version":1'
@@ -228,7 +244,8 @@ def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: Impor
         revisions,
     )
     assert run(etcd, media_type=JSON).dropped == {"leases": 1}
-    assert (node.entries["e"].data, node.entries["e"].media_type) == (b"1", JSON)
+    assert node.entries["e"].data == b"1"
+    assert node.entries["e"].media_type == JSON
     assert run.failures() == [1]  # its key is not UTF-8
 
 
@@ -288,8 +305,11 @@ def test_an_interrupted_import_can_be_resumed(node: MemoryNode, run: ImportRunne
         file.write(b'{"failed_line":1500,"rea')  # a killed process has written more than the progress says
     node.entries.clear()
     summary = run(resume=True)
-    assert (len(first | set(node.entries)), len(first & set(node.entries))) == (4498, 0)
-    assert (summary.read, summary.written, summary.failed) == (4500, 4498, 2)
+    assert len(first | set(node.entries)) == 4498
+    assert first & set(node.entries) == set()
+    assert summary.read == 4500
+    assert summary.written == 4498
+    assert summary.failed == 2
     assert run.failures() == [11, 4001]
     assert not run.progress.exists()
 
@@ -301,7 +321,10 @@ def test_a_failed_line_that_cannot_be_kept_ends_the_import(run: ImportRunner, tm
         run(line("a") + b"no\n" + line("b"))
     run.failed.parent.mkdir()
     summary = run(resume=True)
-    assert (summary.read, summary.written, summary.failed, run.failures()) == (3, 2, 1, [2])
+    assert summary.read == 3
+    assert summary.written == 2
+    assert summary.failed == 1
+    assert run.failures() == [2]
 
 
 def test_an_import_resumes_only_with_the_same_file_and_options(node: MemoryNode, run: ImportRunner) -> None:

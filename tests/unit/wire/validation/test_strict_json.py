@@ -103,11 +103,13 @@ def test_the_max_depth_is_inclusive() -> None:
 def test_pieces_are_validated_like_the_whole(text: str, max_depth: int, piece_bytes: int) -> None:
     """It does not matter where a large document is cut."""
     body = text.encode()
-    expected = is_accepted(check_content, body), is_accepted(check_depth, body, max_depth)
+    has_valid_content = is_accepted(check_content, body)
+    has_valid_depth = is_accepted(check_depth, body, max_depth)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(strict_json, "_MAX_WHOLE_BYTES", 0)
         patch.setattr(strict_json, "_PIECE_BYTES", piece_bytes)
-        assert (is_accepted(check_content, body), is_accepted(check_depth, body, max_depth)) == expected
+        assert is_accepted(check_content, body) == has_valid_content
+        assert is_accepted(check_depth, body, max_depth) == has_valid_depth
 
 
 @pytest.mark.parametrize("body", [b"[" * (3 << 20), b"[" * 100 + b"1," * (2 << 20) + b"1" + b"]" * 100], ids=len)
