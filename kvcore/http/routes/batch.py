@@ -252,21 +252,22 @@ def _refuse_without_memory(results: Collection[object]) -> Response | None:
 def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:
     """Return what the response says about one operation. A `result` of None means that the key does not exist."""
     key = operation.key
-    if type(operation) is Write and type(result) is WriteResult:
-        status = write_status(operation.condition, result, is_put=operation.value is not None)
-        return BatchResult(status, key, result.version, "stored" if result.stored else "queued")
     if isinstance(result, KvcoreError):
         return _build_error_result(key, problem_response(result))
+
+    if type(operation) is Write and result is not None:
+        # A transaction returns the entry that it has stored.
+        written = result if type(result) is WriteResult else WriteResult(result.version, stored=True)
+        status = write_status(operation.condition, written, is_put=operation.value is not None)
+        return BatchResult(status, key, written.version, "stored" if written.stored else "queued")
+
     if isinstance(operation, Check):
         return BatchResult(status=200, key=key, version=UNSET if result is None else result.version)
     if result is None:
         return _build_error_result(key, _NOT_FOUND)
 
-    entry = cast("Entry", result)
-    if isinstance(operation, Write):  # in a transaction
-        return _build_result(operation, WriteResult(entry.version, stored=True))
-
     # What remains is a read or a patch. Both return the value.
+    entry = cast("Entry", result)
     members = embed_entry(entry)
     # A client's parser drops the white space around a JSON value, so the client could not work out the stored size.
     if isinstance(operation, Get) and entry.value and entry.media_type == JSON and entry.value.strip() != entry.value:
