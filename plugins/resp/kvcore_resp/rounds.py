@@ -79,7 +79,7 @@ class Scheduler:
         async def run() -> None:
             try:
                 await work()
-            except Exception:
+            except Exception:  # nobody awaits this task, so nothing else would see the error
                 logger.exception("serving Redis clients failed, so their connections are closed")
                 for connection in connections:
                     connection.abort("bug")

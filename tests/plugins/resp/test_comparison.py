@@ -157,6 +157,7 @@ def kvcore_config(store: str, tmp_path: Path, request: pytest.FixtureRequest) ->
     return config
 
 
+@pytest.mark.servers
 @pytest.mark.usefixtures("kvcore_url")
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize(
