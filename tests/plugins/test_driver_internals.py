@@ -1,6 +1,6 @@
 """The internals of the drivers on which the plugins rely. No server runs.
 
-pyproject.toml allows only the tested versions of these drivers, and the tox environment `newest` tries later ones. To
+pyproject.toml allows one minor version of each driver, and the tox environment `newest` tries the latest release. To
 allow a later version, raise it in pyproject.toml and constraints.txt, and run `./test.sh -e plugins -- --slow`. That
 run also covers psycopg's `generators.execute` and `error_from_result`, which need a server.
 """
@@ -58,6 +58,16 @@ async def test_psycopg_wait_closes_the_connection_when_cancelled() -> None:
             async with asyncio.timeout(0):
                 await postgres.Connection(pgconn).wait(read_forever())
     pgconn.finish.assert_called_once_with()
+
+
+async def test_psycopg_can_add_an_argument_to_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A patch release has added `timeout` in this way."""
+    wait_async = AsyncMock()
+    monkeypatch.setattr("psycopg.waiting.wait_async", wait_async)
+
+    await postgres.Connection(Mock(status=pq.ConnStatus.BAD)).wait(Mock(), new_argument=1)
+
+    assert wait_async.call_args.kwargs == {"new_argument": 1}
 
 
 async def test_aio_pika_passes_kwargs_to_aiormq(monkeypatch: pytest.MonkeyPatch) -> None:

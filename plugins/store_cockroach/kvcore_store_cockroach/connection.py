@@ -152,16 +152,14 @@ class Connection(AsyncConnection[TupleRow]):
         poll.register(self.pgconn.socket, select.POLLIN)
         return bool(poll.poll(0))
 
-    async def wait(
-        self,
-        gen: abc.PQGen[T],
-        interval: float = 0.1,
-        timeout: float | None = None,  # noqa: ASYNC109 - the signature of the driver
-    ) -> T:
-        """Wait for the server. This overrides the method of psycopg, so that a cancellation sends no cancel request."""
+    async def wait(self, gen: abc.PQGen[T], interval: float = 0.1, *args: Any, **kwargs: Any) -> T:
+        """Wait for the server. This overrides the method of psycopg, so that a cancellation sends no cancel request.
+
+        Further arguments are passed on without naming them, because a patch release of psycopg has added one.
+        """
         self.waiting_since = time.monotonic()
         try:
-            return await waiting.wait_async(gen, self.pgconn.socket, interval=interval, timeout=timeout)
+            return await waiting.wait_async(gen, self.pgconn.socket, interval, *args, **kwargs)
         except asyncio.CancelledError:
             # The pool lets an abandoned statement finish, and reuses its connection. Other connections are closed.
             if not self.is_in_own_pool:

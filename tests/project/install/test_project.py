@@ -42,11 +42,12 @@ def test_the_import_rules_name_every_plugin() -> None:
 
 @pytest.mark.parametrize("name", ["aio-pika", "aiormq", "psycopg", "redis", "uvicorn"])
 def test_a_library_whose_internals_are_used_has_a_version_cap(name: str) -> None:
-    """The pinned version is allowed, and the next minor version is not. The extra for imports needs no cap."""
+    """Fixes of the pinned version are allowed, and the next minor version is not. The extra for imports needs no cap."""
     extras = PROJECT["project"]["optional-dependencies"]
     requirements = map(Requirement, chain(extras["server"], extras["postgres"], extras["production"]))
     (allowed,) = (requirement.specifier for requirement in requirements if requirement.name == name)
     (pinned,) = map(Version, re.findall(rf"^{name}==(.+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE))
 
     assert pinned in allowed
+    assert f"{pinned.major}.{pinned.minor}.{pinned.micro + 1}" in allowed
     assert f"{pinned.major}.{pinned.minor + 1}" not in allowed
