@@ -165,6 +165,16 @@ def test_each_release_opens_the_sqlite_database_of_the_other(previous: Release, 
         assert get(node, "/whoami", token).status_code == 200
 
 
+def test_the_previous_release_opens_a_new_sqlite_database(previous: Release, tmp_path: Path) -> None:
+    """A new database records this release with its migrations, which must not keep the previous release out."""
+    with sqlite_node(CURRENT, tmp_path) as node:
+        CURRENT.place_order(node.url, "new/")
+
+    with sqlite_node(previous, tmp_path) as node:
+        previous.check_orders(node.url, "new/", 1)
+        previous.place_order(node.url, "old/")
+
+
 @pytest.mark.parametrize("command", ["serve", "worker"])
 def test_the_previous_release_refuses_the_redis_port(previous: Release, tmp_path: Path, command: str) -> None:
     """So the guide adds the setting after the upgrade, and removes the setting before the way back."""
