@@ -9,7 +9,7 @@ For example, `PUT /kv/a` with `If-Match: "4"` takes these steps:
 1. `TransactionPath.run` validates the request, and lets it wait for the next group.
 2. `_commit_group` reserves the key in the cache. The reply has the cached version, which is newer than the stored
    version if an accepted write of the key is still in the queue.
-3. The store locks the key, reads a *snapshot* of it, and passes the snapshot to `Evaluation.run`.
+3. The store locks the key, and reads a *snapshot* of it. The committer calls `Evaluation.run` on that snapshot.
 4. If the stored version is older than the cached version, or older than 4, a write may still be queued. The request is
    then *deferred*: the store catches up with the accepted writes, and the request starts again at step 2, once.
 5. If the key has version 4, the evaluation gives the new value a version that sorts directly after 4. If it has another
