@@ -42,7 +42,7 @@ def test_the_import_rules_name_every_plugin() -> None:
 
 @pytest.mark.parametrize("name", ["aio-pika", "aiormq", "psycopg", "redis", "uvicorn"])
 def test_a_library_whose_internals_are_used_has_a_version_cap(name: str) -> None:
-    """Fixes of the pinned version are allowed, and the next minor version is not. The extra for imports needs no cap."""
+    """Patch releases are allowed, and the next minor version is not. The extra for imports needs no cap."""
     extras = PROJECT["project"]["optional-dependencies"]
     requirements = map(Requirement, chain(extras["server"], extras["postgres"], extras["production"]))
     (allowed,) = (requirement.specifier for requirement in requirements if requirement.name == name)

@@ -54,7 +54,7 @@ EXTRA_BY_SERVER_COMMAND = {
     "config check": "embedded",
     "config init": "embedded",
     "token create reports --scope read --file tokens.toml": "embedded",
-    "token list": "embedded",
+    "token list --file tokens.toml": "embedded",
     "token revoke reports --file tokens.toml": "embedded",
     "sqlite check": "embedded",
     "sqlite backup copy.db": "embedded",
