@@ -91,6 +91,17 @@ def flood(port: int, data: bytes) -> None:
             time.sleep(0.02)  # leave the CPU to the node
 
 
+def wait_until_accepted(port: int) -> None:
+    """Wait until the node has accepted all earlier connections.
+
+    The metrics do not show the connections that still wait in the kernel's queue, so these would join the next flood.
+    The queue keeps its order, so it is empty when a new connection gets a reply.
+    """
+    with Wire(port) as client:
+        client.socket.settimeout(90)
+        assert client("AUTH", "app") == "+OK"
+
+
 @pytest.mark.parametrize("name", FLOODS)
 def test_a_flood_neither_stalls_the_node_nor_exceeds_its_memory(node: NodeProcess, port: int, name: str) -> None:
     """Small requests are served meanwhile, and all memory becomes free afterwards."""
@@ -98,19 +109,20 @@ def test_a_flood_neither_stalls_the_node_nor_exceeds_its_memory(node: NodeProces
     status.with_name("clear_refs").write_text("5")  # resets the peak
 
     slowest_s = 0.0
-    with ThreadPoolExecutor(1) as pool, Wire(port) as client:
+    with ThreadPoolExecutor(1) as pool, Wire(port) as client, make_client(node) as http:
         client("AUTH", "app")
         flooding = pool.submit(flood, port, FLOODS[name])
         while not flooding.done():
             started_at = time.monotonic()
             assert client("GET", 0) == b"1"
             read_at = time.monotonic()
-            assert node.get("/health/live")[0] == 200
+            assert http.get("/health/live", headers={"Connection": "close"}).status_code == 200
             slowest_s = max(slowest_s, read_at - started_at, time.monotonic() - read_at)
             time.sleep(0.05)  # the interval of the probes
         flooding.result()
 
     ended_at = time.monotonic()
+    wait_until_accepted(port)
     with make_client(node) as http:
         wait_until(lambda: metric(http, "kvcore_resp_connections") == 0, timeout_s=30, what="the clients are gone")
         # The request for the metrics counts too.
