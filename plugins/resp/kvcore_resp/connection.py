@@ -200,10 +200,11 @@ class Connection(asyncio.Protocol):
         except OverloadedError as error:
             self.close("memory", error)
 
-    def reply(self, replies: Sequence[Reply], grant: Grant, started_at: float) -> None:
-        """Send the replies to the first calls, and count these calls."""
+    def reply(self, replies: Sequence[Reply], grant: Grant, started_at: float) -> int:
+        """Send the replies to the first calls, and count these calls. Return the size of the replies in bytes."""
         protocol = self.session.state.protocol
-        self._write(b"".join([encode(reply, protocol) for reply in replies]))
+        data = b"" if self.is_closing else b"".join([encode(reply, protocol) for reply in replies])
+        self._write(data)
 
         self.waiting_since = now = time.monotonic()
         counts = self._server.metrics.commands
@@ -224,6 +225,7 @@ class Connection(asyncio.Protocol):
             self.close("no-token")
         if self._memory.upload.size_bytes:
             self._memory.upload.release()
+        return len(data)
 
     def take_lone_get(self) -> bytes | None:
         """Return the key of a lone `GET`, as `rounds` describes it. Then call `reply_to_get` or `keep_get`."""

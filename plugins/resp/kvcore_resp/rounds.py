@@ -42,6 +42,9 @@ _MAX_ROUND_CALLS: Final = 2048
 """The connections of a round share this many commands, so that long pipelines do not hold the event loop."""
 _MAX_PARSING_S: Final = 0.02
 """After this time, connections with a backlog go to the next round. The others must not wait behind them."""
+_MAX_ROUND_REPLY_BYTES: Final = 16 << 20
+"""After a round has sent this much, its remaining steps take turns. The memory budget does not limit a round, because
+the kernel takes megabytes for each connection. Copying them for a thousand connections holds the loop for seconds."""
 _FEW_KEYS: Final = 10
 """A transaction with more keys waits for its turn, like a batch over HTTP."""
 
@@ -63,6 +66,7 @@ class Scheduler:
         self.tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[str, list[Connection]] = {}  # by token
+        self._turn = asyncio.Lock()
 
     def schedule(self, connection: Connection) -> None:
         """Add a connection to the next round of its token."""
@@ -90,6 +94,11 @@ class Scheduler:
         task = self._loop.create_task(run(), context=Context())  # the current context may belong to another client
         self.tasks.add(task)
 
+    async def wait_for_turn(self) -> None:
+        """Let the callers go on in their order, each in another iteration of the event loop."""
+        async with self._turn:
+            await asyncio.sleep(0)
+
     async def _serve_round(self, token: str) -> None:
         connections = self._waiting.pop(token)
         gateway = self.storage.gateway
@@ -107,9 +116,11 @@ class Scheduler:
 class _Round:
     def __init__(self, scheduler: Scheduler, grant: Grant) -> None:
         self._start = scheduler.start
+        self._wait_for_turn = scheduler.wait_for_turn
         self._storage = scheduler.storage
         self._grant = grant
         self._started_at = time.monotonic()
+        self._sent_bytes = 0
         self._gets: list[tuple[Connection, bytes, str]] = []  # with the key as the client and as kvcore name it
         self._reads: list[_Run] = []
         self._writes: dict[Connection, Write] = {}
@@ -180,7 +191,9 @@ class _Round:
         now = time.monotonic()
         for (connection, name, _), hit in zip(gets, hits, strict=True):
             value = None if hit is None or hit.entry is None else hit.entry.value
-            if hit is not None and self._fits(len(value or b"")):
+            size_bytes = len(value or b"")
+            if hit is not None and self._fits(size_bytes):
+                self._sent_bytes += size_bytes
                 connection.reply_to_get(value, self._grant, self._started_at, now)
                 connection.proceed()
             else:
@@ -205,10 +218,12 @@ class _Round:
             self._start(partial(self._serve_run, run, self._storage.read), [run.connection])
 
     def _fits(self, size_bytes: int) -> bool:
-        """Return True if the memory budget has room for a reply, in case its client does not read it."""
+        """Return True if a reply can be sent now. It needs room in the memory budget, in case it stays unread."""
         if size_bytes <= SMALL_BYTES:
             return True
-        return size_bytes <= self._storage.max_reply_bytes and self._storage.gateway.new_claim().fits(size_bytes)
+        if size_bytes > self._storage.max_reply_bytes or self._sent_bytes > _MAX_ROUND_REPLY_BYTES:
+            return False
+        return self._storage.gateway.new_claim().fits(size_bytes)
 
     async def _write_together(self) -> None:
         writes, self._writes = self._writes, {}
@@ -233,6 +248,9 @@ class _Round:
                 self._finish(run.connection, transaction.replies)
 
     async def _serve_run(self, run: _Run, serve: Callable[[list[Operation], Caller], Awaitable[list[Reply]]]) -> None:
+        if self._sent_bytes > _MAX_ROUND_REPLY_BYTES:
+            await self._wait_for_turn()
+
         try:
             with self._storage.gateway.serving(run.connection.requester) as claim:
                 replies = await serve(run.operations, Caller(self._grant, claim))
@@ -243,6 +261,9 @@ class _Round:
 
     async def _execute(self, connection: Connection) -> None:
         """Run the next command. If it begins a transaction, also run the commands up to `EXEC` that have arrived."""
+        if self._sent_bytes > _MAX_ROUND_REPLY_BYTES:
+            await self._wait_for_turn()
+
         replies = []
         with self._storage.gateway.serving(connection.requester) as claim:
             state = connection.session.state
@@ -272,5 +293,5 @@ class _Round:
         run.connection.proceed()
 
     def _finish(self, connection: Connection, replies: Sequence[Reply]) -> None:
-        connection.reply(replies, self._grant, self._started_at)
+        self._sent_bytes += connection.reply(replies, self._grant, self._started_at)
         connection.proceed()

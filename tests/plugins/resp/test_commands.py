@@ -421,6 +421,22 @@ def test_a_transaction_gets_the_memory_for_its_reply_before_it_commits(connect: 
     assert len(stored) == int(redis("GET", "n"))
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_steps_beyond_the_size_of_a_round_get_their_replies(
+    connect: Connect, redis: Wire, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every round is full from its beginning here, so lone reads, runs and other commands all wait for a turn."""
+    monkeypatch.setattr("kvcore_resp.rounds._MAX_ROUND_REPLY_BYTES", -1)
+    assert redis.pipeline(("SET", "big", MEGABYTE), ("PING",), ("GET", "big")) == ["+OK", "+PONG", MEGABYTE]
+
+    clients = [connect("root") for _ in range(4)]
+    for client in clients:
+        client.socket.sendall(pack("GET", "big") * count)
+
+    replies = [client.read() for client in clients for _ in range(count)]
+    assert replies.count(MEGABYTE) == len(replies)
+
+
 @with_settings(limits={"connections": 3})
 def test_silent_connections_do_not_lock_clients_out(connect: Connect, redis: Wire) -> None:
     """They are evicted before any connection with a token."""
