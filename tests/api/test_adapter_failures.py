@@ -121,6 +121,7 @@ def test_the_tables_have_every_method() -> None:
         assert methods == {name for adapter, name, _ in add_async(READS + WRITES) if adapter == kind}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_down", "token", "cases", "error"),
     [

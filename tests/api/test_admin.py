@@ -111,6 +111,7 @@ def test_settings_and_plugins_are_shown(node: Endpoint, client: httpx.Client) ->
     assert plugins["broken"] == []
 
 
+@pytest.mark.slow
 def test_the_queue_shows_its_depth_and_lag(queue_node: PoisonNode, embedded: Endpoint) -> None:
     """Measuring the lag writes no key and counts as no write; a node without a queue returns 501."""
     mutations = 'kvcore_mutations_total{result="applied"}'

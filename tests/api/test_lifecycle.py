@@ -104,6 +104,7 @@ def test_a_node_that_stops_loses_no_request() -> None:
     assert parse_problem(responses[0]) == (503, "version-not-reached")
 
 
+@pytest.mark.slow
 def test_sighup_reloads_files_and_keeps_requests(tmp_path: Path) -> None:
     """The log names the files that are in use now, and those that are not."""
     password, url = tmp_path / "password", tmp_path / "url"
@@ -121,6 +122,7 @@ def test_sighup_reloads_files_and_keeps_requests(tmp_path: Path) -> None:
         assert upload.recv(100).startswith(b"HTTP/1.1 200")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["its settings", "its store"])
 def test_sigterm_ends_a_node_that_is_starting(waits_for: str, tmp_path: Path) -> None:
     """It exits with 0. SIGHUP does not end it."""

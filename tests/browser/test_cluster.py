@@ -41,6 +41,7 @@ def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node
     expect(servers).to_have_count(2)
 
 
+@pytest.mark.slow
 def test_the_badge_speaks_for_the_cluster_or_says_that_it_cannot(
     open_console: ConsoleFactory, node: PoisonNode
 ) -> None:

@@ -216,6 +216,7 @@ def test_rare_actions_are_in_a_menu(console: Console, client: Client, key: str) 
         console.choose("Upload a file")
 
 
+@pytest.mark.slow
 def test_the_empty_pane_shows_how_to_write_a_first_key(
     open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from kvcore.client import Client
@@ -34,6 +35,7 @@ def test_a_key_is_created_found_changed_and_deleted(console: Console, client: Cl
     assert get_text(client, key) is None
 
 
+@pytest.mark.slow
 def test_a_word_is_saved_as_a_string(console: Console, client: Client, key: str) -> None:
     """`kvctl put` does the same. Like `kvctl edit`, the console then keeps the value a string."""
     console.create(key, "valor123")

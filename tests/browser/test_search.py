@@ -27,6 +27,7 @@ def fill(console: Console, client: Client, key: str, names: list[str]) -> None:
     expect(console.page.get_by_role("group", name="Current folder")).to_be_visible()
 
 
+@pytest.mark.slow
 def test_any_part_of_a_name_is_found(console: Console, client: Client, key: str) -> None:
     """The list is flat, case does not matter, and no character has a special meaning."""
     fill(console, client, key, ["a/b:É.(1", "c/é.(/d", "éx("])

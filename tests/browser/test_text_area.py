@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from kvcore.client import Client
 from tests.browser.console import Console, get_text
 
 
+@pytest.mark.slow
 def test_values_can_be_edited_without_codemirror(console: Console, client: Client, key: str) -> None:
     """The text area follows changes, formats JSON, and keeps the line breaks of a value."""
     console.page.route("**/codemirror.js", lambda route: route.fulfill(body="", content_type="text/javascript"))

@@ -106,6 +106,7 @@ def test_a_limited_token_counts_exports_and_searches(auth_console: Console, toke
             assert client.get("user-x/needle") is not None
 
 
+@pytest.mark.slow
 def test_a_read_only_token_is_offered_nothing_that_would_fail(auth_console: Console) -> None:
     """It cannot edit, delete, restore or undo. A link to a view for administrators says which scope is missing."""
     console, page = auth_console, auth_console.page

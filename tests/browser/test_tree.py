@@ -81,6 +81,7 @@ def test_a_link_to_a_missing_key_adds_no_folder(console: Console, client: Client
     expect(console.tree.get_by_role("treeitem")).to_have_text(["a"])
 
 
+@pytest.mark.slow
 def test_a_folder_is_counted_on_request(console: Console, client: Client, key: str) -> None:
     """The count covers all pages and subfolders. A click, the key C and the button below the tree start it."""
     for folder in "xy":

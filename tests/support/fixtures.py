@@ -29,6 +29,7 @@ import pytest
 from deploy.servers import (
     Database,
     MissingServerError,
+    PostgresServer,
     RabbitCluster,
     RedisServers,
     ServerError,
@@ -94,7 +95,12 @@ def rabbitmq_cluster(pytestconfig: pytest.Config) -> RabbitCluster:
 @pytest.fixture(scope="session")
 def database(pytestconfig: pytest.Config) -> Database:
     """A CockroachDB cluster of three nodes if `cockroach` is on PATH, else one PostgreSQL server."""
-    return cast("Database", _start_group(pytestconfig, "database"))
+    database = cast("Database", _start_group(pytestconfig, "database"))
+
+    # With the default of 4,096 iterations, logging in takes 40 % of the time of the store's conformance suite.
+    if isinstance(database, PostgresServer) and int(database.execute("SHOW server_version_num")) >= 160_000:
+        database.execute(f"SET scram_iterations = 1; ALTER ROLE CURRENT_USER PASSWORD '{database.password}'")
+    return database
 
 
 def require_tool(name: str) -> str:

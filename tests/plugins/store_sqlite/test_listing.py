@@ -30,6 +30,7 @@ async def count_work(store: SqliteStore, database: DatabaseFile) -> tuple[int, i
     return next(steps), sum(database.reader.status(kind)[0] for kind in kinds) - before
 
 
+@pytest.mark.slow
 @paddings
 @pytest.mark.parametrize("removal", REMOVALS)
 async def test_tombstones_cost_a_listing_nothing(

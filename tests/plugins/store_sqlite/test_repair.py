@@ -205,6 +205,7 @@ async def test_a_wrong_number_of_cells_costs_nothing(path: Path, cells: int) -> 
     assert read(path, DELETED) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lost_pages", "is_deleted"), [(4, False), (4, True), (16, False)])
 @pytest.mark.parametrize("imitated", ["destroyed page", "freelist"])
 async def test_a_value_decides_nothing_about_other_keys(

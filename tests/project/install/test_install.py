@@ -299,6 +299,7 @@ def test_start_sh_prints_help_without_installing(start_script: Path, arguments: 
     assert not start_script.with_name(".venv").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_stops_the_installation(start_script: Path, number: int) -> None:

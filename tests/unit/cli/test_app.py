@@ -31,6 +31,7 @@ def test_the_version_is_printed() -> None:
     assert kvctl("--version").stdout == f"kvcore {__version__}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("argument", "unwanted"), [("--version", {"apsw", "pluggy"}), ("--help", set())])
 def test_a_command_loads_only_what_it_needs(argument: str, unwanted: set[str]) -> None:
     """Importing the server, the client and drivers would make every command slow."""

@@ -189,6 +189,7 @@ async def test_the_rule_of_a_plugin_opens_no_core_route(handler: Any) -> None:
             assert response.json()["type"] == "/problems/key-not-found", path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "decorator",
     [get("/keys"), post("/kv"), get("/kv/mine"), get("/first"), get("/{a:nope}"), get("/a", opt={"access": "opne"})],

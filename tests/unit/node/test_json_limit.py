@@ -108,6 +108,7 @@ async def test_small_checks_of_a_large_value_are_cheap(store: CountingStore) -> 
     assert [group.parsed_bytes for group in store.groups] == [0]
 
 
+@pytest.mark.slow
 async def test_ordinary_work_on_large_values_is_allowed(store: CountingStore) -> None:
     """A value of 1 MB can be merged into many times, be compared, and be a patch."""
     service = await serve(store, a=TYPICAL, dense=DEEP)

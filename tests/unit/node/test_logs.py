@@ -283,6 +283,7 @@ def test_a_node_that_cannot_start_says_why_in_json() -> None:
     assert "kvctl token create" in line["message"]
 
 
+@pytest.mark.slow
 def test_every_line_of_a_node_is_json_and_names_it() -> None:
     """That includes its start and its end, whose words other programs wait for."""
     with running_node({"profile": "memory", "log.format": "json", "log.level": "error"}) as node:
