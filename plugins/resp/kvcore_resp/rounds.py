@@ -43,7 +43,7 @@ _MAX_ROUND_CALLS: Final = 2048
 _MAX_PARSING_S: Final = 0.02
 """After this time, connections with a backlog go to the next round. The others must not wait behind them."""
 _MAX_ROUND_REPLY_BYTES: Final = 16 << 20
-"""After a round has sent this much, its remaining steps take turns. The memory budget does not limit a round, because
+"""After a round has sent this much, it postpones large replies. The memory budget does not limit a round, because
 the kernel takes megabytes for each connection. Copying them for a thousand connections holds the loop for seconds."""
 _FEW_KEYS: Final = 10
 """A transaction with more keys waits for its turn, like a batch over HTTP."""
@@ -94,10 +94,11 @@ class Scheduler:
         task = self._loop.create_task(run(), context=Context())  # the current context may belong to another client
         self.tasks.add(task)
 
-    async def wait_for_turn(self) -> None:
-        """Let the callers go on in their order, each in another iteration of the event loop."""
+    async def postpone(self, connection: Connection) -> None:
+        """Move a connection to a later round, which checks its token again. Postponed connections return one by one."""
         async with self._turn:
             await asyncio.sleep(0)
+        connection.proceed()
 
     async def _serve_round(self, token: str) -> None:
         connections = self._waiting.pop(token)
@@ -116,7 +117,7 @@ class Scheduler:
 class _Round:
     def __init__(self, scheduler: Scheduler, grant: Grant) -> None:
         self._start = scheduler.start
-        self._wait_for_turn = scheduler.wait_for_turn
+        self._postpone = scheduler.postpone
         self._storage = scheduler.storage
         self._grant = grant
         self._started_at = time.monotonic()
@@ -198,7 +199,8 @@ class _Round:
                 connection.proceed()
             else:
                 connection.keep_get(name)
-                self._start(partial(self._execute, connection), [connection])
+                step = self._postpone if hit is not None and self._is_full else self._execute
+                self._start(partial(step, connection), [connection])
 
     async def _read_together(self) -> None:
         runs, self._reads = self._reads, []  # a slow step must not keep the others in memory
@@ -215,13 +217,20 @@ class _Round:
                 if self._fits(reply_bytes(replies)):
                     self._finish(run.connection, replies)
                     continue
+                if self._is_full:
+                    self._start(partial(self._postpone, run.connection), [run.connection])
+                    continue
             self._start(partial(self._serve_run, run, self._storage.read), [run.connection])
+
+    @property
+    def _is_full(self) -> bool:
+        return self._sent_bytes > _MAX_ROUND_REPLY_BYTES
 
     def _fits(self, size_bytes: int) -> bool:
         """Return True if a reply can be sent now. It needs room in the memory budget, in case it stays unread."""
         if size_bytes <= SMALL_BYTES:
             return True
-        if size_bytes > self._storage.max_reply_bytes or self._sent_bytes > _MAX_ROUND_REPLY_BYTES:
+        if size_bytes > self._storage.max_reply_bytes or self._is_full:
             return False
         return self._storage.gateway.new_claim().fits(size_bytes)
 
@@ -248,9 +257,6 @@ class _Round:
                 self._finish(run.connection, transaction.replies)
 
     async def _serve_run(self, run: _Run, serve: Callable[[list[Operation], Caller], Awaitable[list[Reply]]]) -> None:
-        if self._sent_bytes > _MAX_ROUND_REPLY_BYTES:
-            await self._wait_for_turn()
-
         try:
             with self._storage.gateway.serving(run.connection.requester) as claim:
                 replies = await serve(run.operations, Caller(self._grant, claim))
@@ -261,8 +267,9 @@ class _Round:
 
     async def _execute(self, connection: Connection) -> None:
         """Run the next command. If it begins a transaction, also run the commands up to `EXEC` that have arrived."""
-        if self._sent_bytes > _MAX_ROUND_REPLY_BYTES:
-            await self._wait_for_turn()
+        if connection.calls[0].runs_alone and self._is_full:  # its run may have failed because of large replies
+            await self._postpone(connection)
+            return
 
         replies = []
         with self._storage.gateway.serving(connection.requester) as claim:

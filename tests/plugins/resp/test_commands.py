@@ -425,11 +425,11 @@ def test_a_transaction_gets_the_memory_for_its_reply_before_it_commits(connect: 
 def test_steps_beyond_the_size_of_a_round_get_their_replies(
     connect: Connect, redis: Wire, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every round is full from its beginning here, so lone reads, runs and other commands all wait for a turn."""
-    monkeypatch.setattr("kvcore_resp.rounds._MAX_ROUND_REPLY_BYTES", -1)
+    """One reply fills a round here, so the round postpones the other connections."""
+    monkeypatch.setattr("kvcore_resp.rounds._MAX_ROUND_REPLY_BYTES", 0)
     assert redis.pipeline(("SET", "big", MEGABYTE), ("PING",), ("GET", "big")) == ["+OK", "+PONG", MEGABYTE]
 
-    clients = [connect("root") for _ in range(4)]
+    clients = [connect("root") for _ in range(12)]
     for client in clients:
         client.socket.sendall(pack("GET", "big") * count)
 
