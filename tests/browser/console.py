@@ -24,7 +24,7 @@ class Console:
     def __init__(self, page: Page, url: str) -> None:
         self.page = page
         self.url = url
-        self.status = page.locator("#badge")
+        self.status = page.get_by_role("banner").get_by_role("status").locator("a")
         self.verdict = page.get_by_role("region", name="Summary")
         self.watch_status = page.locator("#watching")
         self.search_status = page.locator("#search-status")
