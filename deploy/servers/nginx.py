@@ -83,7 +83,7 @@ class NginxProxy(ServerGroup):
             self._command,
             folder=self.folder,
             port=port,
-            is_ready=lambda: is_listening(port),
+            is_ready=self._is_ready,
             stop_signal=signal.SIGQUIT,
         )
         self.processes = (self.process,)
@@ -142,9 +142,11 @@ class NginxProxy(ServerGroup):
         self._nginx = _find_nginx()
 
     def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
-        wait_until(
-            lambda: len(self._workers()) == _WORKERS, timeout_s=_RELOAD_TIMEOUT_S, what="NGINX has all of its workers"
-        )
+        wait_until(self._is_ready, timeout_s=_RELOAD_TIMEOUT_S, what="NGINX has all of its workers")
+
+    def _is_ready(self) -> bool:
+        # The listener alone could be another program. NGINX starts its workers only after it has bound its ports.
+        return is_listening(self.port) and len(self._workers()) == _WORKERS
 
     def _workers(self) -> list[psutil.Process]:
         return list_process_tree(self.process.pid)[1:]
