@@ -13,7 +13,7 @@ from typing import Final
 import psutil
 
 from deploy.servers.group import MissingServerError, ServerGroup, find_executable
-from deploy.servers.ports import HOST, is_listening
+from deploy.servers.ports import HOST
 from deploy.servers.process import ServerProcess, clean_environment, run_tool, wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 
@@ -145,8 +145,10 @@ class NginxProxy(ServerGroup):
         wait_until(self._is_ready, timeout_s=_RELOAD_TIMEOUT_S, what="NGINX has all of its workers")
 
     def _is_ready(self) -> bool:
-        # The listener alone could be another program. NGINX starts its workers only after it has bound its ports.
-        return is_listening(self.port) and len(self._workers()) == _WORKERS
+        # Another program may accept connections on the port. Counting the children is not enough either, because
+        # conda-forge starts NGINX through a shell script, which has children of its own.
+        workers = self._workers()
+        return len(workers) == _WORKERS and all(_listens_on(worker, self.port) for worker in workers)
 
     def _workers(self) -> list[psutil.Process]:
         return list_process_tree(self.process.pid)[1:]
