@@ -18,6 +18,7 @@ from litestar.params import FromQuery, JSONBody, URLEncodedBody
 
 from kvcore.errors import RequestError
 from kvcore.http.cleanup import CACHED_PARSERS
+from kvcore.testing.waiting import eventually
 from tests.unit.http.protocol_harness import ProtocolHarness
 from tests.unit.http.test_plugin_routes import open_app
 
@@ -129,10 +130,15 @@ async def send(harness: ProtocolHarness, line: str, header: str, body: str, larg
     return status
 
 
+async def is_memory_freed() -> bool:
+    """Return True if the traced memory is too small to hold the large text."""
+    kept_bytes, _ = tracemalloc.get_traced_memory()
+    return kept_bytes <= LARGE_BYTES / 2
+
+
 async def test_a_finished_request_keeps_no_memory(caplog: pytest.LogCaptureFixture) -> None:
     """That holds for each part of a request, on the routes of kvcore and of a plugin, and after errors."""
     caplog.set_level("CRITICAL")  # pytest would keep the tracebacks
-    kept_bytes = {}
 
     async with open_app(_parse, _take_parameter, _take_form, _take_json, _handle_error, _fail, _fail_in_session) as app:
         harness = ProtocolHarness(app=app, connections=1000)
@@ -140,9 +146,9 @@ async def test_a_finished_request_keeps_no_memory(caplog: pytest.LogCaptureFixtu
             await send(harness, line, header, body, "x")  # the first request imports modules
             with tracing_memory():
                 assert await send(harness, line, header, body, "a" * LARGE_BYTES) == status, name
-                kept_bytes[name], _ = tracemalloc.get_traced_memory()
 
-    assert {name: size for name, size in kept_bytes.items() if size > LARGE_BYTES / 2} == {}
+                # A thread that parses a body or reads a file reports its result before it drops its arguments.
+                await eventually(is_memory_freed, timeout_s=5, what=f"freeing the request {name!r}")
 
 
 def test_all_caches_of_litestar_are_known() -> None:
