@@ -114,6 +114,8 @@ def kvcore_check_write(
     The function returns None to allow the write, and raises `RefusedByPluginError` with the reason to refuse it. Any
     other exception or result refuses the write too. The function must be fast, do no I/O and change nothing, because it
     may run in any thread, while the store holds locks, and several times for one write.
+
+    The function does not get the writes that plugins make under `kvcore/` with their own `PluginContext.caller`.
     """
 
 

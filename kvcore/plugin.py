@@ -88,6 +88,7 @@ from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.tracer import Span, SpanKind, Tracer, TracerFactory
 from kvcore.backends.wrapper import UnreadableEntry, strip_labels, unreadable_result
 from kvcore.errors import (
+    BackendError,
     ClockSkewError,
     ConditionFailedError,
     DamagedStoreError,
@@ -163,6 +164,7 @@ __all__ = (
     "AsJson",
     "Authenticator",
     "AuthenticatorFactory",
+    "BackendError",
     "BackendFactory",
     "Cache",
     "CachePage",

@@ -76,7 +76,7 @@ class Gateway(Protocol):
     async def authenticate(self, token: str) -> Grant | None:
         """Return what a token allows now, or None if it is not valid. A node without tokens allows everything.
 
-        Call this again for later requests of a connection, because a token can expire or be revoked.
+        A token can expire or be revoked. So call this again for later requests, and once a second for open connections.
 
         Raises:
             UnavailableError: the token cannot be checked now.
@@ -96,6 +96,9 @@ class Gateway(Protocol):
         self, kind: RequestKind, grant: Grant | None, address: str, duration_s: float, error: KvcoreError | None
     ) -> None:
         """Record a request in the metrics, in the traffic of its token and, with `log.requests`, in the log."""
+
+    def count_traffic(self, grant: Grant, count: int) -> None:
+        """Record messages that are no requests, such as pings, only in the traffic of their token."""
 
     def new_claim(self) -> Claim:
         """Return an empty claim, such as for the buffers of a connection. You must release it."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Literal, Protocol, Self, runtime_checkable
+from typing import TYPE_CHECKING, Final, Literal, Protocol, Self, runtime_checkable
 
 import msgspec
 
@@ -16,7 +16,10 @@ from kvcore.model import JSON, Entry
 if TYPE_CHECKING:  # a client that has no server installed also loads plugins
     from prometheus_client import CollectorRegistry
 
-__all__ = ("PluginContext", "ProposedWrite")
+__all__ = ("PLUGIN_CALLER", "PluginContext", "ProposedWrite")
+
+PLUGIN_CALLER: Final = "plugin:"
+"""What `PluginContext.caller` begins with."""
 
 
 @runtime_checkable
@@ -61,7 +64,7 @@ class PluginContext(Protocol):
 
         Raises:
             UnsupportedError: the store has no change feed.
-            RequestError: the prefix is not valid or is followed already, or a plugin refuses the key of the cursor.
+            RequestError: the prefix is not valid, or is followed already.
         """
 
 

@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from kvcore.backends import MAX_KEY_BYTES
 from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
-from kvcore.backends.authenticator import Scope
+from kvcore.backends.authenticator import SYSTEM_PREFIX, Scope
 from kvcore.model import Ack
 from kvcore.system.secret import Secret
 from kvcore.wire.tokens import check_token_name
@@ -409,6 +409,10 @@ class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
             " deletions that can be undone are refused. At the limit, new versions are not recorded.",
         ),
     ] = 256 << 20
+
+    def covers(self, key: str) -> bool:
+        """Return True if a key keeps its versions. kvcore's own keys never do, because they would fill the history."""
+        return key.startswith(self.prefixes) and not key.startswith(SYSTEM_PREFIX)
 
 
 class WorkerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -145,8 +145,8 @@ class KeyValueService:
             settings, clock=clock, cache=cache, store=store, size=size, metrics=metrics, observer=observer
         )
         history = HistoryStore(settings, store, committer)
-        self._history_prefixes = settings.history.prefixes
-        if self._history_prefixes and not history.is_supported:
+        self._history = settings.history
+        if self._history.prefixes and not history.is_supported:
             raise SettingsError(f"history.prefixes: {store.name} cannot list keys, or takes only short ones")
 
         self.versions = Versions(history, validator, settings.limits)
@@ -255,7 +255,7 @@ class KeyValueService:
         """Like `write`, but finish each item as soon as it has its result."""
         unconditional, transactional = [], []
         for item in items:
-            has_history = self._history_prefixes and item.write.key.startswith(self._history_prefixes)
+            has_history = self._history.prefixes and self._history.covers(item.write.key)
             if item.write.condition is not None or has_history:
                 transactional.append(item)
             else:
@@ -398,7 +398,7 @@ class KeyValueService:
         whether it may have been restored).
         """
         # Keys with a history take another path, which also records each entry as a version.
-        recorded = {key: entry for key, entry in entries.items() if key.startswith(self._history_prefixes)}
+        recorded = {key: entry for key, entry in entries.items() if self._history.covers(key)}
         without_history = {key: entry for key, entry in entries.items() if key not in recorded}
 
         results = await self._write_path.restore(without_history, caller)

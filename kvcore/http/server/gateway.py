@@ -151,6 +151,11 @@ class NodeGateway:
         if self._monitor.logs_requests:
             self._monitor.log(_build_scope(address), "", operation, status, duration_s, token_name)
 
+    def count_traffic(self, grant: Grant, count: int) -> None:
+        """Record messages that are no requests."""
+        if self.needs_token and grant.name:
+            self._node.token_usage.count_requests(grant.name, count)
+
     def new_claim(self) -> MemoryClaim:
         """Return an empty claim."""
         return MemoryClaim(self._node.memory)

@@ -48,7 +48,12 @@ _LIST_BYTES: Final = 96 << 10
 
 
 class _Decision(msgspec.Struct, Generic[T]):
-    """Turns a snapshot into a commit. `Store.transact` returns nothing, so this keeps the outcome for the caller."""
+    """Turns a snapshot into a commit. `Store.transact` returns nothing, so this keeps the outcome for the caller.
+
+    After a timeout, a store may still call `decide` from another thread. If the client was told "not-applied" and has
+    repeated an increment, that late call would count it twice. So `decide` first sets `has_writes` and then reads
+    `is_withdrawn`, and the caller does the opposite. In any order, at least one of the two sees the other's flag.
+    """
 
     transaction: Transaction
     fill: Callable[[CommitBuilder], T]
@@ -56,6 +61,8 @@ class _Decision(msgspec.Struct, Generic[T]):
     history: HistorySettings
     history_size: HistorySize
     outcome: tuple[CommitBuilder, T] | KvcoreError | None = None
+    has_writes: bool = False
+    is_withdrawn: bool = False
 
     def decide(self, snapshot: Snapshot) -> Commit:
         """Return what to commit. The store calls this while it holds its locks, and again after a conflict."""
@@ -71,7 +78,9 @@ class _Decision(msgspec.Struct, Generic[T]):
             return Commit()
 
         self.outcome = builder, result
-        return Commit([*builder.writes, *builder.rows.values()], builder.results)
+        commit = Commit([*builder.writes, *builder.rows.values()], builder.results)
+        self.has_writes = bool(commit.writes or commit.results)
+        return Commit() if self.is_withdrawn else commit
 
 
 class Committer:
@@ -108,9 +117,8 @@ class Committer:
         )
 
     def filter_history_keys(self, keys: Iterable[str]) -> list[str]:
-        """Return the keys that are under `history.prefixes`, and so keep their versions."""
-        prefixes = self._history.prefixes
-        return [key for key in keys if key.startswith(prefixes)] if prefixes else []
+        """Return the keys that keep their versions."""
+        return list(filter(self._history.covers, keys)) if self._history.prefixes else []
 
     async def commit(
         self,
@@ -150,7 +158,9 @@ class Committer:
         try:
             await transact(transaction, decision.decide)
         except UnavailableError as error:
-            if transaction.read_only:
+            decision.is_withdrawn = True
+            may_have_committed = decision.has_writes or isinstance(error, BackendError)  # a bug can do anything
+            if transaction.read_only or not may_have_committed:
                 raise error.with_outcome("not-applied") from error.__cause__
             self._cache_refresher.record_failed_write(error)
             raise

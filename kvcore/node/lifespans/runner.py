@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
 from kvcore.backends.gateway import Gateway
-from kvcore.backends.hook_arguments import PluginContext
+from kvcore.backends.hook_arguments import PLUGIN_CALLER, PluginContext
 from kvcore.backends.service import Service
 from kvcore.backends.store import Store
 from kvcore.config import ResolvedSettings
@@ -55,7 +55,7 @@ class _Context(PluginContext):
     ) -> None:
         self.role = role
         self.service = service
-        self.caller = f"plugin:{lifespan.plugin}"
+        self.caller = PLUGIN_CALLER + lifespan.plugin
         self.metrics = CollectorRegistry(auto_describe=True)
         self.problem = ""
         self.info = {}

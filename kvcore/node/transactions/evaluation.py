@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Container, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
@@ -125,6 +126,7 @@ class PendingTransaction:
             accepted writes that the cache had when the request began.
         is_long_running: The request has so much data or history that it is committed apart from other requests.
         in_doubt: An earlier attempt of this node may have been committed.
+        may_have_run: An evaluation has reached the request: see `withdraw`.
         is_read_only: The request commits nothing, not even its result.
         write_keys: The keys that the request may write.
         read_keys: The keys on whose state the request depends. A write of any other key is *blind*.
@@ -160,7 +162,7 @@ class PendingTransaction:
         self.deferral: Deferral | None = None
         self.may_defer = True
         self.reads_replaced = True
-        self.in_doubt = False
+        self.in_doubt = self.may_have_run = False
 
         self.write_keys: set[str] = set()
         self.read_keys: set[str] = set()
@@ -196,6 +198,15 @@ class PendingTransaction:
 
         self.is_long_running = self.size_bytes > LARGE_VALUE_BYTES
         self.is_read_only = not (self.write_keys or self.digest)
+
+    def withdraw(self) -> bool:
+        """Keep the request from running later. Return True if it has certainly not run.
+
+        A request can time out while it waits for its group, or while its group waits for the store. An evaluation in
+        another thread first sets `may_have_run` and then reads the deadline, and this method does the opposite.
+        """
+        self.deadline_at = -math.inf
+        return not self.may_have_run
 
 
 def _patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: int, json: JsonWork) -> Entry:
@@ -310,6 +321,7 @@ class Evaluation:
         poll_requesters(set(map(_get_requester, self._group)))
         for pending in self._group:
             self._request_bytes = 0  # of the values that the request has read and updated
+            pending.may_have_run = True
             if loop_time >= pending.deadline_at:
                 results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
             elif pending.requester.is_gone and pending.write_keys:

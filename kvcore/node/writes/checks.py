@@ -1,5 +1,7 @@
 """The checks of plugins (`kvcore_check_write`). Every write passes them before anything is queued or stored.
 
+The exception is what plugins keep for themselves under `kvcore/`, such as cursors. That is not the user's data.
+
 Unconditional writes and imports are checked in `kvcore.node.writes.unconditional`. Patches, conditional writes and
 transactions are checked while they are evaluated, because only then is the new value known. A deletion by prefix, an
 undo and a replay of dead letters call the checks themselves, before they take locks.
@@ -13,7 +15,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from kvcore.backends.hook_arguments import ProposedWrite
+from kvcore.backends.authenticator import SYSTEM_PREFIX
+from kvcore.backends.hook_arguments import PLUGIN_CALLER, ProposedWrite
 from kvcore.errors import RefusedByPluginError
 
 __all__ = ("WriteChecks",)
@@ -37,6 +40,9 @@ class WriteChecks:
 
     def find_refusal(self, write: ProposedWrite) -> RefusedByPluginError | None:
         """Return the error of the first plugin that refuses a write, or None. Any thread may call this."""
+        if write.key.startswith(SYSTEM_PREFIX) and write.caller.startswith(PLUGIN_CALLER):
+            return None
+
         for plugin, check in self._checks:
             try:
                 result = check(write)

@@ -7,6 +7,8 @@ A command passes through these modules:
 3. `session` finds each command in the table of `commands`, and checks the grant.
 4. `strings` or `keys` turns the arguments into an `Operation`: the keys, and a function that does the work.
 5. `storage` runs operations on entries from the cache or in a transaction, and `replies` encodes the results.
+
+While the store is unavailable, `outage` decides whether a command waits.
 """
 
 from __future__ import annotations
@@ -32,6 +34,10 @@ class RespSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     prefix: Annotated[
         str, SHOULD_AGREE, Meta(description="The key `k` of the database `n` is stored as `<prefix>n/k`.")
     ] = "redis/"
+    outage_wait_s: Annotated[
+        float,
+        Meta(ge=0, le=3600, description="Commands wait for the store until this time after an outage began. 0: never."),
+    ] = 10.0
 
 
 @hookimpl
@@ -50,4 +56,5 @@ def kvcore_lifespan(
 
     from kvcore_resp.server import Server  # noqa: PLC0415 - only a node that listens needs the rest of the plugin
 
-    return Server(context, context.gateway, settings, plugin_settings.prefix).listen(plugin_settings.port)
+    server = Server(context, context.gateway, settings, plugin_settings.prefix, plugin_settings.outage_wait_s)
+    return server.listen(plugin_settings.port)

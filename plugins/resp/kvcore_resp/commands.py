@@ -11,7 +11,7 @@ import msgspec
 from kvcore.plugin import RequestKind
 from kvcore_resp import handshake, keys, listings, strings, transactions
 from kvcore_resp.operations import Operation
-from kvcore_resp.replies import Reply
+from kvcore_resp.replies import CommandError, Reply
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
@@ -50,8 +50,8 @@ class SessionCommand(msgspec.Struct, frozen=True):
     is_open: bool = False
 
 
-async def _describe_commands(_state: State, _: Caller, *words: bytes) -> Reply:
-    """`COMMAND [COUNT | LIST]`. If `COMMAND DOCS` fails, `redis-cli` uses its own help."""
+async def _describe_commands(_state: State, _caller: Caller, *words: bytes) -> Reply:
+    """`COMMAND [COUNT | LIST]`."""
     match [word.upper() for word in words]:
         case []:
             return []
@@ -59,7 +59,9 @@ async def _describe_commands(_state: State, _: Caller, *words: bytes) -> Reply:
             return len(COMMANDS)
         case [b"LIST"]:
             return list(COMMANDS)
-    raise handshake.subcommand_error(words[0])
+        case [b"DOCS", *_]:  # `redis-cli` tries this at each start, so it is not worth a line in the log
+            raise CommandError("unknown subcommand 'DOCS'", "UNSUPPORTED")
+    raise handshake.subcommand_error(b"command", words[0])
 
 
 COMMANDS: Final[dict[bytes, KeyCommand | SessionCommand]] = {

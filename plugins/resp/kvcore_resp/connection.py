@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
-from kvcore.plugin import Grant, KvcoreError, OverloadedError, Requester, UnauthenticatedError
+from kvcore.plugin import Grant, KvcoreError, OverloadedError, Requester, RequestError, UnauthenticatedError
 from kvcore_resp.commands import COMMANDS
 from kvcore_resp.memory import TINY_BYTES, ConnectionMemory
 from kvcore_resp.metrics import Metrics
-from kvcore_resp.parser import Parser, ProtocolError
-from kvcore_resp.replies import CommandError, Reply, encode
+from kvcore_resp.parser import Parser
+from kvcore_resp.replies import Reply, encode
 from kvcore_resp.session import CALL_BYTES, NO_TOKEN, Call, Session
 from kvcore_resp.state import Multi
 from kvcore_resp.storage import SMALL_BYTES, Storage
@@ -57,6 +57,7 @@ class Connection(asyncio.Protocol):
         calls: The commands that are parsed and have no reply yet.
         is_busy: See the docstring of the module.
         is_closing: The connection takes no more commands.
+        step: The last task that has served only this connection.
         waiting_since: When the node began to wait for the client to send, read or close, by `time.monotonic`. The
             timeouts count from this time, and progress of the client moves it forward.
     """
@@ -69,6 +70,7 @@ class Connection(asyncio.Protocol):
         self.calls: list[Call] = []
         self.is_busy = False
         self.is_closing = False
+        self.step: asyncio.Task[None] | None = None
         self.waiting_since = time.monotonic()
 
         self._server = server
@@ -79,7 +81,7 @@ class Connection(asyncio.Protocol):
         self._is_reading = True
         self._is_blocked = False  # the client has not read its replies
         self._auth_failures = 0
-        self._lacks_token_since = self.waiting_since
+        self._opened_at = self.waiting_since
 
         self._memory = ConnectionMemory(self._gateway)
         self._call_bytes = 0
@@ -144,12 +146,14 @@ class Connection(asyncio.Protocol):
             self.proceed()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Free all that the connection holds. Commands in progress keep their memory until they end."""
+        """Free all that the connection holds. Commands that share their step keep their memory until it ends."""
         self.is_closing = self.requester.is_gone = True
         self._memory.output.release()
         self._server.remove(self)
         if not self.is_busy:
             self._drop_input()
+        elif self.step is not None and self.step.cancel():
+            self.step.add_done_callback(lambda _: self.proceed())
 
     # --- steps of a round ---------------------------------------------------------------------------------------------
 
@@ -159,9 +163,6 @@ class Connection(asyncio.Protocol):
         if grant is NO_TOKEN:
             max_bytes = _MAX_BYTES_BEFORE_AUTH
             max_calls = 1  # if this is `AUTH`, the next command has other limits
-            if self.session.state.token:  # it was revoked
-                self.session.state.token = ""
-                self._lacks_token_since = time.monotonic()
 
         parser = self._parser
         calls = self.calls
@@ -174,10 +175,10 @@ class Connection(asyncio.Protocol):
                     name = words[0].lower()
                     calls.append(Call(name, COMMANDS.get(name), words, size_bytes))
                     self._call_bytes += CALL_BYTES + size_bytes
-        except ProtocolError as error:
+        except RequestError as error:
             if not calls:  # otherwise the error comes again after their replies
                 hint = "; before AUTH, only short commands are allowed" if grant is NO_TOKEN else ""
-                self.close("protocol", CommandError(f"Protocol error: {error}{hint}"))
+                self.close("protocol", error.with_message(f"{error}{hint}"))
 
         if self._call_bytes > TINY_BYTES:
             self._limit_input()
@@ -208,6 +209,7 @@ class Connection(asyncio.Protocol):
 
         self.waiting_since = now = time.monotonic()
         counts = self._server.metrics.commands
+        other_count = 0  # of the commands that are no requests, such as `PING`
         for call, reply in zip(self.calls, replies):  # noqa: B905 - a keyword makes this hot call slower
             self._call_bytes -= CALL_BYTES + call.size_bytes
             if call.command is not None:
@@ -217,15 +219,28 @@ class Connection(asyncio.Protocol):
             if call.is_admitted or error is not None:
                 kind = None if call.command is None else call.command.kind
                 self._gateway.count_request(kind or "other", grant, self.session.address, now - started_at, error)
-            if error is not None and (grant is NO_TOKEN or isinstance(error, UnauthenticatedError)):
-                self._auth_failures += 1
+            else:
+                other_count += 1
+            if error is not None or call.name == b"exec":
+                self._count_errors(reply, grant)
 
+        if other_count:
+            self._gateway.count_traffic(grant, other_count)
         del self.calls[: len(replies)]
         if self._auth_failures >= _MAX_AUTH_FAILURES:
             self.close("no-token")
         if self._memory.upload.size_bytes:
             self._memory.upload.release()
         return len(data)
+
+    def _count_errors(self, reply: Reply, grant: Grant) -> None:
+        for error in reply if isinstance(reply, list) else [reply]:
+            if not isinstance(error, KvcoreError):
+                continue
+            if grant is NO_TOKEN or isinstance(error, UnauthenticatedError):
+                self._auth_failures += 1
+            if not self.requester.is_gone:  # otherwise no program can have hidden the error
+                self._server.metrics.count_error(error)
 
     def take_lone_get(self) -> bytes | None:
         """Return the key of a lone `GET`, as `rounds` describes it. Then call `reply_to_get` or `keep_get`."""
@@ -331,6 +346,7 @@ class Connection(asyncio.Protocol):
             if reason:
                 self._server.metrics.closed[reason] += 1
             if error is not None:
+                self._server.metrics.count_error(error)
                 self._write(encode(error, self.session.state.protocol))
             self.is_closing = True
             self.waiting_since = time.monotonic()
@@ -356,6 +372,12 @@ class Connection(asyncio.Protocol):
         self.is_closing = self.requester.is_gone = True
         self._transport.abort()
 
+    def revoke(self, *, may_reply: bool) -> None:
+        """Close at once, because the token is no longer valid. `may_reply` is False while a command may take effect."""
+        error = UnauthenticatedError("the token has expired or was revoked")
+        self.close("revoked", error if may_reply else None)
+        self.abort()
+
     def check_timeouts(self, now: float) -> None:
         """Close the connection if the client has kept the node waiting for too long. The timeouts are those of HTTP."""
         http = self._server.settings.http
@@ -379,10 +401,10 @@ class Connection(asyncio.Protocol):
         elif self.is_closing:
             if waited_s >= _LINGER_S:
                 self.abort()
-        elif not has_token and now - self._lacks_token_since >= http.head_timeout_s:
+        elif not has_token and now - self._opened_at >= http.head_timeout_s:
             self.close("no-token")
         elif is_incomplete and waited_s >= http.body_timeout_s:
-            self.close("timeout", CommandError("Protocol error: the rest of the command or transaction takes too long"))
+            self.close("timeout", RequestError("the rest of the command or transaction takes too long"))
 
     def _abort_slow_reader(self) -> None:
         if not self._is_reading:

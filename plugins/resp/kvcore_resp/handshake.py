@@ -6,9 +6,9 @@ import re
 from importlib.metadata import version
 from typing import Final
 
-from kvcore.plugin import UnauthenticatedError
+from kvcore.plugin import RequestError, UnauthenticatedError
 from kvcore_resp.operations import arity_error, parse_integer
-from kvcore_resp.replies import OK, CommandError, Reply, Text, WrongPasswordError, quote
+from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply, Text, WrongPasswordError, quote
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
@@ -16,7 +16,7 @@ __all__ = ("auth", "client", "config", "echo", "hello", "info", "ping", "quit_",
 
 _REDIS_VERSION: Final = "8.4.0"
 """Clients choose their commands by this version. `IFEQ` and `DELEX` came with Redis 8.4."""
-_INFO: Final = {
+_INFO: Final[dict[str, dict[str, object]]] = {
     "Server": {
         "redis_version": _REDIS_VERSION,
         "redis_mode": "standalone",
@@ -29,7 +29,8 @@ _INFO: Final = {
 }
 _DATABASES: Final = range(2**31)
 _is_token: Final = re.compile(rb"[!-~]{1,8192}").fullmatch
-_is_name: Final = re.compile(rb"[!-~]{0,1024}").fullmatch
+_is_name: Final = re.compile(rb"[!-~]*").fullmatch
+_MAX_NAME_BYTES: Final = 1024
 
 
 async def auth(state: State, _: Caller, *words: bytes) -> Reply:
@@ -117,23 +118,35 @@ async def client(state: State, _: Caller, subcommand: bytes, *words: bytes) -> R
             return OK
         case b"SETINFO", (_, _):
             return OK
-    raise subcommand_error(subcommand)
+        case b"MAINT_NOTIFICATIONS", _:  # clients try this when they connect, and Redis refuses it too
+            raise CommandError(f"unknown subcommand {quote(subcommand)}. Try CLIENT HELP.")
+    raise subcommand_error(b"client", subcommand)
 
 
-async def config(_state: State, _: Caller, subcommand: bytes, *_patterns: bytes) -> Reply:
-    """`CONFIG GET pattern`. kvcore has none of the settings of Redis."""
+async def config(_state: State, _: Caller, subcommand: bytes, *patterns: bytes) -> Reply:
+    """`CONFIG GET pattern`. kvcore has none of the settings of Redis, but `redis-cli --stat` insists on this one."""
     if subcommand.upper() != b"GET":
-        raise subcommand_error(subcommand)
-    return {}
+        raise subcommand_error(b"config", subcommand)
+    return {b"databases": b"16"} if b"databases" in patterns else {}
 
 
-async def info(_state: State, _: Caller, *words: bytes) -> Reply:
-    """`INFO [section …]`."""
+async def info(state: State, _: Caller, *words: bytes) -> Reply:
+    """`INFO [section …]`. It has the numbers that `redis-cli --stat` shows."""
+    metrics = state.metrics
+    statistics: dict[str, dict[str, object]] = {
+        "Clients": {"connected_clients": len(metrics.connections), "blocked_clients": 0},
+        "Memory": {"used_memory": 0},
+        "Stats": {
+            "total_connections_received": metrics.opened,
+            "total_commands_processed": sum(metrics.commands.values()),
+        },
+    }
+
     wanted = {word.lower() for word in words}
     wants_all = not wanted or wanted & {b"all", b"default", b"everything"}
     sections = [
         f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
-        for title, fields in _INFO.items()
+        for title, fields in (_INFO | statistics).items()
         if wants_all or title.lower().encode() in wanted
     ]
     return Text("\r\n".join(sections).encode())
@@ -157,12 +170,15 @@ async def quit_(state: State, _: Caller, *_words: bytes) -> Reply:
     return OK
 
 
-def subcommand_error(subcommand: bytes) -> CommandError:
+def subcommand_error(command: bytes, subcommand: bytes) -> MissingFeatureError:
     """Return the error for a subcommand that kvcore does not have."""
-    return CommandError(f"unknown subcommand {quote(subcommand)}, or wrong number of arguments")
+    message = f"unknown subcommand {quote(subcommand)}, or wrong number of arguments"
+    return MissingFeatureError(message, command, subcommand)
 
 
 def _parse_name(name: bytes) -> bytes:
     if not _is_name(name):
         raise CommandError("Client names cannot contain spaces, newlines or special characters.")
+    if len(name) > _MAX_NAME_BYTES:
+        raise RequestError(f"the name of a client may have {_MAX_NAME_BYTES} bytes")
     return name

@@ -6,8 +6,17 @@ import math
 from collections.abc import Sequence
 
 from kvcore.plugin import Draft, Write
-from kvcore_resp.operations import Database, Operation, arity_error, build_put, now_ms, parse_integer, resolve_expiry
-from kvcore_resp.replies import OK, CommandError, Reply, quote
+from kvcore_resp.operations import (
+    MISSING_CONDITIONS,
+    Database,
+    Operation,
+    arity_error,
+    build_put,
+    now_ms,
+    parse_integer,
+    resolve_expiry,
+)
+from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply, quote
 
 __all__ = ("delete", "delex", "exists", "expire", "persist", "rename", "ttl", "type_")
 
@@ -24,7 +33,7 @@ def _delete_all(keys: Sequence[str]) -> Operation:
         draft.write(*map(Write, keys))
         return count
 
-    return Operation(keys, apply, for_part=_delete_all)
+    return Operation(keys, apply, is_blind=True, for_part=_delete_all)
 
 
 def delex(database: Database, name: bytes, *condition: bytes) -> Operation:
@@ -36,8 +45,10 @@ def delex(database: Database, name: bytes, *condition: bytes) -> Operation:
 
     key = database.key(name)
     option, expected = condition
+    if option.upper() in MISSING_CONDITIONS:
+        raise MissingFeatureError("of the conditions of DELEX, kvcore has only IFEQ", b"delex", option)
     if option.upper() != b"IFEQ":
-        raise CommandError("Invalid condition. kvcore supports only IFEQ")
+        raise CommandError("Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
 
     def apply(draft: Draft) -> Reply:
         current = draft.get(key)

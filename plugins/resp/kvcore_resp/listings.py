@@ -7,10 +7,11 @@ import hashlib
 import json
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Final
 
-from kvcore.plugin import KvcoreError, Write, unwrap
-from kvcore_resp.operations import parse_integer
+from kvcore.plugin import DeletionPosition, DeletionResult, KvcoreError, RequestError, ScanPage
+from kvcore_resp.operations import key_bytes, parse_integer
 from kvcore_resp.parser import WORD_BYTES
 from kvcore_resp.patterns import Pattern
 from kvcore_resp.replies import OK, CommandError, Reply
@@ -23,7 +24,6 @@ _PAGE_KEYS: Final = 1000
 _MAX_MATCHING_S: Final = 0.005
 _DEFAULT_COUNT: Final = b"100"
 """Redis has 10, but here each page costs a write."""
-_CURSOR_PREFIX: Final = "kvcore/resp/cursors/"
 _CURSOR_TTL_S: Final = 3600
 _MAX_CURSOR: Final = 2**53 - 1
 """JavaScript would round a larger number."""
@@ -37,7 +37,7 @@ async def keys(state: State, caller: Caller, pattern: bytes) -> Reply:
         page_bytes = sum(len(name) + len(b"$1\r\n\r\n") for name in page)
         total_bytes += page_bytes
         if total_bytes > state.storage.max_reply_bytes:
-            raise CommandError("too many keys match for one reply (limits.page_bytes): use SCAN")
+            raise RequestError("too many keys match for one reply (limits.page_bytes): use SCAN")
 
         caller.claim.take(page_bytes + WORD_BYTES * len(page))
         names += page
@@ -77,17 +77,20 @@ async def flushdb(state: State, caller: Caller, *words: bytes) -> Reply:
     prefix = state.database.prefix
     caller.grant.check_prefix_write(prefix)
 
+    async def delete_page(after: DeletionPosition | None) -> DeletionResult:
+        caller.claim.release()
+        async with state.storage.gateway.turn("prefix-deletion"):
+            return await state.storage.service.delete_prefix(
+                prefix, after=after, limit=_PAGE_KEYS, ack="stored", caller=caller.grant.name, undo=False
+            )
+
     after = None
     while True:
         try:
-            async with state.storage.gateway.turn("prefix-deletion"):
-                page = await state.storage.service.delete_prefix(
-                    prefix, after=after, limit=_PAGE_KEYS, ack="stored", caller=caller.grant.name, undo=False
-                )
+            page = await state.storage.outage.repeat(partial(delete_page, after), caller.requester)
         except KvcoreError as error:
             return error.after(may_have_applied=after is not None)
 
-        caller.claim.release()
         after = page.after
         if after is None:
             return OK
@@ -103,9 +106,7 @@ async def _iter_pages(state: State, caller: Caller, pattern: Pattern) -> AsyncIt
 
         if after is None:
             return
-        if state.requester.is_gone:
-            raise CommandError("the client has closed the connection, so the listing was stopped")
-        await asyncio.sleep(0)  # an embedded store never yields to other requests
+        await _let_others_run(caller)  # an embedded store never yields to other requests
 
 
 async def _list_page(
@@ -114,20 +115,33 @@ async def _list_page(
     """Return the matching names among the next keys, and the key after which the listing continues, if any."""
     prefix = state.database.prefix
     caller.grant.check("read", prefix + pattern.prefix)
-    async with state.storage.gateway.turn("listing", limit):
-        page = await state.storage.service.scan(prefix + pattern.prefix, after=after, limit=limit)
+    caller.claim.take(key_bytes([after or ""]))
 
-        names = []
-        pause_at = time.monotonic() + _MAX_MATCHING_S
-        for item in page.items:
-            name = item.key.removeprefix(prefix).encode()
-            if pattern.matches(name):
-                names.append(name)
-            if time.monotonic() > pause_at:
-                await asyncio.sleep(0)  # a long pattern can take milliseconds for each long key
-                pause_at = time.monotonic() + _MAX_MATCHING_S
+    async def list_page() -> tuple[list[bytes], str | None]:
+        async with state.storage.gateway.turn("listing", limit):
+            page = await state.storage.service.scan(prefix + pattern.prefix, after=after, limit=limit)
+            return await _match(page, prefix, pattern, caller), page.after
 
-    return names, page.after
+    return await state.storage.outage.repeat(list_page, caller.requester)
+
+
+async def _match(page: ScanPage, prefix: str, pattern: Pattern, caller: Caller) -> list[bytes]:
+    names = []
+    pause_at = time.monotonic() + _MAX_MATCHING_S
+    for item in page.items:
+        name = item.key.removeprefix(prefix).encode()
+        if pattern.matches(name):
+            names.append(name)
+        if time.monotonic() > pause_at:
+            await _let_others_run(caller)  # a long pattern can take milliseconds for each long key
+            pause_at = time.monotonic() + _MAX_MATCHING_S
+    return names
+
+
+async def _let_others_run(caller: Caller) -> None:
+    if caller.requester.is_gone:
+        raise RequestError("the client has closed the connection, so the listing was stopped")
+    await asyncio.sleep(0)
 
 
 async def _save_position(state: State, caller: Caller, after: str) -> int:
@@ -138,24 +152,19 @@ async def _save_position(state: State, caller: Caller, after: str) -> int:
     """
     cursor = 1 + int(_hash(after), 16) % _MAX_CURSOR
     value = json.dumps(after, ensure_ascii=False).encode()
-    write = Write(_get_cursor_key(state, caller, cursor), value, ttl_s=_CURSOR_TTL_S)
-
-    (result,) = await state.storage.service.write([write], ack="stored", caller="plugin:resp")
-    if isinstance(result, KvcoreError):
-        raise result.with_outcome("not-applied")  # the client has asked for no write
+    await state.storage.save_own(_get_cursor_name(state, caller, cursor), value, _CURSOR_TTL_S, caller)
     return cursor
 
 
 async def _load_position(state: State, caller: Caller, cursor: int) -> str:
-    (result,) = await state.storage.service.read([_get_cursor_key(state, caller, cursor)], from_store=True)
-    entry = unwrap(result).entry
-    if entry is None:
-        raise CommandError("invalid cursor: it has expired, or belongs to another token or database; start again at 0")
-    return str(json.loads(entry.value or b""))
+    value = await state.storage.load_own(_get_cursor_name(state, caller, cursor), caller)
+    if value is None:
+        raise RequestError("invalid cursor: it has expired, or belongs to another token or database; start again at 0")
+    return str(json.loads(value))
 
 
-def _get_cursor_key(state: State, caller: Caller, cursor: int) -> str:
-    return _CURSOR_PREFIX + _hash(caller.grant.name, state.database.prefix, cursor)
+def _get_cursor_name(state: State, caller: Caller, cursor: int) -> str:
+    return "cursors/" + _hash(caller.grant.name, state.database.prefix, cursor)
 
 
 def _hash(*parts: str | int) -> str:

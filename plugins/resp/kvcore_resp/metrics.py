@@ -1,25 +1,26 @@
-"""The plugin's own metrics, and the log of unknown commands."""
+"""The plugin's own metrics, and the log of refusals."""
 
 from __future__ import annotations
 
 import logging
 import re
 from collections import Counter
-from collections.abc import Iterator, Sized
+from collections.abc import Iterable, Iterator, Sized
 from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvcore_resp.commands import COMMANDS
+from kvcore.plugin import ForbiddenError, KvcoreError, UnauthenticatedError
+from kvcore_resp.replies import CommandError, MissingFeatureError, get_prefix
 
 __all__ = ("Metrics",)
 
 logger = logging.getLogger(__name__)
 
-_MAX_UNKNOWN_NAMES: Final = 100
-_is_plausible_name: Final = re.compile(rb"[a-z][a-z._]{1,23}").fullmatch
-"""Anything else could be a token or a value that somebody has pasted into `redis-cli`."""
+_MAX_KINDS: Final = 100
+_DETAILS: Final = re.compile(r"""^operation \d+: |'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|[:;] .*""", re.DOTALL)
+"""The parts of a message that can have a key or a value, which must not get into the log."""
 
 
 class Metrics(Collector):
@@ -27,31 +28,43 @@ class Metrics(Collector):
 
     Attributes:
         commands: The number of commands, by name.
+        opened: The number of connections so far.
         closed: The number of connections that the node has closed, by reason.
     """
 
-    def __init__(self, connections: Sized) -> None:
-        self.commands = dict.fromkeys(COMMANDS, 0)
+    def __init__(self, names: Iterable[bytes], connections: Sized) -> None:
+        self.commands = dict.fromkeys(names, 0)
+        self.opened = 0
         self.closed: Counter[str] = Counter()
         self._unknown: Counter[str] = Counter()
-        self._connections = connections
+        self._logged_kinds: set[str] = set()
+        self.connections = connections
 
-    def count_unknown(self, name: bytes) -> None:
-        """Count an unknown command. Log its first use, because some clients hide the error."""
-        label = name.decode() if _is_plausible_name(name) else "other"
-        if label not in self._unknown and len(self._unknown) >= _MAX_UNKNOWN_NAMES:
-            label = "other"
+    def count_error(self, error: KvcoreError) -> None:
+        """Log the first error of each kind that Redis would not give, because some libraries hide all errors."""
+        if isinstance(error, MissingFeatureError):
+            self._count_missing(error.feature)
+        elif error.outcome == "unknown" or not isinstance(error, CommandError | ForbiddenError | UnauthenticatedError):
+            summary = f"{get_prefix(error)} {_DETAILS.sub('', str(error))}"
+            kind = re.sub(r"\d", "", summary)
+            if kind not in self._logged_kinds and len(self._logged_kinds) < _MAX_KINDS:
+                self._logged_kinds.add(kind)
+                logger.warning("a Redis client has got an error (logged once): %s", " ".join(summary.split()))
 
-        if label not in self._unknown:
+    def _count_missing(self, feature: str) -> None:
+        if feature not in self._unknown and len(self._unknown) >= _MAX_KINDS:
+            feature = "other"
+
+        if feature not in self._unknown:
             logger.warning(
                 "a Redis client has sent a command that kvcore does not have (%s): see docs/use/redis-clients.md",
-                label.upper(),
+                feature.upper(),
             )
-        self._unknown[label] += 1
+        self._unknown[feature] += 1
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics."""
-        yield GaugeMetricFamily("kvcore_resp_connections", "Open connections of Redis clients.", len(self._connections))
+        yield GaugeMetricFamily("kvcore_resp_connections", "Open connections of Redis clients.", len(self.connections))
 
         commands = {name.decode(): count for name, count in self.commands.items()}
         for name, description, label, counts in (

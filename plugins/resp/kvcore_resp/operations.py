@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -15,10 +16,12 @@ from kvcore_resp.replies import CommandError, Reply
 __all__ = (
     "EXPIRY_UNITS",
     "INTEGERS",
+    "MISSING_CONDITIONS",
     "Database",
     "Operation",
     "arity_error",
     "build_put",
+    "key_bytes",
     "now_ms",
     "parse_expiry",
     "parse_integer",
@@ -28,6 +31,8 @@ __all__ = (
 INTEGERS: Final = range(-(2**63), 2**63)
 EXPIRY_UNITS: Final = {b"EX": 1000, b"PX": 1, b"EXAT": 1000, b"PXAT": 1}
 """The four ways to give an expiry, with the milliseconds of their unit."""
+MISSING_CONDITIONS: Final = (b"IFNE", b"IFDEQ", b"IFDNE")
+"""The conditions of `SET` and `DELEX` that Redis has and kvcore lacks."""
 
 _MAX_TTL_MS: Final = 100 * 366 * 86_400_000
 _is_integer: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
@@ -41,7 +46,7 @@ class Operation(msgspec.Struct):
         apply: Does the work, and returns the reply. If it raises `RequestError`, it must not have written anything.
         value_keys: The keys whose values `apply` needs. Of other keys, it knows only the existence and the expiry.
         hides_values: The client learns nothing about these values, so a write does not need the scope `read`.
-        blind_write: Does the same as `apply`, with the reply OK. A write is faster than a transaction.
+        is_blind: The command writes its keys whatever they have, as a plain `SET`, `MSET` and `DEL` do.
         for_part: Returns the operation for a part of the keys. None: the command must be atomic.
     """
 
@@ -49,13 +54,8 @@ class Operation(msgspec.Struct):
     apply: Callable[[Draft], Reply]
     value_keys: Sequence[str] = ()
     hides_values: bool = False
-    blind_write: Write | None = None
+    is_blind: bool = False
     for_part: Callable[[Sequence[str]], Operation] | None = None
-
-    @property
-    def is_blind(self) -> bool:
-        """Whether the command writes its keys whatever they have, as a plain `SET`, `MSET` and `DEL` do."""
-        return self.blind_write is not None or self.for_part is not None
 
 
 class Database(msgspec.Struct, frozen=True):
@@ -84,6 +84,11 @@ def build_put(key: str, content: Entry | Write, expires_at_ms: int | None, at_ms
     if expires_at_ms is not None and expires_at_ms <= at_ms:
         return Write(key)
     return Write(key, content.value, content.media_type, expires_at_ms=expires_at_ms)
+
+
+def key_bytes(keys: Iterable[str]) -> int:
+    """Return the memory of keys. With one emoji, a string takes 4 bytes for each of its characters."""
+    return sum(map(sys.getsizeof, keys))
 
 
 def now_ms() -> int:

@@ -2,7 +2,7 @@
 
 A command is an array of bulk strings, here called its *words*. Redis also accepts "inline" commands, which are lines of
 text. A web page can send such lines in the body of a request, so this parser accepts only two of them: `PING`, for
-health checks, and the empty line that `redis-cli --pipe` sends.
+health checks, and a few empty lines, which `redis-cli --pipe` and the programs that feed it send.
 
 `hiredis.Reader` is no alternative: it reserves 800 MB when it is given the header `*100000000`.
 """
@@ -12,11 +12,16 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ("WORD_BYTES", "Parser", "ProtocolError")
+from kvcore.plugin import RequestError
+from kvcore_resp.replies import CommandError
+
+__all__ = ("WORD_BYTES", "Parser")
 
 WORD_BYTES: Final = 64
 """What each word adds to the size of its command, besides its content. So the size also limits the number of words."""
 
+_MAX_EMPTY_LINES: Final = 8
+"""Between two commands. Endless empty lines would only waste CPU time."""
 _match_array: Final = re.compile(rb"\*([1-9][0-9]{0,9})\r\n").match
 _match_bulk: Final = re.compile(rb"\$(0|[1-9][0-9]{0,9})\r\n").match
 _match_lone_get: Final = re.compile(
@@ -25,10 +30,6 @@ _match_lone_get: Final = re.compile(
 _match_inline: Final = re.compile(rb"(PING)?\r?\n", re.IGNORECASE).match
 _is_partial_array: Final = re.compile(rb"(?:\*[0-9]{0,10}|P|PI|PIN|PING)?\r?", re.IGNORECASE).fullmatch
 _is_partial_bulk: Final = re.compile(rb"(?:\$[0-9]{0,10}\r?)?").fullmatch
-
-
-class ProtocolError(Exception):
-    """The input is malformed or too long, so the connection cannot continue."""
 
 
 class Parser:
@@ -46,14 +47,14 @@ class Parser:
         self.awaited_bytes = 0
         self._words: list[bytes] = []
         self._missing_words = 0
-        self._follows_empty_line = False
+        self._empty_lines = 0
 
     def read(self, max_bytes: int) -> tuple[list[bytes], int] | None:
         """Return the words and the size of the next command, or None if the command is not complete yet.
 
         Raises:
-            ProtocolError: the input is malformed, or announces a command of more than `max_bytes`. Each further call
-                raises the error again.
+            RequestError: the input is malformed, or announces a command of more than `max_bytes`. The connection cannot
+                continue, so each further call raises the error again.
         """
         buffer = self.buffer
         position = 0
@@ -63,7 +64,7 @@ class Parser:
                 return self._read_inline(max_bytes)
 
             self._missing_words = int(header[1])
-            self._follows_empty_line = False
+            self._empty_lines = 0
             position = header.end()
 
         try:
@@ -71,17 +72,17 @@ class Parser:
                 header = _match_bulk(buffer, position)
                 length = self.awaited_bytes = int(header[1]) if header else 0
                 if self.partial_bytes + length + WORD_BYTES * self._missing_words > max_bytes:
-                    raise ProtocolError(f"the command is longer than {max_bytes} bytes")
+                    raise RequestError(f"the command is longer than {max_bytes} bytes")
                 if header is None:
                     if not _is_partial_bulk(buffer, position):
-                        raise ProtocolError("expected '$' and the length of a bulk string")
+                        raise CommandError("Protocol error: expected '$' and the length of a bulk string")
                     return None
 
                 end = header.end() + length
                 if len(buffer) < end + 2:
                     return None
                 if not buffer.startswith(b"\r\n", end):
-                    raise ProtocolError("a bulk string is longer than its length")
+                    raise CommandError("Protocol error: a bulk string is longer than its length")
 
                 self._words.append(bytes(buffer[end - length : end]))
                 self._missing_words -= 1
@@ -98,7 +99,7 @@ class Parser:
     def take_lone_get(self) -> bytes | None:
         """If the whole input is one `GET` of a short key in ASCII, remove the command, and return the key."""
         match = _match_lone_get(self.buffer)
-        if match is None or self._missing_words or self._follows_empty_line:
+        if match is None or self._missing_words or self._empty_lines:
             return None
 
         length, name = match.groups()
@@ -113,9 +114,9 @@ class Parser:
 
         line = _match_inline(self.buffer)
         is_empty = line is not None and not line[1]
-        if line is None or (is_empty and self._follows_empty_line):  # endless empty lines would only waste CPU time
-            raise ProtocolError("expected '*' and the length of an array: this port of kvcore is for Redis clients")
+        if line is None or (is_empty and self._empty_lines == _MAX_EMPTY_LINES):
+            raise RequestError("this port of kvcore is for Redis clients, which send each command as an array")
 
         del self.buffer[: line.end()]
-        self._follows_empty_line = is_empty
+        self._empty_lines = self._empty_lines + 1 if is_empty else 0
         return self.read(max_bytes) if is_empty else ([b"PING"], WORD_BYTES)

@@ -1,4 +1,9 @@
-"""Replies, and their encoding in RESP2 and RESP3."""
+"""Replies, and their encoding in RESP2 and RESP3.
+
+Only an error that Redis itself would give may begin with `ERR`, because phpredis returns `false` for such an error
+instead of raising it. A rate limiter would then let every request pass. So raise `CommandError` for the errors of
+Redis, `MissingFeatureError` for what kvcore lacks, and `RequestError` for its limits.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +11,26 @@ import re
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from kvcore.plugin import ForbiddenError, KvcoreError, RequestError, UnauthenticatedError, UnavailableError
+from kvcore.plugin import (
+    DamagedStoreError,
+    ForbiddenError,
+    KvcoreError,
+    RequestError,
+    UnauthenticatedError,
+    UnavailableError,
+    UnsupportedError,
+)
 
 __all__ = (
     "OK",
     "CommandError",
+    "MissingFeatureError",
     "NullArray",
     "Reply",
     "Text",
     "WrongPasswordError",
     "encode",
+    "get_prefix",
     "quote",
     "repeated_bytes",
     "reply_bytes",
@@ -25,6 +40,8 @@ OK: Final = "OK"
 
 _HTTP_ADVICE: Final = re.compile(r"^operation \d+: |; without an Idempotency-Key.*")
 """The parts of the service's messages that would mean nothing to a Redis client."""
+_is_plausible_name: Final = re.compile(rb"[a-z][a-z._-]{1,23}", re.IGNORECASE).fullmatch
+"""Anything else could be a token or a value that somebody has pasted into `redis-cli`."""
 
 
 class CommandError(RequestError):
@@ -33,6 +50,18 @@ class CommandError(RequestError):
     def __init__(self, message: str = "syntax error", prefix: str = "ERR") -> None:
         super().__init__(message)
         self.prefix = prefix
+
+
+class MissingFeatureError(UnsupportedError):
+    """kvcore lacks what `words` name: a command, or a command with a subcommand or an option.
+
+    Attributes:
+        feature: The name for the log and the metrics, such as "client list".
+    """
+
+    def __init__(self, message: str, *words: bytes) -> None:
+        super().__init__(message)
+        self.feature = b" ".join(words).decode().lower() if all(map(_is_plausible_name, words)) else "other"
 
 
 class WrongPasswordError(UnauthenticatedError):
@@ -94,16 +123,27 @@ def quote(word: bytes) -> str:
     return repr(word[:64]).removeprefix("b")
 
 
-def _describe(error: KvcoreError) -> str:
-    message = _HTTP_ADVICE.sub("", str(error))
+def get_prefix(error: KvcoreError) -> str:
+    """Return the first word of an error. Clients choose their exception by it, and some repeat `TRYAGAIN`."""
     if error.outcome == "unknown":
-        return f"ERR {message}; the write may have been applied"
+        return "UNCERTAIN"
     if isinstance(error, CommandError):
-        return f"{error.prefix} {message}"
+        return error.prefix
     if isinstance(error, UnauthenticatedError):
-        return f"WRONGPASS {message}" if isinstance(error, WrongPasswordError) else f"NOAUTH {message}"
+        return "WRONGPASS" if isinstance(error, WrongPasswordError) else "NOAUTH"
     if isinstance(error, ForbiddenError):
-        return f"NOPERM {message.replace('GET /whoami', 'kvctl whoami')}; check the number of the database too"
+        return "NOPERM"
+    if isinstance(error, UnavailableError) and not isinstance(error, DamagedStoreError):
+        return "TRYAGAIN"
+    return "UNSUPPORTED" if isinstance(error, UnsupportedError) else "REFUSED"
 
-    prefix = "TRYAGAIN" if isinstance(error, UnavailableError) else "ERR"
-    return f"{prefix} {message}; nothing was changed"
+
+def _describe(error: KvcoreError) -> str:
+    message = str(error)
+    if error.outcome == "unknown":
+        message = _HTTP_ADVICE.sub("", message) + "; the write may have been applied"
+    elif isinstance(error, ForbiddenError):
+        message = message.replace("GET /whoami", "kvctl whoami") + "; check the number of the database too"
+    elif not isinstance(error, CommandError | MissingFeatureError | UnauthenticatedError):
+        message = _HTTP_ADVICE.sub("", message) + "; nothing was changed"
+    return f"{get_prefix(error)} {message}"

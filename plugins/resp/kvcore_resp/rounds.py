@@ -5,7 +5,6 @@ once, so a revocation also applies to open connections. Then each connection tak
 commands on keys, as many as can go together.
 
 * All runs of reads share one call to the cache. A run with a miss goes on by itself, so no hit waits for the store.
-* All runs that are a single plain `SET` share one call of `write`.
 * Every other run is one transaction. The short transactions share one call of `transact_many`.
 
 A connection without a run, for example because its next command is `KEYS`, gets a task of its own.
@@ -26,10 +25,11 @@ from typing import Final
 
 import msgspec
 
-from kvcore.plugin import Grant, KvcoreError, OverloadedError, UnavailableError, Write
+from kvcore.plugin import Grant, KvcoreError
 from kvcore_resp.connection import Connection
 from kvcore_resp.operations import Operation
-from kvcore_resp.replies import OK, Reply, reply_bytes
+from kvcore_resp.outage import is_outage
+from kvcore_resp.replies import Reply, reply_bytes
 from kvcore_resp.session import NO_TOKEN
 from kvcore_resp.storage import SMALL_BYTES, Batch, Caller, ReadEntries, Storage
 
@@ -77,7 +77,7 @@ class Scheduler:
             self.start(partial(self._serve_round, token), connections)
         connections.append(connection)
 
-    def start(self, work: Callable[[], Awaitable[None]], connections: Sequence[Connection]) -> None:
+    def start(self, work: Callable[[], Awaitable[None]], connections: Sequence[Connection]) -> asyncio.Task[None]:
         """Run work in a new task. If it has a bug, close its connections, because they would wait for ever."""
 
         async def run() -> None:
@@ -93,6 +93,12 @@ class Scheduler:
 
         task = self._loop.create_task(run(), context=Context())  # the current context may belong to another client
         self.tasks.add(task)
+        return task
+
+    def start_step(self, work: Callable[[], Awaitable[None]], connection: Connection) -> None:
+        """Run work for a single connection, which cancels the work if it is lost."""
+        connection.step = self.start(work, [connection])
+        connection.step.add_done_callback(self.tasks.discard)  # it may be cancelled before it begins
 
     async def postpone(self, connection: Connection) -> None:
         """Move a connection to a later round, which checks its token again. Postponed connections return one by one."""
@@ -110,6 +116,12 @@ class Scheduler:
             for connection in connections:
                 connection.close("auth-outage", error.with_outcome("not-applied"))
                 connection.proceed()
+            return
+
+        if token and grant is None:
+            for connection in connections:
+                connection.revoke(may_reply=True)
+                connection.proceed()
         else:
             await _Round(self, grant or NO_TOKEN).serve(connections)
 
@@ -117,6 +129,7 @@ class Scheduler:
 class _Round:
     def __init__(self, scheduler: Scheduler, grant: Grant) -> None:
         self._start = scheduler.start
+        self._start_step = scheduler.start_step
         self._postpone = scheduler.postpone
         self._storage = scheduler.storage
         self._grant = grant
@@ -124,7 +137,6 @@ class _Round:
         self._sent_bytes = 0
         self._gets: list[tuple[Connection, bytes, str]] = []  # with the key as the client and as kvcore name it
         self._reads: list[_Run] = []
-        self._writes: dict[Connection, Write] = {}
         self._transactions: list[_Run] = []
 
     async def serve(self, connections: Sequence[Connection]) -> None:
@@ -142,8 +154,6 @@ class _Round:
                 self._choose_step(connection)
                 is_late = time.monotonic() > deadline_at
 
-        if self._writes:
-            self._start(self._write_together, list(self._writes))
         if self._transactions:
             self._start(self._transact_together, [run.connection for run in self._transactions])
         if self._reads:
@@ -154,7 +164,7 @@ class _Round:
     def _choose_step(self, connection: Connection) -> None:
         if not connection.calls or connection.is_closing:
             if connection.needs_memory:
-                self._start(partial(self._wait_for_memory, connection), [connection])
+                self._start_step(partial(self._wait_for_memory, connection), connection)
             else:
                 connection.proceed()
             return
@@ -162,16 +172,13 @@ class _Round:
         operations, has_writes = connection.session.admit_run(connection.calls, self._grant)
         run = _Run(connection, operations)
         if not operations:
-            self._start(partial(self._execute, connection), [connection])
+            self._start_step(partial(self._execute, connection), connection)
         elif not has_writes:
             self._reads.append(run)
-        elif len(operations) == 1 and operations[0].blind_write is not None:
-            write = operations[0].blind_write
-            self._writes[connection] = msgspec.structs.replace(write, requester=connection.requester)
         elif sum(len(operation.keys) for operation in operations) <= _FEW_KEYS:
             self._transactions.append(run)
         else:
-            self._start(partial(self._serve_run, run, self._storage.transact), [connection])
+            self._start_run(run, partial(self._storage.transact, Batch(operations, self._storage.max_reply_bytes)))
 
     def _add_get(self, connection: Connection, name: bytes) -> None:
         session = connection.session
@@ -200,7 +207,7 @@ class _Round:
             else:
                 connection.keep_get(name)
                 step = self._postpone if hit is not None and self._is_full else self._execute
-                self._start(partial(step, connection), [connection])
+                self._start_step(partial(step, connection), connection)
 
     async def _read_together(self) -> None:
         runs, self._reads = self._reads, []  # a slow step must not keep the others in memory
@@ -218,9 +225,9 @@ class _Round:
                     self._finish(run.connection, replies)
                     continue
                 if self._is_full:
-                    self._start(partial(self._postpone, run.connection), [run.connection])
+                    self._start_step(partial(self._postpone, run.connection), run.connection)
                     continue
-            self._start(partial(self._serve_run, run, self._storage.read), [run.connection])
+            self._start_run(run, partial(self._storage.read, run.operations))
 
     @property
     def _is_full(self) -> bool:
@@ -234,36 +241,36 @@ class _Round:
             return False
         return self._storage.gateway.new_claim().fits(size_bytes)
 
-    async def _write_together(self) -> None:
-        writes, self._writes = self._writes, {}
-        results = await self._storage.service.write(list(writes.values()), ack="stored", caller=self._grant.name)
-        for connection, result in zip(writes, results, strict=True):
-            self._finish(connection, [result if isinstance(result, KvcoreError) else OK])
-
     async def _transact_together(self) -> None:
         runs, self._transactions = self._transactions, []
-        transactions = [Batch(run.operations, self._storage.max_reply_bytes) for run in runs]
+        batches = [Batch(run.operations, self._storage.max_reply_bytes) for run in runs]
         requests = [
-            transaction.build_request(self._grant.name, run.connection.requester)
-            for run, transaction in zip(runs, transactions, strict=True)
+            batch.build_request(self._grant.name, run.connection.requester)
+            for run, batch in zip(runs, batches, strict=True)
         ]
         with self._storage.gateway.serving(None):
             results = await self._storage.service.transact_many(requests)
 
-        for run, transaction, result in zip(runs, transactions, results, strict=True):
+        for run, batch, result in zip(runs, batches, results, strict=True):
             if isinstance(result, KvcoreError):
-                self._fail(run, result)
+                self._start_run(run, partial(self._storage.transact, batch, failure=result))
             else:
-                self._finish(run.connection, transaction.replies)
+                self._finish(run.connection, batch.replies)
 
-    async def _serve_run(self, run: _Run, serve: Callable[[list[Operation], Caller], Awaitable[list[Reply]]]) -> None:
-        try:
-            with self._storage.gateway.serving(run.connection.requester) as claim:
-                replies = await serve(run.operations, Caller(self._grant, claim))
-        except KvcoreError as error:
-            self._fail(run, error.with_traceback(None))
-        else:
-            self._finish(run.connection, replies)
+    def _start_run(self, run: _Run, serve: Callable[[Caller], Awaitable[list[Reply]]]) -> None:
+        """Serve a run in a task of its own."""
+
+        async def work() -> None:
+            requester = run.connection.requester
+            try:
+                with self._storage.gateway.serving(requester) as claim:
+                    replies = await serve(Caller(self._grant, claim, requester))
+            except KvcoreError as error:
+                self._fail(run, error.with_traceback(None))
+            else:
+                self._finish(run.connection, replies)
+
+        self._start_step(work, run.connection)
 
     async def _execute(self, connection: Connection) -> None:
         """Run the next command. If it begins a transaction, also run the commands up to `EXEC` that have arrived."""
@@ -274,8 +281,9 @@ class _Round:
         replies = []
         with self._storage.gateway.serving(connection.requester) as claim:
             state = connection.session.state
+            caller = Caller(self._grant, claim, connection.requester)
             for call in connection.calls:
-                replies.append(await connection.session.execute(call, Caller(self._grant, claim)))
+                replies.append(await connection.session.execute(call, caller))
                 if not state.multi.is_open or state.has_quit:
                     break
         self._finish(connection, replies)
@@ -290,8 +298,7 @@ class _Round:
         For example, the values of a run may be too large together, or only one of them may be damaged.
         """
         count = len(run.operations)
-        is_outage = isinstance(error, UnavailableError) and not isinstance(error, OverloadedError)
-        if count == 1 or is_outage or error.outcome == "unknown":
+        if count == 1 or is_outage(error) or error.outcome == "unknown":
             self._finish(run.connection, [error] * count)
             return
 

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
-from kvcore.plugin import Gateway, PluginContext, RequestError, SettingsError
+from kvcore.plugin import Gateway, KvcoreError, PluginContext, RequestError, SettingsError
+from kvcore_resp.commands import COMMANDS
 from kvcore_resp.connection import Connection
 from kvcore_resp.metrics import Metrics
+from kvcore_resp.outage import Outage
 from kvcore_resp.replies import CommandError
 from kvcore_resp.rounds import Scheduler
 from kvcore_resp.session import Session
@@ -30,17 +33,18 @@ _EVICTION_GRACE_S: Final = 1.0
 class Server:
     """What all connections share."""
 
-    def __init__(self, context: PluginContext, gateway: Gateway, settings: Settings, prefix: str) -> None:
+    def __init__(
+        self, context: PluginContext, gateway: Gateway, settings: Settings, prefix: str, outage_wait_s: float
+    ) -> None:
         self._context = context
         self._connections: set[Connection] = set()
         self._newcomers: dict[Connection, None] = {}  # the connections that may still have no token, oldest first
         self._max_connections = settings.limits.connections
-        self._ids = itertools.count(1)
         self._thread_lock = asyncio.Lock()
 
         self.settings = settings
-        self.storage = Storage(context.service, gateway, settings, prefix)
-        self.metrics = Metrics(self._connections)
+        self.storage = Storage(context.service, gateway, settings, prefix, Outage(outage_wait_s))
+        self.metrics = Metrics(COMMANDS, self._connections)
         self._scheduler = Scheduler(self.storage)
         self.schedule: Callable[[Connection], None] = self._scheduler.schedule
 
@@ -57,6 +61,7 @@ class Server:
             "redis", port, lambda: Connection(self), self._drain
         ) as self._max_connections:
             self._context.start_task(self._enforce_timeouts)
+            self._context.start_task(self._enforce_tokens)
             try:
                 yield
             finally:
@@ -68,8 +73,9 @@ class Server:
 
     def open_session(self, address: str) -> Session:
         """Return the session of a new client."""
-        state = State(self.storage, self.storage.database(0), next(self._ids))
-        return Session(state, address, self.metrics, self._thread_lock)
+        self.metrics.opened += 1
+        state = State(self.storage, self.metrics, self.storage.database(0), self.metrics.opened)
+        return Session(state, address, self._thread_lock)
 
     def add(self, connection: Connection) -> None:
         """Admit a new connection. At the limit, evict another, or silent connections could lock all clients out."""
@@ -110,8 +116,29 @@ class Server:
             for connection in tuple(self._connections):
                 connection.check_timeouts(now)
 
+    async def _enforce_tokens(self) -> None:
+        """Close the connections of tokens that are no longer valid, even if they send no further command."""
+        while self.storage.gateway.needs_token:
+            await asyncio.sleep(1)
+            by_token = defaultdict(list)
+            for connection in self._connections:
+                if connection.session.state.token:
+                    by_token[connection.session.state.token].append(connection)
+            await asyncio.gather(*itertools.starmap(self._enforce_token, by_token.items()))
+
+    async def _enforce_token(self, token: str, connections: list[Connection]) -> None:
+        try:
+            grant = await self.storage.gateway.authenticate(token)
+        except KvcoreError:
+            return  # the token may still be valid
+
+        for connection in connections:
+            if grant is None and connection.session.state.token == token:  # `AUTH` may have changed it meanwhile
+                connection.revoke(may_reply=not connection.is_busy)
+
     async def _drain(self) -> None:
         """Wait until the commands that have arrived have their replies, and the connections have closed."""
+        self.storage.outage.wait_s = 0
         for connection in tuple(self._connections):
             connection.stop()
 

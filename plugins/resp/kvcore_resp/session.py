@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
-from kvcore.plugin import Grant, KvcoreError, UnauthenticatedError
+from kvcore.plugin import Grant, KvcoreError, RequestError, UnauthenticatedError
 from kvcore_resp.commands import KeyCommand, SessionCommand
-from kvcore_resp.metrics import Metrics
-from kvcore_resp.operations import Operation, arity_error
-from kvcore_resp.replies import CommandError, Reply, quote
+from kvcore_resp.operations import Operation, arity_error, key_bytes
+from kvcore_resp.replies import CommandError, MissingFeatureError, Reply, quote
 from kvcore_resp.state import Multi, State, authorize
 from kvcore_resp.storage import Caller
 
@@ -24,6 +22,8 @@ NO_TOKEN: Final = Grant("", frozenset())
 CALL_BYTES: Final = 512
 """The memory of a call and its operation, without the words."""
 
+_SHORT_BYTES: Final = 256
+"""`CALL_BYTES` covers the keys of a command of up to this size, whatever characters they have."""
 _LARGE_BYTES: Final = 32 << 10
 """The arguments of a larger command are checked in a thread, because finding out if they are JSON can take long."""
 
@@ -53,11 +53,10 @@ class Call(msgspec.Struct):
 class Session:
     """The commands of one client. All sessions share `thread_lock`, because checking large JSON needs much memory."""
 
-    def __init__(self, state: State, address: str, metrics: Metrics, thread_lock: asyncio.Lock) -> None:
+    def __init__(self, state: State, address: str, thread_lock: asyncio.Lock) -> None:
         self.state = state
         self.address = address
         self._storage = state.storage
-        self._metrics = metrics
         self._thread_lock = thread_lock
 
     def admit_run(self, calls: Sequence[Call], grant: Grant) -> tuple[list[Operation], bool]:
@@ -92,7 +91,10 @@ class Session:
                 break
 
             key_count += len(operation.keys)
-            if key_count > self._storage.max_keys or (has_writes and self._has_history(operation)):
+            # The connection counts a second copy of the words. If the keys need more, `_run` must count them.
+            has_wide_keys = call.size_bytes > _SHORT_BYTES and key_bytes(operation.keys) > CALL_BYTES + call.size_bytes
+            if key_count > self._storage.max_keys or has_wide_keys or (has_writes and self._has_history(operation)):
+                call.operation = None if has_wide_keys else operation
                 break
 
             # After a read of its key, a write would be ordered like a conditional write: see `Draft.get`.
@@ -108,8 +110,8 @@ class Session:
 
     def _has_history(self, operation: Operation) -> bool:
         """Return True if a key keeps its versions. Of several writes in one transaction, it keeps only the last."""
-        prefixes = self._storage.history_prefixes
-        return bool(prefixes) and any(key.startswith(prefixes) for key in operation.keys)
+        history = self._storage.history
+        return bool(history.prefixes) and any(map(history.covers, operation.keys))
 
     async def execute(self, call: Call, caller: Caller) -> Reply:
         """Run or queue any command, and return its reply."""
@@ -149,10 +151,9 @@ class Session:
             call.is_admitted = True
 
         if command is None:
-            self._metrics.count_unknown(call.name)
             arguments = "".join(f"{quote(word)} " for word in call.words[1:4])
             details = f", with args beginning with: {arguments}" if arguments else ""
-            raise CommandError(f"unknown command {quote(call.words[0])}{details}")
+            raise MissingFeatureError(f"unknown command {quote(call.words[0])}{details}", call.name)
 
         count = len(call.words)
         if count != command.arity and not 0 < -command.arity <= count:
@@ -176,7 +177,7 @@ class Session:
                 return await command.run(self.state, caller, *call.words[1:])
 
             operation = await self._build(call, command, caller.grant)
-            caller.claim.take(_key_bytes(operation))
+            caller.claim.take(key_bytes(operation.keys))
             if command.kind != "read":
                 return await self._storage.write(operation, caller)
 
@@ -199,18 +200,18 @@ class Session:
         elif command.in_multi == "hold-reply":
             operation = _replying(await self._run(call, command, caller))
         else:
-            raise CommandError("Command not allowed inside a transaction")
+            raise MissingFeatureError("kvcore does not allow this command inside a transaction", b"multi", call.name)
 
         multi = self.state.multi
         max_bytes = self._storage.max_command_bytes
         if multi.size_bytes + call.size_bytes > max_bytes:
-            raise CommandError(f"the commands of a transaction may have {max_bytes} bytes (limits.batch_bytes)")
+            raise RequestError(f"the commands of a transaction may have {max_bytes} bytes (limits.batch_bytes)")
 
         if not multi.has_failed:
             multi.keys.update(key for key in operation.keys if key not in multi.watched)
             self._storage.check_key_count(len(multi.keys) + len(multi.watched))
             multi.queued.append((operation, command.kind != "read"))
-            multi.size_bytes += CALL_BYTES + max(call.size_bytes, _key_bytes(operation))
+            multi.size_bytes += CALL_BYTES + max(call.size_bytes, key_bytes(operation.keys))
 
     async def _build(self, call: Call, command: KeyCommand, grant: Grant) -> Operation:
         if call.size_bytes > _LARGE_BYTES:
@@ -221,11 +222,6 @@ class Session:
 
         authorize(grant, operation, command.kind != "read")
         return operation
-
-
-def _key_bytes(operation: Operation) -> int:
-    """Return the memory of the keys. With one emoji, a string takes 4 bytes for each of its characters."""
-    return sum(map(sys.getsizeof, operation.keys))
 
 
 def _replying(reply: Reply) -> Operation:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from kvcore.plugin import Grant, Requester, Version
+from kvcore_resp.metrics import Metrics
 from kvcore_resp.operations import Database, Operation
 from kvcore_resp.storage import Storage
 
@@ -37,6 +38,7 @@ class State(msgspec.Struct):
     """The state of a connection. `token` is empty until `AUTH` succeeds, and `has_quit` closes the connection."""
 
     storage: Storage
+    metrics: Metrics
     database: Database
     id: int
     requester: Requester = msgspec.field(default_factory=Requester)

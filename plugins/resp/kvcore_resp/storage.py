@@ -1,4 +1,9 @@
-"""Runs operations through the service: on entries that were read, or in a transaction."""
+"""Runs operations through the service: on entries that were read, or in a transaction.
+
+Every write is a transaction, even a plain `SET`. `Service.write` would be faster, but it counts a write as stored if a
+concurrent `DEL` has a higher version. That `DEL` may have replied that the key did not exist, and then no client would
+ever see the `SET`.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ from kvcore.plugin import (
     Get,
     Grant,
     KvcoreError,
+    ReadResult,
     Requester,
     RequestError,
     ResponseTooLargeError,
@@ -22,10 +28,12 @@ from kvcore.plugin import (
     TransactionRequest,
     Version,
     Write,
+    detect_media_type,
     unwrap,
 )
 from kvcore_resp.operations import Database, Operation, now_ms
-from kvcore_resp.replies import OK, CommandError, Reply, repeated_bytes, reply_bytes
+from kvcore_resp.outage import Outage, is_outage
+from kvcore_resp.replies import Reply, repeated_bytes, reply_bytes
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -36,13 +44,16 @@ SMALL_BYTES: Final = 64 << 10
 """The node's memory budget always has room for a request of this size."""
 _ENTRY_BYTES: Final = 256
 """The memory of an entry, without its value."""
+_OWN_PREFIX: Final = "kvcore/resp/"
+_OWN_CALLER: Final = "plugin:resp"
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """Whom a task serves: what the token allows, and the claim that counts the memory."""
+    """Whom a task serves: what the token allows, the claim that counts the memory, and the client."""
 
     grant: Grant
     claim: Claim
+    requester: Requester
 
 
 class WatchError(RequestError):
@@ -124,7 +135,7 @@ class Batch:
 
 
 class Storage:
-    """The service of the node, with its limits. The methods raise the errors of the service.
+    """The service of the node, with its limits. The methods wait during a short outage, and raise the service's errors.
 
     Attributes:
         max_keys: The keys of one transaction.
@@ -132,11 +143,12 @@ class Storage:
         max_reply_bytes: The size of the values in one reply.
     """
 
-    def __init__(self, service: Service, gateway: Gateway, settings: Settings, prefix: str) -> None:
+    def __init__(self, service: Service, gateway: Gateway, settings: Settings, prefix: str, outage: Outage) -> None:
         limits = settings.limits
         self.service = service
         self.gateway = gateway
-        self.history_prefixes = settings.history.prefixes
+        self.outage = outage
+        self.history = settings.history
         self.max_keys = limits.batch_operations
         self.max_command_bytes = max(limits.batch_bytes, limits.max_value_bytes + limits.max_key_bytes + 1024)
         self.max_reply_bytes = max(limits.page_bytes, limits.max_value_bytes)
@@ -155,7 +167,7 @@ class Storage:
         value_bytes = 0
 
         for part in self._split(keys):
-            for key, result in (await self._read_part(part, value_keys, from_store=from_store)).items():
+            for key, result in (await self._read_part(part, value_keys, caller, from_store=from_store)).items():
                 if isinstance(result, KvcoreError):
                     errors[key] = result
                 else:
@@ -178,15 +190,14 @@ class Storage:
         return replies
 
     async def _read_part(
-        self, keys: Sequence[str], value_keys: set[str], *, from_store: bool
+        self, keys: Sequence[str], value_keys: set[str], caller: Caller, *, from_store: bool
     ) -> dict[str, Entry | KvcoreError | None]:
         """Return the entry or the error of each key. Only `value_keys` keep their values."""
-        async with self.gateway.turn("read", len(keys)):
-            results = await self.service.read(keys, from_store=from_store, max_bytes=self.max_reply_bytes)
+        results = await self._read_keys(keys, caller, from_store=from_store)
 
         found: dict[str, Entry | KvcoreError | None] = {}
         left_out = []
-        for key, result in zip(keys, results, strict=True):
+        for key, result in results.items():
             if isinstance(result, ResponseTooLargeError):
                 left_out.append(key)
             elif isinstance(result, KvcoreError):
@@ -199,52 +210,87 @@ class Storage:
         if value_keys.intersection(left_out):
             raise _reply_size_error(self.max_reply_bytes)
         if left_out:  # `EXISTS` must work however large the values are
-            found |= await self._read_metadata(left_out)
+            found |= await self._read_metadata(left_out, caller)
         return found
 
-    async def read_versions(self, keys: Sequence[str]) -> dict[str, Version | None]:
+    async def _read_keys(
+        self, keys: Sequence[str], caller: Caller, *, from_store: bool
+    ) -> dict[str, ReadResult | KvcoreError]:
+        """Return what the service has for each key. During an outage, ask again for the keys that have failed."""
+        results: dict[str, ReadResult | KvcoreError] = {}
+        while True:
+            async with self.gateway.turn("read", len(keys)):
+                found = await self.service.read(keys, from_store=from_store, max_bytes=self.max_reply_bytes)
+            results.update(zip(keys, found, strict=True))
+
+            error = next(filter(is_outage, found), None)
+            if not isinstance(error, KvcoreError) or not await self.outage.pause(error, caller.requester):
+                return results
+            keys = [key for key in keys if is_outage(results[key])]
+
+    async def read_versions(self, keys: Sequence[str], caller: Caller) -> dict[str, Version | None]:
         """Return the current version of each key, or None if the key does not exist."""
-        return {key: _get_version(entry) for key, entry in (await self._read_metadata(keys)).items()}
+        return {key: _get_version(entry) for key, entry in (await self._read_metadata(keys, caller)).items()}
 
-    async def _read_metadata(self, keys: Sequence[str]) -> dict[str, Entry | None]:
-        async with self.gateway.turn("read", len(keys)):
-            entries = await self.service.transact([Get(key, needs_value=False) for key in keys])
-        return dict(zip(keys, entries, strict=True))
+    async def _read_metadata(self, keys: Sequence[str], caller: Caller) -> dict[str, Entry | None]:
+        async def read() -> list[Entry | None]:
+            async with self.gateway.turn("read", len(keys)):
+                return await self.service.transact([Get(key, needs_value=False) for key in keys])
 
-    async def transact(
-        self, operations: Sequence[Operation], caller: Caller, watched: Mapping[str, Version | None] | None = None
-    ) -> list[Reply]:
-        """Run operations as one `Batch`, and return their replies."""
-        transaction = Batch(operations, self.max_reply_bytes, watched)
-        request = transaction.build_request(caller.grant.name)
+        return dict(zip(keys, await self.outage.repeat(read, caller.requester), strict=True))
+
+    async def load_own(self, name: str, caller: Caller) -> bytes | None:
+        """Return the value of one of the plugin's own keys from the store, or None."""
+        (result,) = (await self._read_keys([_OWN_PREFIX + name], caller, from_store=True)).values()
+        entry = unwrap(result).entry
+        return None if entry is None else entry.value
+
+    async def save_own(self, name: str, value: bytes, ttl_s: int, caller: Caller) -> None:
+        """Store one of the plugin's own keys. The name must determine the value, so that a second write is harmless."""
+        write = Write(_OWN_PREFIX + name, value, detect_media_type(value), ttl_s)
+
+        async def save() -> None:
+            (result,) = await self.service.write([write], ack="stored", caller=_OWN_CALLER)
+            if isinstance(result, KvcoreError):
+                raise result.with_outcome("not-applied")  # none of the client's keys has changed
+
+        await self.outage.repeat(save, caller.requester)
+
+    async def transact(self, batch: Batch, caller: Caller, failure: KvcoreError | None = None) -> list[Reply]:
+        """Run a batch, and return its replies. `failure` is the error of a first attempt, if there was one."""
+        request = batch.build_request(caller.grant.name)
         self.check_key_count(len(request.operations))
 
         if not request.operations:
-            transaction.compute(ReadEntries({}))
-            return transaction.replies
+            batch.compute(ReadEntries({}))
+            return batch.replies
 
         while True:
+            if failure is not None:
+                await self._prepare_retry(batch, caller, failure)
+
             async with self.gateway.turn("write", len(request.operations)):
                 (result,) = await self.service.transact_many([request])
-            if not isinstance(result, _UnclaimedMemoryError):
-                unwrap(result)
-                return transaction.replies
+            if not isinstance(result, KvcoreError):
+                return batch.replies
+            failure = result
 
+    async def _prepare_retry(self, batch: Batch, caller: Caller, error: KvcoreError) -> None:
+        """Wait until a batch that has failed can run again. Raise its error if another attempt cannot help."""
+        if isinstance(error, _UnclaimedMemoryError):
             # Claim the memory before the commit. Afterwards, the only way to refuse would be to close the connection.
-            await caller.claim.wait_for(result.size_bytes)
-            transaction.spare_bytes += result.size_bytes
+            await caller.claim.wait_for(error.size_bytes)
+            batch.spare_bytes += error.size_bytes
+        elif not await self.outage.pause(error, caller.requester):
+            raise error
 
     async def write(self, operation: Operation, caller: Caller) -> Reply:
         """Run an operation that writes, in parts if it has too many keys and allows that."""
-        if operation.blind_write is not None:
-            (result,) = await self.service.write([operation.blind_write], ack="stored", caller=caller.grant.name)
-            return result if isinstance(result, KvcoreError) else OK
-
         parts = [operation] if operation.for_part is None else map(operation.for_part, self._split(operation.keys))
         replies: list[Reply] = []
         for part in parts:
             try:
-                (reply,) = await self.transact([part], caller)
+                (reply,) = await self.transact(Batch([part], self.max_reply_bytes), caller)
                 replies.append(unwrap(reply))
             except KvcoreError as error:
                 return error.after(may_have_applied=bool(replies))
@@ -253,11 +299,9 @@ class Storage:
         return sum(counts) if counts else replies[0]
 
     def check_key_count(self, count: int) -> None:
-        """Raise `CommandError` if one transaction cannot have this many keys."""
+        """Raise `RequestError` if one transaction cannot have this many keys."""
         if count > self.max_keys:
-            raise CommandError(
-                f"at most {self.max_keys} keys can be used atomically (limits.batch_operations); nothing was changed"
-            )
+            raise RequestError(f"at most {self.max_keys} keys can be used atomically (limits.batch_operations)")
 
     def _split(self, keys: Sequence[str]) -> list[Sequence[str]]:
         return [keys[start : start + self.max_keys] for start in range(0, len(keys), self.max_keys)]

@@ -11,6 +11,7 @@ from kvcore.plugin import Draft, Write
 from kvcore_resp.operations import (
     EXPIRY_UNITS,
     INTEGERS,
+    MISSING_CONDITIONS,
     Database,
     Operation,
     arity_error,
@@ -19,7 +20,7 @@ from kvcore_resp.operations import (
     parse_expiry,
     parse_integer,
 )
-from kvcore_resp.replies import OK, CommandError, Reply
+from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply
 
 __all__ = ("decrby", "get", "getdel", "getex", "getset", "incrby", "mget", "mset", "msetnx", "set_", "setex", "strlen")
 
@@ -90,13 +91,9 @@ def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
             return None if current is None else current.value
         return OK if is_allowed else None
 
-    at_ms = now_ms()
-    expires_at_ms = parse_expiry(command, options, at_ms)  # so that `MULTI` refuses an expiry beyond kvcore's limit
-    if is_blind:
-        return Operation([key], apply, blind_write=build_put(key, write, expires_at_ms, at_ms))
-
+    parse_expiry(command, options, now_ms())  # so that `MULTI` refuses an expiry beyond kvcore's limit
     needs_value = b"GET" in options or b"IFEQ" in options
-    return Operation([key], apply, [key] if needs_value else [])
+    return Operation([key], apply, [key] if needs_value else [], is_blind=is_blind)
 
 
 def mset(database: Database, *words: bytes) -> Operation:
@@ -110,7 +107,7 @@ def _write_all(writes: Mapping[str, Write], keys: Sequence[str]) -> Operation:
         draft.write(*(writes[key] for key in keys))
         return OK
 
-    return Operation(keys, apply, for_part=partial(_write_all, writes))
+    return Operation(keys, apply, is_blind=True, for_part=partial(_write_all, writes))
 
 
 def msetnx(database: Database, *words: bytes) -> Operation:
@@ -204,6 +201,9 @@ def _parse_options(words: Sequence[bytes], conflicts: Mapping[bytes, set[bytes]]
     remaining = iter(words)
     for word in remaining:
         option = word.upper()
+        if option in MISSING_CONDITIONS and conflicts is _SET_OPTIONS:
+            raise MissingFeatureError("of the comparisons of SET, kvcore has only IFEQ", b"set", option)
+
         argument = next(remaining, None) if option in _OPTIONS_WITH_ARGUMENT else b""
         if argument is None or option not in conflicts or conflicts[option] & (options.keys() - {option}):
             raise CommandError

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-import sys
+from typing import Final
 
+from kvcore.plugin import RequestError
+from kvcore_resp.operations import key_bytes
 from kvcore_resp.replies import OK, CommandError, NullArray, Reply
 from kvcore_resp.state import Multi, State, authorize
-from kvcore_resp.storage import Caller, WatchError
+from kvcore_resp.storage import Batch, Caller, WatchError
 
 __all__ = ("discard", "exec_", "multi", "unwatch", "watch")
+
+_VERSION_BYTES: Final = 128
 
 
 async def multi(state: State, _: Caller) -> Reply:
@@ -33,7 +37,9 @@ async def exec_(state: State, caller: Caller) -> Reply:
 
         for operation, is_write in prepared.queued:  # the grant may have changed since the command was queued
             authorize(caller.grant, operation, is_write)
-        return await state.storage.transact([operation for operation, _ in prepared.queued], caller, prepared.watched)
+
+        operations = [operation for operation, _ in prepared.queued]
+        return await state.storage.transact(Batch(operations, state.storage.max_reply_bytes, prepared.watched), caller)
     except WatchError:
         return NullArray()
     finally:
@@ -60,9 +66,14 @@ async def watch(state: State, caller: Caller, *names: bytes) -> Reply:
     for key in keys:
         caller.grant.check("read", key)
 
-    versions = await state.storage.read_versions(keys)
-    prepared.watched |= versions
-    prepared.size_bytes += sum(map(sys.getsizeof, [*versions, *versions.values()]))
+    size_bytes = key_bytes(keys) + _VERSION_BYTES * len(keys)
+    max_bytes = state.storage.max_command_bytes
+    if prepared.size_bytes + size_bytes > max_bytes:
+        raise RequestError(f"the watched keys may take {max_bytes} bytes of memory (limits.batch_bytes)")
+    caller.claim.take(size_bytes)
+
+    prepared.watched |= await state.storage.read_versions(keys, caller)
+    prepared.size_bytes += size_bytes
     return OK
 
 

@@ -2,119 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, nullcontext
-from pathlib import Path
-from types import SimpleNamespace
+from collections import Counter
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import httpx
 import pytest
 
-from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
+from kvcore.node.auth.usage import TokenUsage
 from kvcore.plugin import (
-    BackendFactory,
-    Capability,
     Entry,
-    ProposedWrite,
-    RefusedByPluginError,
-    hookimpl,
     version_at,
     version_ms,
     version_stamp,
 )
 from tests.api.calls import metric
-from tests.plugins.resp.wire import Wire, Words, pack, write_tokens
-from tests.support.fake_plugins import FakeSettings
+from tests.plugins.resp.wire import MEGABYTE, Connect, Wire, Words, on_fake_store, pack, with_settings
 from tests.support.fakes import FakeStore
-
-Connect = Callable[..., Wire]
-MEGABYTE = bytes(10**6)
-
-
-class LocalStore(FakeStore):
-    """No other node uses it, so the node has a cache in memory."""
-
-    capabilities = FakeStore.capabilities - {Capability.SHARED}
-
-
-def with_settings(**tables: Any) -> pytest.MarkDecorator:
-    """Give the node of a test more settings."""
-    return pytest.mark.parametrize("tables", [tables], ids=[""])
-
-
-on_fake_store = with_settings(store={"backend": "fake"})
-
-
-@pytest.fixture
-def tables() -> dict[str, Any]:
-    """Provide the default for `with_settings`."""
-    return {}
-
-
-@pytest.fixture
-def store() -> FakeStore:
-    """Provide the store for `on_fake_store`."""
-    return LocalStore()
-
-
-@pytest.fixture
-def kvcore_plugins(store: FakeStore, tables: dict[str, Any]) -> dict[str, object]:
-    """Add the fake store, together with a check that refuses the value `bad`."""
-
-    def check(write: ProposedWrite) -> None:
-        if write.value == b"bad":
-            raise RefusedByPluginError("bad\r\nvalue")
-
-    factory = BackendFactory[Any](
-        name="fake", backend=LocalStore, settings=FakeSettings, open=lambda _: nullcontext(store)
-    )
-    plugin = SimpleNamespace(kvcore_stores=hookimpl(lambda: [factory]), kvcore_check_write=hookimpl(lambda: check))
-    return {"fake": plugin} if "store" in tables else {}
-
-
-@pytest.fixture
-def kvcore_config(tmp_path: Path, tables: dict[str, Any]) -> dict[str, Any]:
-    """Configure a node with the port, and four tokens."""
-    file = write_tokens(
-        tmp_path / "tokens.toml",
-        root=(["read", "write", "admin"], ""),
-        shop=(["read", "write"], "redis/0/shop:"),
-        reader=(["read"], "redis/"),
-        writer=(["write"], "redis/"),
-    )
-    resp = {"port": free_port(), **tables.get("plugins", {}).get("resp", {})}
-    return {"auth": {"file": file}, **tables, "plugins": {"resp": resp}}
-
-
-@pytest.fixture
-def connect(kvcore_url: str, kvcore_config: dict[str, Any]) -> Iterator[Connect]:
-    """Provide a function that opens a connection, and sends a token if it gets one."""
-    with ExitStack() as stack:
-
-        def open_connection(token: str = "") -> Wire:
-            wire = stack.enter_context(Wire(kvcore_config["plugins"]["resp"]["port"]))
-            if token:
-                assert wire("AUTH", token) == "+OK"
-            return wire
-
-        yield open_connection
-
-
-@pytest.fixture
-def redis(connect: Connect) -> Wire:
-    """Provide a connection that may do everything."""
-    return connect("root")
-
-
-@pytest.fixture
-def http(kvcore_url: str) -> Iterator[httpx.Client]:
-    """Provide an HTTP client that may do everything."""
-    with httpx.Client(base_url=kvcore_url, auth=("", "root"), trust_env=False, verify=False) as client:  # noqa: S501 - no TLS
-        yield client
-
 
 # --- keys and values --------------------------------------------------------------------------------------------------
 
@@ -174,10 +81,22 @@ def test_a_cursor_belongs_to_its_token_and_database(connect: Connect, redis: Wir
     assert 0 < int(cursor) < 2**53
 
     assert connect("reader")("SCAN", cursor) == [b"0", [b"c"]]
-    assert redis("SCAN", cursor).startswith("-ERR invalid cursor")
-    assert reader.pipeline(("SELECT", 1), ("SCAN", cursor))[1].startswith("-ERR invalid cursor")
+    assert redis("SCAN", cursor).startswith("-REFUSED invalid cursor")
+    assert reader.pipeline(("SELECT", 1), ("SCAN", cursor))[1].startswith("-REFUSED invalid cursor")
     (position,) = http.get("/keys", params={"prefix": "kvcore/"}).json()["data"]
     assert position["expires_at"]
+
+
+@with_settings(store={"backend": "fake"}, history={"prefixes": [""]})
+def test_a_cursor_is_not_the_data_of_the_user(redis: Wire, http: httpx.Client) -> None:
+    """It keeps no history, and passes a check that refuses all keys outside of `redis/`."""
+    redis("MSET", "a", 1, "b", 1)
+    assert http.put("/kv/kvcore/a", content=b"1").status_code == 422
+    assert redis("SCAN", 0, "COUNT", 1)[1] == [b"a"]
+
+    (cursor,) = http.get("/keys", params={"prefix": "kvcore/"}).json()["data"]
+    assert not http.get("/history", params={"key": cursor["key"]}).json()["enabled"]
+    assert http.get("/history", params={"key": "redis/0/a"}).json()["enabled"]
 
 
 # --- guarantees -------------------------------------------------------------------------------------------------------
@@ -240,22 +159,6 @@ def test_increments_of_a_hot_key_share_their_commits(connect: Connect, store: Fa
 
     assert sorted(client.read() for client in clients for _ in range(50)) == list(range(1, 501))
     assert store.faults.calls["transact"] - calls_before <= 10
-
-
-@on_fake_store
-def test_an_error_says_whether_the_write_may_have_been_applied(redis: Wire, store: FakeStore) -> None:
-    """Cached keys stay readable, also in a pipeline with other keys."""
-    redis.pipeline(("SET", "cached", 1))
-    redis("GET", "cached")
-
-    store.faults.always = "after"
-    assert redis("INCR", "a") == "-ERR the connection was lost; the write may have been applied"
-
-    store.faults.always = "before"
-    assert redis("INCR", "a") == "-TRYAGAIN the server is down; nothing was changed"
-    missed, cached = redis.pipeline(("GET", "b"), ("GET", "cached"))
-    assert missed.startswith("-TRYAGAIN")
-    assert cached == b"1"
 
 
 @on_fake_store
@@ -337,16 +240,63 @@ def test_the_password_is_a_token(connect: Connect) -> None:
     assert client.pipeline(("AUTH", "reader"), ("DEL", "a"))[1].startswith("-NOPERM")
 
 
+def create_token(http: httpx.Client, **fields: Any) -> str:
+    """Store the token `app`, and return it."""
+    created = http.post("/admin/tokens", json={"name": "app", "scopes": ["read", "write"], **fields})
+    return str(created.raise_for_status().json()["data"]["token"])
+
+
 def test_a_revoked_token_fails_on_its_open_connection(connect: Connect, redis: Wire, http: httpx.Client) -> None:
     """A transaction that was queued before is not run."""
-    created = http.post("/admin/tokens", json={"name": "app", "scopes": ["read", "write"]})
-    client = connect(created.json()["data"]["token"])
+    client = connect(create_token(http))
     client.pipeline(("MULTI",), ("SET", "a", 1))
 
     http.delete("/admin/tokens", params={"name": "app"}).raise_for_status()
     assert client("EXEC").startswith("-NOAUTH")
-    assert client("AUTH", "root") == "+OK"
+    assert client.read() == ""
     assert redis("EXISTS", "a") == 0
+
+
+@with_settings(store={"backend": "fake", "deadline_s": 7}, limits={"read_deadline_s": 30, "write_deadline_s": 30})
+@pytest.mark.parametrize("ending", ["revoked", pytest.param("expired", marks=pytest.mark.slow)])
+def test_the_end_of_a_token_frees_all_that_it_holds(
+    connect: Connect, redis: Wire, http: httpx.Client, store: FakeStore, ending: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its connections are silent, leave replies unread, or wait for a listing."""
+    redis("SET", "big", MEGABYTE)
+    expires_at = datetime.now(UTC) + timedelta(seconds=3 if ending == "expired" else 3600)
+    token = create_token(http, expires_at=expires_at.isoformat())
+    idle, queueing, uploading, not_reading, listing = (connect(token) for _ in range(5))
+
+    scans = []
+
+    async def hang(*arguments: object) -> None:
+        scans.append(arguments)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(store, "scan", hang)
+    queueing.pipeline(("MULTI",), ("ECHO", bytes(30_000)))
+    uploading.socket.sendall(pack("SET", "a", MEGABYTE)[:-9])
+    not_reading.socket.sendall(pack("GET", "big") * 100)
+    listing.socket.sendall(pack("KEYS", "*") + pack("ECHO", bytes(30_000)))
+    wait_until(lambda: bool(scans), timeout_s=10, what="the listing runs")
+
+    if ending == "revoked":
+        http.delete("/admin/tokens", params={"name": "app"}).raise_for_status()
+    assert idle.read() == "-NOAUTH the token has expired or was revoked"
+    wait_until(lambda: metric(http, "kvcore_http_buffered_bytes") == 0, timeout_s=4, what="all memory is free")
+    assert metric(http, "kvcore_resp_connections") == 1
+
+
+def test_every_command_counts_in_the_traffic_of_its_token(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So a flood has a name, even if it consists of commands that are no requests."""
+    counts: Counter[str] = Counter()
+    monkeypatch.setattr(TokenUsage, "count_requests", lambda _, name, count: counts.update({name: count}))
+
+    client = connect("writer")
+    client.pipeline(("MULTI",), ("SET", "a", 1), ("DISCARD",), ("PING",), ("SET", "a", 1), ("NOSUCH",), ("QUIT",))
+    assert client.read() == ""
+    assert counts == {"writer": 7}
 
 
 @with_settings(limits={"token_rate_per_s": 0.001, "token_burst": 3})
@@ -362,7 +312,7 @@ def test_a_token_has_one_rate_limit_for_both_protocols(redis: Wire, http: httpx.
     assert redis("GET", "a") == refused
     assert redis.pipeline(*transaction) == ["+OK", "+OK", "+QUEUED", "+QUEUED", refused]
     assert metric(http, 'kvcore_http_limited_total{limit="token-rate"}') == 3
-    assert redis.pipeline(("ECHO", MEGABYTE), ("EVAL",)) == [refused, refused]
+    assert redis.pipeline(("ECHO", MEGABYTE), ("HSET",)) == [refused, refused]
 
 
 @pytest.mark.parametrize(
@@ -382,11 +332,17 @@ def test_the_limit_of_an_address_covers_guesses(connect: Connect, error: str) ->
 
 def test_malformed_input_gets_an_error_and_a_close(connect: Connect, redis: Wire) -> None:
     """Earlier commands get their replies, and later commands do not run."""
-    for data in (b"POST / HTTP/1.1\r\nHost: a\r\n\r\n", b"SET a 1\r\n", b"*1\r\n$99999999\r\n"):
+    for data, error in (
+        (b"POST / HTTP/1.1\r\nHost: a\r\n\r\n", "-REFUSED this port"),
+        (b"SET a 1\r\n", "-REFUSED this port"),
+        (b"\n" * 9, "-REFUSED this port"),
+        (b"*1\r\n$99999999\r\n", "-REFUSED the command is longer"),
+        (b"*1\r\n:1\r\n", "-ERR Protocol error"),
+    ):
         client = connect("root")
         client.socket.sendall(b"PING\r\n" + data + pack("SET", "a", 1))
         assert client.read() == "+PONG"
-        assert client.read().startswith("-ERR Protocol error")
+        assert client.read().startswith(error)
         assert client.read() == ""
     assert redis("DBSIZE") == 0
 
@@ -487,15 +443,82 @@ def test_slow_clients_are_closed_but_idle_clients_are_not(connect: Connect, redi
     assert redis("PING") == "+PONG"
 
 
+@with_settings(store={"backend": "fake", "deadline_s": 7}, limits={"read_deadline_s": 30, "write_deadline_s": 30})
+@pytest.mark.parametrize("name", ["WATCH", "MGET", "DEL"])
+@pytest.mark.parametrize("count", [1, 20])
+def test_keys_count_with_the_memory_that_they_take(
+    redis: Wire, http: httpx.Client, store: FakeStore, name: str, count: int
+) -> None:
+    """With one emoji, a key takes four bytes for each character."""
+    store.faults.always = "hang"
+    redis.socket.sendall(pack(name, *(f"\N{GRINNING FACE}{number}" + "a" * 30_000 for number in range(count))))
+
+    def is_counted() -> bool:
+        return metric(http, "kvcore_http_buffered_bytes") > 5 * 30_000 * count
+
+    wait_until(is_counted, timeout_s=5, what="the keys are counted")
+    store.faults.heal()
+
+
+@with_settings(limits={"batch_bytes": 1 << 20, "max_value_bytes": 70_000})
+def test_the_watched_keys_of_a_connection_have_a_limit(redis: Wire) -> None:
+    """Otherwise one connection could hold more than the whole budget."""
+    replies = [redis("WATCH", f"\N{GRINNING FACE}{number}" + "a" * 60_000) for number in range(5)]
+    assert replies[:4] == ["+OK"] * 4
+    assert "limits.batch_bytes" in replies[4]
+
+
+# --- refusals ---------------------------------------------------------------------------------------------------------
+
+
+@with_settings(store={"backend": "fake"}, limits={"batch_operations": 3})
+def test_what_redis_would_not_refuse_is_refused_loudly(redis: Wire, caplog: pytest.LogCaptureFixture) -> None:
+    """Phpredis hides errors that begin with ERR, and other libraries hide all errors. The log has no key or value."""
+    refusals: list[tuple[Words, str, str]] = [
+        (("HSET", "secret", 1, 1), "UNSUPPORTED unknown command", "(HSET)"),
+        (("CLIENT", "LIST"), "UNSUPPORTED", "(CLIENT LIST)"),
+        (("CONFIG", "SET", "secret", 1), "UNSUPPORTED", "(CONFIG SET)"),
+        (("SET", "secret", 1, "IFNE", 2), "UNSUPPORTED", "(SET IFNE)"),
+        (("DELEX", "secret", "IFDEQ", 2), "UNSUPPORTED", "(DELEX IFDEQ)"),
+        (("GET", "secret\0"), "REFUSED", "no NUL"),
+        (("GET", b"secret\xff"), "REFUSED", "UTF-8"),
+        (("GET", "secret" * 20_000), "REFUSED", "the key has"),
+        (("SET", "secret", 2 * MEGABYTE), "REFUSED", "limits.max_value_bytes"),
+        (("SET", "secret", 1, "EX", 10**11), "REFUSED", "100 years"),
+        (("SET", "secret", "bad"), "REFUSED", "refuses this write"),
+        (("MSETNX", *range(8)), "REFUSED", "limits.batch_operations"),
+        (("KEYS", "secret" * 200), "REFUSED", "a pattern may"),
+        (("SCAN", 1), "REFUSED", "invalid cursor"),
+        (("CLIENT", "SETNAME", "secret" * 200), "REFUSED", "name of a client"),
+    ]
+    for words, start, logged in refusals * 2:
+        reply, _ = redis.pipeline(words, ("PING",))  # the node logs after its reply
+        assert reply.startswith(f"-{start} "), words[:2]
+        assert caplog.text.count(logged) == 1, words[:2]
+
+    assert redis.pipeline(("MULTI",), ("DBSIZE",), ("EXEC",))[1].startswith("-UNSUPPORTED")
+    assert "secret" not in caplog.text
+    assert "bad" not in caplog.text
+
+
+def test_what_clients_try_when_they_connect_is_not_logged(redis: Wire, caplog: pytest.LogCaptureFixture) -> None:
+    """Neither is an error that Redis would give too."""
+    replies = redis.pipeline(("CLIENT", "MAINT_NOTIFICATIONS", "ON"), ("COMMAND", "DOCS"), ("SET", "a", 1, "X"))
+    assert [reply.split()[0] for reply in replies] == ["-ERR", "-UNSUPPORTED", "-ERR"]
+    assert "Redis client" not in caplog.text
+
+
 # --- the server -------------------------------------------------------------------------------------------------------
 
 
 def test_clients_can_ask_about_the_server(redis: Wire) -> None:
     """Nothing runs after `QUIT`."""
     assert b"server_name:kvcore\r\n" in redis("INFO")
+    assert b"connected_clients:1\r\n" in redis("INFO")
     assert redis("INFO", "replication") == b"# Replication\r\nrole:master\r\n"
     assert redis("CLIENT", "SETINFO", "LIB-NAME", "x") == "+OK"
     assert redis("CONFIG", "GET", "save") == []
+    assert redis("CONFIG", "GET", "databases") == [b"databases", b"16"]
     assert redis("COMMAND", "COUNT") == len(redis("COMMAND", "LIST"))
     assert redis.pipeline(("QUIT",), ("PING",)) == ["+OK", ""]
 
@@ -513,12 +536,12 @@ def test_commands_are_counted(connect: Connect, http: httpx.Client, caplog: pyte
     client = connect("reader")
     for _ in ("miss", "hit"):
         client("GET", "a")
-    client.pipeline(("GET", "a"), ("DEL", "a"), ("EVAL", "x", 0), ("eval",), ("kvc_" + "x" * 43,))
+    client.pipeline(("GET", "a"), ("DEL", "a"), ("HSET", "x", 0), ("hset",), ("kvc_" + "x" * 43,))
 
     requests = "kvcore_http_request_duration_seconds_count"
     assert metric(http, requests + '{operation="getRawValue",status="200"}') == 3
     assert metric(http, requests + '{operation="deleteRawValue",status="403"}') == 1
     assert metric(http, 'kvcore_resp_commands_total{command="get"}') == 3
-    assert metric(http, 'kvcore_resp_unknown_commands_total{command="eval"}') == 2
-    assert caplog.text.count("EVAL") == 1
+    assert metric(http, 'kvcore_resp_unknown_commands_total{command="hset"}') == 2
+    assert caplog.text.count("HSET") == 1
     assert "kvc_" not in caplog.text.lower()

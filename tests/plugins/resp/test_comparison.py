@@ -101,7 +101,7 @@ class Generator:
 
 
 def normalize(commands: list[Words], replies: list[Any]) -> list[Any]:
-    """Sort listings, and round the TTLs."""
+    """Sort listings, and round the TTLs. A node cannot know that Redis lacks a command too."""
     queued: list[Words] = []
     normalized = []
     for words, reply in zip(commands, replies, strict=True):
@@ -109,6 +109,8 @@ def normalize(commands: list[Words], replies: list[Any]) -> list[Any]:
             case _, "+QUEUED":
                 queued.append(words)
                 normalized.append(reply)
+            case "NOSUCH", str():
+                normalized.append(reply.replace("-UNSUPPORTED", "-ERR"))
             case "EXEC", list():
                 normalized.append(normalize(queued, reply))
             case "KEYS", list():

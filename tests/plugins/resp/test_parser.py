@@ -8,7 +8,8 @@ import tracemalloc
 
 import pytest
 
-from kvcore_resp.parser import WORD_BYTES, Parser, ProtocolError
+from kvcore.plugin import RequestError
+from kvcore_resp.parser import WORD_BYTES, Parser
 from kvcore_resp.patterns import Pattern
 from tests.plugins.resp.wire import pack
 
@@ -30,8 +31,9 @@ def parse_naively(data: bytes) -> list[list[bytes]]:
     commands: list[list[bytes]] = []
     while True:
         line = stream.readline()
-        if line in (b"\n", b"\r\n"):
-            line = stream.readline()
+        for _ in range(8):
+            if line in (b"\n", b"\r\n"):
+                line = stream.readline()
         if line.upper() in (b"PING\n", b"PING\r\n"):
             commands.append([b"PING"])
             continue
@@ -57,8 +59,8 @@ def parse(data: bytes, chunk_bytes: int) -> tuple[list[list[bytes]], bool]:
         try:
             while command := parser.read(MAX_BYTES):
                 commands.append(command[0])
-        except ProtocolError:
-            with pytest.raises(ProtocolError):
+        except RequestError:
+            with pytest.raises(RequestError):
                 parser.read(MAX_BYTES)
             return commands, True
         assert len(parser.buffer) + parser.partial_bytes < MAX_BYTES + 16
@@ -75,7 +77,7 @@ def test_damaged_input_gives_the_right_commands_or_an_error(inputs: int) -> None
         data = bytearray(rng.choice([pipeline, pipeline, pack("GET", rng.choice(words))]))
         for _ in range(rng.randrange(4)):
             start = rng.randrange(len(data) + 1)
-            data[start : start + rng.randrange(3)] = rng.choice([*FRAGMENTS, b"PING\r\n", rng.randbytes(1)])
+            data[start : start + rng.randrange(3)] = rng.choice([*FRAGMENTS, b"PING\r\n", b"\n" * 8, rng.randbytes(1)])
 
         whole = parse(bytes(data), len(data))
         assert whole[0] == parse_naively(bytes(data)), data
@@ -97,3 +99,14 @@ def test_a_header_is_refused_before_anything_is_allocated(header: bytes) -> None
 def test_a_pattern_with_many_stars_does_not_backtrack() -> None:
     """A naive translation would not end before the timeout of the test."""
     assert not Pattern(b"*a" * 200 + b"*b").matches(b"a" * 60_000)
+
+
+def test_a_pattern_is_refused_only_where_it_would_cost_much() -> None:
+    """Only a section between two stars is compared at each position of a key."""
+    long_name = b"a" * 65_000
+    assert not Pattern(b"*" + b"?" * 1020 + b"b").matches(long_name)
+
+    costly = Pattern(b"*" + b"?" * 1020 + b"b*")
+    assert costly.matches(b"a" * 1500 + b"b")
+    with pytest.raises(RequestError, match="costs too much"):
+        costly.matches(long_name)

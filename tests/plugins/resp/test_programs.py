@@ -127,7 +127,7 @@ def test_redis_cli(url: str, protocol: str) -> None:
         return run(program, *options, *arguments, stdin=stdin, REDISCLI_AUTH=parts.password or "")
 
     assert cli(stdin="SET visits 40\nINCR visits\n") == "OK\n41\n"
-    assert "errors: 0, replies: 1" in cli("--pipe", stdin="*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n")
+    assert "errors: 0, replies: 1" in cli("--pipe", stdin="*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n\n")
     assert cli("GET", "visits") == "42\n"
     assert cli("--scan") == "visits\n"
 

@@ -4,15 +4,26 @@ from __future__ import annotations
 
 import socket
 import ssl
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
+
+import pytest
 
 from deploy.servers.ports import HOST
 from tests.support.tokens import hash_token
 
-__all__ = ("Wire", "Words", "pack", "write_tokens")
-
 Words = tuple[bytes | str | int, ...]
+Connect = Callable[..., "Wire"]
+MEGABYTE = bytes(10**6)
+
+
+def with_settings(**tables: Any) -> pytest.MarkDecorator:
+    """Give the node of a test more settings: see `conftest.py`."""
+    return pytest.mark.parametrize("tables", [tables], ids=[""])
+
+
+on_fake_store = with_settings(store={"backend": "fake"})
 
 
 def pack(*words: bytes | str | int) -> bytes:

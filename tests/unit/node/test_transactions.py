@@ -322,3 +322,58 @@ async def test_an_invalid_operation_does_not_reach_the_store(operation: Operatio
     with pytest.raises(RequestError, match="operation 1: "):
         await service.transact([Write("b", b"1"), operation], idempotency_key=b"x")
     assert not store.transactions
+
+
+class LateStore(FakeStore):
+    """Keeps the transactions that time out, as a thread would that no cancellation reaches."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.unfinished: list[tuple[Transaction, Callable[[Snapshot], Commit]]] = []
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        self.unfinished.append((transaction, decide))
+        await asyncio.Event().wait()
+
+    async def finish(self) -> None:
+        for transaction, decide in self.unfinished:
+            await super().transact(transaction, decide)
+
+
+@pytest.mark.parametrize("write_deadline_s", [5.0, 0.1], ids=["the store's deadline", "the request's deadline"])
+async def test_a_transaction_that_times_out_before_it_decides_never_commits(write_deadline_s: float) -> None:
+    """So its outcome is "not-applied", and a client may repeat it."""
+    store = LateStore()
+    service = FakeCluster(settings=make_settings(limits=LimitSettings(write_deadline_s=write_deadline_s))).node(
+        store=store
+    )
+
+    with pytest.raises(UnavailableError) as raised:
+        await service.batch.transact([Patch("a", 1)])
+    await store.finish()
+
+    assert raised.value.outcome == "not-applied"
+    assert not store.entries
+
+
+async def test_a_deletion_that_times_out_before_it_decides_never_commits() -> None:
+    """The same holds for the commits that belong to no group."""
+    store = LateStore()
+    service = FakeCluster().node(store=store).batch
+    await service.write([Write("a", b"1")], ack="stored")
+
+    with pytest.raises(UnavailableError) as raised:
+        await service.delete_prefix("a", limit=10)
+    await store.finish()
+
+    assert raised.value.outcome == "not-applied"
+    assert store.entries["a"].value == b"1"
+
+
+async def test_a_transaction_that_times_out_during_its_commit_has_an_unknown_outcome() -> None:
+    """It has been applied here."""
+    cluster = FakeCluster()
+    cluster.fail(store="hang after")
+    with pytest.raises(UnavailableError) as raised:
+        await cluster.service.batch.transact([Patch("a", 1)])
+    assert raised.value.outcome == "unknown"

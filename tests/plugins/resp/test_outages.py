@@ -1,0 +1,151 @@
+"""A short outage of the store is a pause for Redis clients. `tests/cluster/test_resp_faults.py` has real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Any
+
+import httpx
+import pytest
+
+from deploy.servers.process import wait_until
+from kvcore.errors import (
+    BackendError,
+    DamagedStoreError,
+    DiskFullError,
+    OverloadedError,
+    RateLimitedError,
+    UnavailableError,
+)
+from kvcore.plugin import Requester
+from kvcore_resp.outage import Outage
+from tests.plugins.resp.wire import Connect, Wire, Words, on_fake_store, pack, with_settings
+from tests.support.fakes import FakeStore, Fault
+from tests.support.virtual_time import VirtualTimeLoop
+
+DOWN = UnavailableError("down", outcome="not-applied")
+WORK: list[tuple[list[Words], Any]] = [
+    ([("GET", "unseen")], "$-1"),
+    ([("MGET", "old", "other")], [b"1", "$-1"]),
+    ([("SET", "a", 1)], "+OK"),
+    ([("INCR", "b")] * 3, 3),
+    ([("MSET", *range(40))], "+OK"),
+    ([("WATCH", "c"), ("MULTI",), ("INCR", "c"), ("EXEC",)], [1]),
+    ([("MULTI",), ("INCR", "d"), ("EXEC",)], [1]),
+    ([("KEYS", "old*")], [b"old"]),
+    ([("SELECT", 1), ("FLUSHDB",)], "+OK"),
+]
+
+
+def count_pauses(monkeypatch: pytest.MonkeyPatch) -> list[Requester]:
+    """Return a list that gets the client of each call that fails."""
+    requesters: list[Requester] = []
+    pause = Outage.pause
+
+    async def record(outage: Outage, error: UnavailableError, requester: Requester) -> bool:
+        requesters.append(requester)
+        return await pause(outage, error, requester)
+
+    monkeypatch.setattr(Outage, "pause", record)
+    return requesters
+
+
+@with_settings(store={"backend": "fake", "deadline_s": 0.3})
+@pytest.mark.parametrize("fault", ["before", "hang"])
+def test_commands_wait_for_the_store_and_take_effect_once(
+    connect: Connect, redis: Wire, store: FakeStore, fault: Fault, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A transaction that has timed out before it saw its keys was not applied, so it is repeated too."""
+    work = WORK if fault == "before" else WORK[:-2]  # a listing and a fence have longer deadlines
+    redis("SET", "old", 1)
+    clients = [connect("root") for _ in work]
+    paused = count_pauses(monkeypatch)
+
+    store.faults.always = fault
+    for client, (commands, _) in zip(clients, work, strict=True):
+        client.socket.sendall(b"".join(pack(*words) for words in commands))
+    wait_until(lambda: len(set(paused)) == len(work), timeout_s=8, what="all clients wait")
+    store.faults.heal()
+
+    for client, (commands, last_reply) in zip(clients, work, strict=True):
+        assert [client.read() for _ in commands][-1] == last_reply, commands
+
+
+@on_fake_store
+def test_a_write_with_an_unknown_outcome_is_not_repeated(
+    redis: Wire, store: FakeStore, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its prefix is one that clients neither hide nor repeat."""
+    store.faults.always = "after"
+    replies = redis.pipeline(("INCR", "a"), ("INCR", "a"))
+    store.faults.heal()
+
+    assert replies == ["-UNCERTAIN the connection was lost; the write may have been applied"] * 2
+    assert redis("INCR", "a") == 3
+    assert caplog.text.count("UNCERTAIN") == 1
+
+
+@with_settings(store={"backend": "fake"}, plugins={"resp": {"outage_wait_s": 0}})
+def test_without_the_wait_commands_fail_at_once(redis: Wire, store: FakeStore) -> None:
+    """Cached keys stay readable, also in a pipeline with other keys."""
+    redis.pipeline(("SET", "cached", 1), ("GET", "cached"))
+
+    store.faults.always = "before"
+    assert redis("INCR", "a") == "-TRYAGAIN the server is down; nothing was changed"
+    missed, cached = redis.pipeline(("GET", "b"), ("GET", "cached"))
+    assert missed.startswith("-TRYAGAIN")
+    assert cached == b"1"
+
+
+@with_settings(store={"backend": "fake"}, plugins={"resp": {"outage_wait_s": 600}})
+@pytest.mark.parametrize("ending", ["leaves", "revoked"])
+def test_a_waiting_write_is_dropped_with_its_client(
+    connect: Connect, redis: Wire, http: httpx.Client, ending: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It does not take effect when the store is back."""
+    created = http.post("/admin/tokens", json={"name": "app", "scopes": ["write"]})
+    client = connect(created.json()["data"]["token"])
+    paused = count_pauses(monkeypatch)
+
+    monkeypatch.setattr("kvcore.node.commits.committer.Committer.commit", lambda *_, **__: _raise(DOWN))
+    client.socket.sendall(pack("SET", "a", 1))
+    wait_until(lambda: bool(paused), timeout_s=8, what="the write waits")
+
+    if ending == "leaves":
+        client.socket.shutdown(socket.SHUT_WR)
+        assert client.read().startswith("-TRYAGAIN")
+    else:
+        http.delete("/admin/tokens", params={"name": "app"}).raise_for_status()
+    while client.read():
+        pass
+
+    monkeypatch.undo()
+    assert redis("SETNX", "a", 2) == 1
+
+
+async def _raise(error: Exception) -> None:
+    raise error
+
+
+def test_the_wait_ends_ten_seconds_after_the_outage_began() -> None:
+    """Later failures of the same outage do not wait. After five seconds without a failure, a new outage can begin."""
+
+    async def measure_waits() -> list[float]:
+        outage, loop, waits = Outage(10), asyncio.get_running_loop(), []
+        for idle_s in (0, 4.9, 4.9, 5.1):
+            await asyncio.sleep(idle_s)
+            started_at = loop.time()
+            with pytest.raises(UnavailableError):
+                await outage.repeat(lambda: _raise(DOWN), Requester())
+            waits.append(round(loop.time() - started_at, 2))
+        return waits
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        assert runner.run(measure_waits()) == [10, 0, 0, 10]
+
+
+@pytest.mark.parametrize("kind", [RateLimitedError, OverloadedError, DiskFullError, DamagedStoreError, BackendError])
+async def test_other_causes_never_wait(kind: type[UnavailableError]) -> None:
+    """Waiting would not help, or would add to the load."""
+    assert not await Outage(10).pause(kind("no", outcome="not-applied"), Requester())
