@@ -53,6 +53,7 @@ case "$* " in
     programs="$programs /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java"
     programs="$programs php:php-cli /usr/share/doc/php-redis:php-redis ruby:ruby /usr/share/doc/ruby-redis:ruby-redis"
     programs="$programs /usr/share/doc/ruby-activesupport:ruby-activesupport"
+    programs="$programs /usr/share/php/Illuminate/Cache:php-illuminate-cache /usr/share/php/Illuminate/Redis:php-illuminate-redis"
     case "$*" in
     "run -- "* | *api* | *browser* | *cluster* | *deploy* | *project*) downloads="servers tools" ;;
     esac

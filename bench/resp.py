@@ -26,11 +26,13 @@ _RANDOM_KEY: Final = "user__rand_int__"
 """redis-benchmark replaces the placeholder with a number of 12 digits."""
 _RANDOM_KEYS: Final = [f"user{number:012}" for number in range(HOT_KEYS)]
 _SET: Final = ("SET", _RANDOM_KEY, make_value())
+_INCR: Final = ("INCR", "counter")
+_SCRIPT: Final = "return redis.call('INCR', KEYS[1])"
 _LOADS: Final = {
     f"GET on {CONNECTIONS} connections": ("GET", _RANDOM_KEY),
     f"GET on {CONNECTIONS} connections, pipelines of 16": ("-P", "16", "GET", _RANDOM_KEY),
     f"SET on {CONNECTIONS} connections": _SET,
-    f"INCR of one key on {CONNECTIONS} connections": ("INCR", "counter"),
+    f"INCR of one key on {CONNECTIONS} connections": _INCR,
 }
 """The last arguments of redis-benchmark for each case."""
 _WARM_UP_COMMANDS: Final = 10_240
@@ -86,6 +88,10 @@ def resp(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sampl
     turn = _prepare_turn(node, port, _SET)
     reference = partial(full_load, node, node.put_stored)
     yield from compare(node, f"RESP, SET on {CONNECTIONS} connections ÷ its own stored PUT", runs, turn, reference)
+
+    turn = _prepare_turn(node, port, ("EVALSHA", str(ours.script_load(_SCRIPT)), "1", "counter"))
+    reference = _prepare_turn(node, port, _INCR)
+    yield from compare(node, f"RESP, a script on {CONNECTIONS} connections ÷ its own INCR", runs, turn, reference)
 
 
 def _prepare_turn(system: System, port: int, arguments: Sequence[str]) -> Turn:

@@ -11,6 +11,9 @@ from typing import Any, Final
 
 import pytest
 import redis
+from limits import RateLimitItemPerDay
+from limits.storage import RedisStorage
+from limits.strategies import FixedWindowRateLimiter
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
@@ -24,6 +27,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.servers]
 
 CLIENTS: Final = 9
 ROUNDS_PER_PHASE: Final = 30
+LIMIT: Final = 5
+LOCK_S: Final = 1
 RETRY_DELAY_S: Final = 0.05
 TIMEOUT_S: Final = 90
 
@@ -81,6 +86,32 @@ class Workload:
         wait_until(has_progressed, timeout_s=TIMEOUT_S, what="every client goes on")
 
 
+class ScriptWorkload(Workload):
+    """Clients that compete for a lock of redis-py, and ask a fixed-window rate limiter of `limits`."""
+
+    def __init__(self, port: int) -> None:
+        super().__init__(port)
+        self.holdings: list[tuple[float, float]] = []
+        self.passed: list[int] = []
+        self._hits = itertools.count()
+
+    def _run_round(self, client: Any, name: str) -> None:
+        limiter = FixedWindowRateLimiter(RedisStorage("redis://", connection_pool=client.connection_pool))
+        visitor = next(self._hits) // (3 * LIMIT)
+        if limiter.hit(RateLimitItemPerDay(LIMIT), str(visitor)):
+            self.passed.append(visitor)
+
+        lock = client.lock("lock", timeout=LOCK_S)
+        expires_after = time.monotonic() + LOCK_S
+        if lock.acquire(blocking=False):
+            acquired_at = time.monotonic()
+            try:
+                client.incr("work")
+            finally:
+                self.holdings.append((acquired_at, min(time.monotonic(), expires_after)))
+            lock.release()
+
+
 def run_during_faults(stack: Topology, workload: Workload) -> None:
     """Run the clients before, during and after the failover."""
     master = stack.redis.current_master()
@@ -126,3 +157,21 @@ def test_acknowledged_commands_survive_the_faults() -> None:
     winners = Counter(lock for lock, _ in workload.wins)
     assert set(winners.values()) == {1}
     assert len(set(workload.losses) - winners.keys()) <= len(workload.errors)
+
+
+def test_locks_and_rate_limiters_hold_during_the_faults() -> None:
+    """A lock never has two holders within its expiry, and no visitor passes more often than the limit allows."""
+    port = free_port()
+    workload = ScriptWorkload(port)
+    with required(lambda: Topology(workers=1, resp_port=port)) as stack:
+        run_during_faults(stack, workload)
+
+    holdings = sorted((start, end) for start, end in workload.holdings if start < end)
+    passed = Counter(workload.passed)
+    print(f"{len(holdings)} holders; {passed.total()} of {sum(workload.rounds)} requests have passed")
+    print(Counter(map(str, workload.errors)))
+    assert any(isinstance(error, redis.ConnectionError) for error in workload.errors), "the killed node had no client"
+
+    assert len(holdings) > CLIENTS
+    assert all(end < next_start for (_, end), (next_start, _) in itertools.pairwise(holdings))
+    assert max(passed.values()) == LIMIT

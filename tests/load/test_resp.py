@@ -29,6 +29,7 @@ CLIENTS = 1000
 FLOOD_S = 3.0
 VALUE = bytes(1_000_000)
 NESTED = b"[%b[]]" % (b"[[[[[[[[]]]]]]]]," * 50_000)
+LARGE_REPLY = "local s = 'x' for i = 1, 20 do s = s .. s end return {s, s, s, s, s, s, s}"
 AUTH = pack("AUTH", "app")
 FLOODS = {
     "no token, garbage": VALUE,
@@ -47,6 +48,10 @@ FLOODS = {
     "incomplete values": AUTH + pack("SET", "new", VALUE * 8)[:-9],
     "many words": AUTH + pack("EXISTS", *range(100_000)),
     "open transactions": AUTH + pack("MULTI") + pack("SET", "a", 1, "EX", 9) * 20_000,
+    "endless loops": AUTH + pack("EVAL", "while true do end", 1, "count") * 10,
+    "replies of scripts": AUTH + pack("EVAL", LARGE_REPLY, 0) * 10,
+    "writes of scripts": AUTH
+    + pack("EVAL", "redis.call('SET', KEYS[2], redis.call('GET', KEYS[1]))", 2, "large", "new") * 10,
     "listings": AUTH + pack("KEYS", "*") * 10,
 }
 

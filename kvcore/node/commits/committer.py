@@ -159,8 +159,8 @@ class Committer:
             await transact(transaction, decision.decide)
         except UnavailableError as error:
             decision.is_withdrawn = True
-            may_have_committed = decision.has_writes or isinstance(error, BackendError)  # a bug can do anything
-            if transaction.read_only or not may_have_committed:
+            # A bug of the store keeps its outcome, so that a request with an idempotency key still runs again.
+            if transaction.read_only or not (decision.has_writes or isinstance(error, BackendError)):
                 raise error.with_outcome("not-applied") from error.__cause__
             self._cache_refresher.record_failed_write(error)
             raise

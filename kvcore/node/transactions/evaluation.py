@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
@@ -65,6 +66,9 @@ logger = logging.getLogger(__name__)
 
 _UNCOUNTED_BYTES: Final = 1024
 """Values of up to this size in a result are not counted, because the memory counted for each request covers them."""
+
+_MAX_COMPUTE_S: Final = 0.025
+"""A group ends when the functions of plugins have taken this long, because they hold locks or even the event loop."""
 
 _NEVER_WRITTEN: Final = Entry(ZERO)
 _get_requester: Final = attrgetter("requester")
@@ -297,6 +301,7 @@ class Evaluation:
         self._last_writes: dict[str, Mutation] = {}
         self._returned_bytes: dict[MemoryClaim, int] = {}
         self._all_returned_bytes = 0
+        self._compute_s = 0.0
 
         # Suppose that a renewal begins at second 9, its key expires at 10, and a deletion by prefix runs at 11. The
         # deletion does not list the expired key, so it writes no tombstone. If the renewal reaches the store at 12, it
@@ -310,7 +315,7 @@ class Evaluation:
     def run(self, builder: CommitBuilder) -> list[TransactionResult | Deferral]:
         """Run the requests in order on the snapshot of `builder`, fill the builder, and return the results.
 
-        The group ends when it reaches its limit of values or of parsed JSON. The remaining requests get no result.
+        The group ends when it reaches its limit of values, of parsed JSON or of time. The other requests get no result.
         """
         self._begin(builder)
         loop_time = self._loop.time()
@@ -335,7 +340,8 @@ class Evaluation:
                 results.append(self._replay_or_run(pending))
 
             group_bytes += self._request_bytes
-            if group_bytes >= self._max_bytes or parsed_bytes >= self._max_parsed_bytes:
+            is_full = group_bytes >= self._max_bytes or parsed_bytes >= self._max_parsed_bytes
+            if is_full or self._compute_s >= _MAX_COMPUTE_S:
                 break
 
         builder.writes += self._last_writes.values()
@@ -488,6 +494,7 @@ class Evaluation:
         self, compute: Callable[[Draft], None], pending: PendingTransaction, own_writes: dict[str, Entry]
     ) -> RequestError | None:
         """Let the function of a request add its writes to `own_writes`. Return the error that it raises, if any."""
+        started_at = time.perf_counter()
         try:
             compute(self._build_draft(pending, own_writes))
         except RequestError as error:
@@ -497,6 +504,8 @@ class Evaluation:
         except Exception:  # the other transactions of the group must not fail
             logger.exception("a plugin crashed in the compute function of a transaction")
             return RequestError("a plugin crashed while it computed this transaction: see the node's log")
+        finally:
+            self._compute_s += time.perf_counter() - started_at
 
         self._request_bytes += sum(map(_size_bytes, own_writes.values()))  # large values end the group
         return None

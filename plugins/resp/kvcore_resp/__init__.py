@@ -5,7 +5,7 @@ A command passes through these modules:
 1. `connection` receives bytes, and `parser` splits them into commands.
 2. `rounds` collects the connections that have commands, and checks their token.
 3. `session` finds each command in the table of `commands`, and checks the grant.
-4. `strings` or `keys` turns the arguments into an `Operation`: the keys, and a function that does the work.
+4. `strings`, `keys` or `scripts` turns the arguments into an `Operation`: the keys, and a function that does the work.
 5. `storage` runs operations on entries from the cache or in a transaction, and `replies` encodes the results.
 
 While the store is unavailable, `outage` decides whether a command waits.
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import SHOULD_AGREE, PluginContext, hookimpl
+from kvcore.plugin import SHOULD_AGREE, LazyImport, PluginContext, hookimpl
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -38,6 +38,9 @@ class RespSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         float,
         Meta(ge=0, le=3600, description="Commands wait for the store until this time after an outage began. 0: never."),
     ] = 10.0
+    scripts: Annotated[
+        bool, SHOULD_AGREE, Meta(description="Run Lua scripts. Turn this off if you do not trust all who may write.")
+    ] = True
 
 
 @hookimpl
@@ -54,7 +57,13 @@ def kvcore_lifespan(
     if context.gateway is None:
         return None
 
-    from kvcore_resp.server import Server  # noqa: PLC0415 - only a node that listens needs the rest of the plugin
+    # Only a node that listens needs the rest of the plugin, and only scripts need lupa.
+    from kvcore_resp.commands import COMMANDS  # noqa: PLC0415 - see above
+    from kvcore_resp.server import Server  # noqa: PLC0415 - see above
 
-    server = Server(context, context.gateway, settings, plugin_settings.prefix, plugin_settings.outage_wait_s)
+    commands = COMMANDS
+    if plugin_settings.scripts:
+        commands = commands | LazyImport("kvcore_resp.scripts:build_commands", extra="server")()
+
+    server = Server(context, context.gateway, settings, commands, plugin_settings.prefix, plugin_settings.outage_wait_s)
     return server.listen(plugin_settings.port)

@@ -1,4 +1,4 @@
-"""The table of all commands."""
+"""The table of the commands. Unless scripts are off, a node adds the rows of `scripts`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvcore_resp.replies import CommandError, Reply
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
-__all__ = ("COMMANDS", "KeyCommand", "SessionCommand")
+__all__ = ("COMMANDS", "Command", "KeyCommand", "SessionCommand", "has_arity")
 
 
 class KeyCommand(msgspec.Struct, frozen=True):
@@ -25,11 +25,15 @@ class KeyCommand(msgspec.Struct, frozen=True):
         arity: The number of words, with the name. As in Redis, -3 means at least 3.
         kind: How the command counts in the node's metrics. Every kind but "read" writes.
         build: Takes the `Database` and the arguments. It raises `RequestError` if an argument is not valid.
+        is_for_scripts: The command needs the scopes `read` and `write`, even without keys.
+        prepare: Takes the `State`, the `Caller` and the first argument, and loads what `build` needs.
     """
 
     arity: int
     kind: RequestKind
     build: Callable[..., Operation]
+    is_for_scripts: bool = False
+    prepare: Callable[[State, Caller, bytes], Awaitable[object]] | None = None
 
 
 class SessionCommand(msgspec.Struct, frozen=True):
@@ -41,6 +45,7 @@ class SessionCommand(msgspec.Struct, frozen=True):
         run: Takes the `State`, the `Caller` and the arguments.
         in_multi: What happens after `MULTI`. With "hold-reply", the command runs, and `EXEC` returns its reply.
         is_open: The command needs no token.
+        is_for_scripts: As in `KeyCommand`.
     """
 
     arity: int
@@ -48,23 +53,32 @@ class SessionCommand(msgspec.Struct, frozen=True):
     run: Callable[..., Awaitable[Reply]]
     in_multi: Literal["reply-now", "hold-reply", "refuse"] = "refuse"
     is_open: bool = False
+    is_for_scripts: bool = False
 
 
-async def _describe_commands(_state: State, _caller: Caller, *words: bytes) -> Reply:
+Command = KeyCommand | SessionCommand
+
+
+def has_arity(command: Command, count: int) -> bool:
+    """Return True if a command can have this number of words."""
+    return count == command.arity or 0 < -command.arity <= count
+
+
+async def _describe_commands(state: State, _caller: Caller, *words: bytes) -> Reply:
     """`COMMAND [COUNT | LIST]`."""
     match [word.upper() for word in words]:
         case []:
             return []
         case [b"COUNT"]:
-            return len(COMMANDS)
+            return len(state.metrics.commands)
         case [b"LIST"]:
-            return list(COMMANDS)
+            return list(state.metrics.commands)
         case [b"DOCS", *_]:  # `redis-cli` tries this at each start, so it is not worth a line in the log
             raise CommandError("unknown subcommand 'DOCS'", "UNSUPPORTED")
     raise handshake.subcommand_error(b"command", words[0])
 
 
-COMMANDS: Final[dict[bytes, KeyCommand | SessionCommand]] = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"get": KeyCommand(2, "read", strings.get),
     b"mget": KeyCommand(-2, "read", strings.mget),
     b"strlen": KeyCommand(2, "read", strings.strlen),
@@ -112,5 +126,6 @@ COMMANDS: Final[dict[bytes, KeyCommand | SessionCommand]] = {
     b"command": SessionCommand(-1, None, _describe_commands),
     b"info": SessionCommand(-1, None, handshake.info, in_multi="hold-reply"),
     b"ping": SessionCommand(-1, None, handshake.ping, in_multi="hold-reply"),
+    b"time": SessionCommand(1, None, handshake.time_, in_multi="hold-reply"),
     b"echo": SessionCommand(2, None, handshake.echo, in_multi="hold-reply"),
 }

@@ -10,12 +10,12 @@ import asyncio
 import logging
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from kvcore.plugin import Grant, KvcoreError, OverloadedError, Requester, RequestError, UnauthenticatedError
-from kvcore_resp.commands import COMMANDS
+from kvcore_resp.commands import COMMANDS, Command
 from kvcore_resp.memory import TINY_BYTES, ConnectionMemory
 from kvcore_resp.metrics import Metrics
 from kvcore_resp.parser import Parser
@@ -42,6 +42,7 @@ _LINGER_S: Final = 1.0
 class _Server(Protocol):
     settings: Settings
     storage: Storage
+    commands: Mapping[bytes, Command]
     metrics: Metrics
     schedule: Callable[[Connection], None]
 
@@ -173,7 +174,7 @@ class Connection(asyncio.Protocol):
                 if command is not None:
                     words, size_bytes = command
                     name = words[0].lower()
-                    calls.append(Call(name, COMMANDS.get(name), words, size_bytes))
+                    calls.append(Call(name, self._server.commands.get(name), words, size_bytes))
                     self._call_bytes += CALL_BYTES + size_bytes
         except RequestError as error:
             if not calls:  # otherwise the error comes again after their replies

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from importlib.metadata import version
 from typing import Final
 
@@ -12,7 +13,20 @@ from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply, Te
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
-__all__ = ("auth", "client", "config", "echo", "hello", "info", "ping", "quit_", "select", "subcommand_error")
+__all__ = (
+    "auth",
+    "client",
+    "config",
+    "echo",
+    "hello",
+    "info",
+    "ping",
+    "quit_",
+    "read_clock",
+    "select",
+    "subcommand_error",
+    "time_",
+)
 
 _REDIS_VERSION: Final = "8.4.0"
 """Clients choose their commands by this version. `IFEQ` and `DELEX` came with Redis 8.4."""
@@ -162,6 +176,16 @@ async def ping(_state: State, _: Caller, *words: bytes) -> Reply:
 async def echo(_state: State, _: Caller, message: bytes) -> Reply:
     """`ECHO message`."""
     return message
+
+
+async def time_(_state: State, _: Caller) -> Reply:
+    """`TIME`."""
+    return read_clock()
+
+
+def read_clock() -> Reply:
+    """Return the seconds since 1970 and their microseconds, by the clock of this node."""
+    return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
 
 
 async def quit_(state: State, _: Caller, *_words: bytes) -> Reply:

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from kvcore.plugin import Draft, Entry, RequestError, Write, detect_media_type
+from kvcore.plugin import Entry, RequestError, Write, detect_media_type
 from kvcore_resp.replies import CommandError, Reply
 
 __all__ = (
@@ -43,19 +43,21 @@ class Operation(msgspec.Struct):
 
     Attributes:
         keys: All keys that the command uses, as kvcore names them.
-        apply: Does the work, and returns the reply. If it raises `RequestError`, it must not have written anything.
+        apply: Takes a `Draft`, and returns the reply. If it raises `RequestError`, it must not have written anything.
         value_keys: The keys whose values `apply` needs. Of other keys, it knows only the existence and the expiry.
         hides_values: The client learns nothing about these values, so a write does not need the scope `read`.
         is_blind: The command writes its keys whatever they have, as a plain `SET`, `MSET` and `DEL` do.
         for_part: Returns the operation for a part of the keys. None: the command must be atomic.
+        script: The source, if the operation is a script. Its `apply` also takes an `Allowance`.
     """
 
     keys: Sequence[str]
-    apply: Callable[[Draft], Reply]
+    apply: Callable[..., Reply]
     value_keys: Sequence[str] = ()
     hides_values: bool = False
     is_blind: bool = False
     for_part: Callable[[Sequence[str]], Operation] | None = None
+    script: bytes | None = None
 
 
 class Database(msgspec.Struct, frozen=True):

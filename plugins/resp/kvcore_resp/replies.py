@@ -25,6 +25,7 @@ __all__ = (
     "OK",
     "CommandError",
     "MissingFeatureError",
+    "NoScriptError",
     "NullArray",
     "Reply",
     "Text",
@@ -40,7 +41,7 @@ OK: Final = "OK"
 
 _HTTP_ADVICE: Final = re.compile(r"^operation \d+: |; without an Idempotency-Key.*")
 """The parts of the service's messages that would mean nothing to a Redis client."""
-_is_plausible_name: Final = re.compile(rb"[a-z][a-z._-]{1,23}", re.IGNORECASE).fullmatch
+_is_plausible_name: Final = re.compile(rb"[a-z][a-z._-]{1,23}|redis\.\w+", re.IGNORECASE).fullmatch
 """Anything else could be a token or a value that somebody has pasted into `redis-cli`."""
 
 
@@ -50,6 +51,13 @@ class CommandError(RequestError):
     def __init__(self, message: str = "syntax error", prefix: str = "ERR") -> None:
         super().__init__(message)
         self.prefix = prefix
+
+
+class NoScriptError(CommandError):
+    """This node does not have the script of an `EVALSHA`."""
+
+    def __init__(self) -> None:
+        super().__init__("No matching script. Please use EVAL.", "NOSCRIPT")
 
 
 class MissingFeatureError(UnsupportedError):
@@ -146,4 +154,4 @@ def _describe(error: KvcoreError) -> str:
         message = message.replace("GET /whoami", "kvctl whoami") + "; check the number of the database too"
     elif not isinstance(error, CommandError | MissingFeatureError | UnauthenticatedError):
         message = _HTTP_ADVICE.sub("", message) + "; nothing was changed"
-    return f"{get_prefix(error)} {message}"
+    return f"{get_prefix(error)} {message}" if message else get_prefix(error)

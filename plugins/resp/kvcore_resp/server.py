@@ -6,12 +6,12 @@ import asyncio
 import itertools
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
 from kvcore.plugin import Gateway, KvcoreError, PluginContext, RequestError, SettingsError
-from kvcore_resp.commands import COMMANDS
+from kvcore_resp.commands import Command
 from kvcore_resp.connection import Connection
 from kvcore_resp.metrics import Metrics
 from kvcore_resp.outage import Outage
@@ -34,7 +34,13 @@ class Server:
     """What all connections share."""
 
     def __init__(
-        self, context: PluginContext, gateway: Gateway, settings: Settings, prefix: str, outage_wait_s: float
+        self,
+        context: PluginContext,
+        gateway: Gateway,
+        settings: Settings,
+        commands: Mapping[bytes, Command],
+        prefix: str,
+        outage_wait_s: float,
     ) -> None:
         self._context = context
         self._connections: set[Connection] = set()
@@ -44,7 +50,8 @@ class Server:
 
         self.settings = settings
         self.storage = Storage(context.service, gateway, settings, prefix, Outage(outage_wait_s))
-        self.metrics = Metrics(COMMANDS, self._connections)
+        self.commands = commands
+        self.metrics = Metrics(commands, self._connections)
         self._scheduler = Scheduler(self.storage)
         self.schedule: Callable[[Connection], None] = self._scheduler.schedule
 

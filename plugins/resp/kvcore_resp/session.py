@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from kvcore.plugin import Grant, KvcoreError, RequestError, UnauthenticatedError
-from kvcore_resp.commands import KeyCommand, SessionCommand
+from kvcore_resp.commands import Command, KeyCommand, SessionCommand, has_arity
 from kvcore_resp.operations import Operation, arity_error, key_bytes
-from kvcore_resp.replies import CommandError, MissingFeatureError, Reply, quote
+from kvcore_resp.replies import CommandError, MissingFeatureError, NoScriptError, Reply, quote
 from kvcore_resp.state import Multi, State, authorize
 from kvcore_resp.storage import Caller
 
@@ -36,12 +36,12 @@ class Call(msgspec.Struct):
         command: Its row of the table, or None if the command is unknown.
         operation: What it does with keys, once that is known.
         is_admitted: It has passed the rate limits.
-        refusal: Its error, if that is known before its turn.
+        refusal: Its error, if that is known before its turn. The store may still have a script that the node lacks.
         runs_alone: It cannot share a call to the service.
     """
 
     name: bytes
-    command: KeyCommand | SessionCommand | None
+    command: Command | None
     words: list[bytes]
     size_bytes: int
     operation: Operation | None = None
@@ -86,7 +86,7 @@ class Session:
                 operation = call.operation = call.operation or command.build(self.state.database, *call.words[1:])
                 authorize(grant, operation, is_write)
             except KvcoreError as error:
-                call.refusal = error.with_traceback(None)
+                call.refusal = None if isinstance(error, NoScriptError) else error.with_traceback(None)
                 call.runs_alone = True
                 break
 
@@ -135,7 +135,7 @@ class Session:
             self.state.multi.has_lost_watch = True
         return reply
 
-    def _admit(self, call: Call, grant: Grant) -> KeyCommand | SessionCommand:
+    def _admit(self, call: Call, grant: Grant) -> Command:
         """Return the command of a call, if the client may send it now with this number of arguments."""
         command = call.command
         if grant is NO_TOKEN and not (isinstance(command, SessionCommand) and command.is_open):
@@ -143,7 +143,9 @@ class Session:
 
         # A transaction is one request. `SELECT` and `MULTI` are never limited, because the rest of a pipeline would
         # then run in the wrong database, or without its transaction.
-        is_request = call.name == b"exec" if self.state.multi.is_open else command is None or command.kind is not None
+        is_request = command is None or command.kind is not None
+        if self.state.multi.is_open:
+            is_request = call.name in (b"exec", b"script")
         # Only the first large command of a transaction counts, or the transaction could never pass a low limit.
         is_first_large = call.size_bytes > _LARGE_BYTES >= self.state.multi.size_bytes
         if not call.is_admitted and (is_request or grant is NO_TOKEN or is_first_large):
@@ -155,9 +157,11 @@ class Session:
             details = f", with args beginning with: {arguments}" if arguments else ""
             raise MissingFeatureError(f"unknown command {quote(call.words[0])}{details}", call.name)
 
-        count = len(call.words)
-        if count != command.arity and not 0 < -command.arity <= count:
+        if not has_arity(command, len(call.words)):
             raise arity_error(call.name.decode())
+        if command.is_for_scripts:
+            grant.check_scope("read")
+            grant.check_scope("write")
 
         return command
 
@@ -171,12 +175,12 @@ class Session:
             self.state.multi = Multi(is_open=True, has_failed=True)
         return error
 
-    async def _run(self, call: Call, command: KeyCommand | SessionCommand, caller: Caller) -> Reply:
+    async def _run(self, call: Call, command: Command, caller: Caller) -> Reply:
         try:
             if isinstance(command, SessionCommand):
                 return await command.run(self.state, caller, *call.words[1:])
 
-            operation = await self._build(call, command, caller.grant)
+            operation = await self._build(call, command, caller)
             caller.claim.take(key_bytes(operation.keys))
             if command.kind != "read":
                 return await self._storage.write(operation, caller)
@@ -189,16 +193,19 @@ class Session:
             return error.with_traceback(None)  # a traceback would keep the values in a reference cycle
         return reply
 
-    async def _queue(self, call: Call, command: KeyCommand | SessionCommand, caller: Caller) -> None:
+    async def _queue(self, call: Call, command: Command, caller: Caller) -> None:
         if isinstance(command, KeyCommand):
             try:
-                operation = await self._build(call, command, caller.grant)
+                operation = await self._build(call, command, caller)
             except CommandError as error:
                 # As in Redis, a wrong argument fails only its own command, in `EXEC`. But a limit of kvcore fails the
                 # whole transaction, because a program that was written for Redis expects the command to succeed.
                 operation = _replying(error.with_traceback(None))
         elif command.in_multi == "hold-reply":
-            operation = _replying(await self._run(call, command, caller))
+            reply = await self._run(call, command, caller)
+            if isinstance(reply, KvcoreError) and not isinstance(reply, CommandError):
+                raise reply
+            operation = _replying(reply)
         else:
             raise MissingFeatureError("kvcore does not allow this command inside a transaction", b"multi", call.name)
 
@@ -211,16 +218,21 @@ class Session:
             multi.keys.update(key for key in operation.keys if key not in multi.watched)
             self._storage.check_key_count(len(multi.keys) + len(multi.watched))
             multi.queued.append((operation, command.kind != "read"))
-            multi.size_bytes += CALL_BYTES + max(call.size_bytes, key_bytes(operation.keys))
+            multi.size_bytes += CALL_BYTES + max(
+                call.size_bytes, key_bytes(operation.keys), len(operation.script or b"")
+            )
 
-    async def _build(self, call: Call, command: KeyCommand, grant: Grant) -> Operation:
+    async def _build(self, call: Call, command: KeyCommand, caller: Caller) -> Operation:
+        if command.prepare is not None:
+            await command.prepare(self.state, caller, call.words[1])
+
         if call.size_bytes > _LARGE_BYTES:
             async with self._thread_lock:
                 operation = await asyncio.to_thread(command.build, self.state.database, *call.words[1:])
         else:
             operation = command.build(self.state.database, *call.words[1:])
 
-        authorize(grant, operation, command.kind != "read")
+        authorize(caller.grant, operation, command.kind != "read")
         return operation
 
 

@@ -7,7 +7,9 @@ ever see the `SET`.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -21,6 +23,7 @@ from kvcore.plugin import (
     Grant,
     KvcoreError,
     ReadResult,
+    RefusedByPluginError,
     Requester,
     RequestError,
     ResponseTooLargeError,
@@ -31,9 +34,10 @@ from kvcore.plugin import (
     detect_media_type,
     unwrap,
 )
+from kvcore_resp.allowance import MAX_S, QUICK_S, Allowance, ScriptTimeoutError
 from kvcore_resp.operations import Database, Operation, now_ms
 from kvcore_resp.outage import Outage, is_outage
-from kvcore_resp.replies import Reply, repeated_bytes, reply_bytes
+from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -46,6 +50,8 @@ _ENTRY_BYTES: Final = 256
 """The memory of an entry, without its value."""
 _OWN_PREFIX: Final = "kvcore/resp/"
 _OWN_CALLER: Final = "plugin:resp"
+_NO_KEY: Final = _OWN_PREFIX + "none"
+"""Stands in for the keys of a script that has none, so that the script takes turns in the commits like any other."""
 
 
 class Caller(msgspec.Struct, frozen=True):
@@ -61,7 +67,7 @@ class WatchError(RequestError):
 
 
 class _UnclaimedMemoryError(RequestError):
-    """The replies of a batch repeat values, which the service has counted only once."""
+    """The service has not counted the replies of a batch, because they repeat values or come from scripts."""
 
     def __init__(self, size_bytes: int) -> None:
         super().__init__("the replies need more memory")
@@ -89,13 +95,16 @@ class ReadEntries:
 
 
 class Batch:
-    """Operations that run in order, and are stored together. An operation that fails does not affect the others.
+    """Operations that run in order, and are stored together. An error of Redis fails only its own operation.
 
-    The transaction fails if the `watched` keys have other versions, or if its replies would exceed `max_bytes`.
+    A pipeline has no `watched`. If a later operation reaches a limit of kvcore, the batch ends before it, and that
+    operation begins the next batch. In all other cases, a limit fails the whole batch. So do `watched` keys that have
+    other versions, and replies that would exceed `max_bytes`.
 
     Attributes:
-        replies: The reply of each operation, once the service has run the request without an error.
-        spare_bytes: The memory for repeated values. If the replies need more, nothing is written.
+        replies: The replies of the operations that have run, once the service has run the request without an error.
+        spare_bytes: The memory for replies that the service does not count. If they need more, nothing is written.
+        is_slow: Its scripts have used up their first allowance of time: see `allowance`.
     """
 
     def __init__(
@@ -103,13 +112,18 @@ class Batch:
     ) -> None:
         self.replies: list[Reply] = []
         self.spare_bytes = SMALL_BYTES
+        self.is_slow = False
         self._operations = operations
         self._max_bytes = max_bytes
+        self._is_pipeline = watched is None
         self._watched = watched or {}
 
     def build_request(self, caller: str, requester: Requester | None = None) -> TransactionRequest:
         """Return the request for the service."""
         keys = {key for operation in self._operations for key in operation.keys}.union(self._watched)
+        if not keys and any(operation.script is not None for operation in self._operations):
+            keys = {_NO_KEY}
+
         value_keys = {key for operation in self._operations for key in operation.value_keys}
         gets = [Get(key, key in value_keys) for key in keys]
         return TransactionRequest(gets, caller=caller, requester=requester, compute=self.compute)
@@ -120,18 +134,29 @@ class Batch:
             if _get_version(draft.get(key)) != version:
                 raise WatchError
 
-        replies: list[Reply] = []
-        for operation in self._operations:
-            try:
-                replies.append(operation.apply(draft))
-            except RequestError as error:
-                replies.append(error.with_traceback(None))  # a traceback would keep all values in a reference cycle
+        allowance = Allowance(MAX_S if self.is_slow else QUICK_S)
+        replies = self._apply(draft, allowance)
 
         size_bytes = reply_bytes(replies)
         _check_reply_size(size_bytes, self._max_bytes)
-        if size_bytes > self.spare_bytes and repeated_bytes(replies) > self.spare_bytes:
-            raise _UnclaimedMemoryError(size_bytes)
+        uncounted_bytes = allowance.size_bytes + (repeated_bytes(replies) if size_bytes > self.spare_bytes else 0)
+        if uncounted_bytes > self.spare_bytes:
+            raise _UnclaimedMemoryError(max(size_bytes, uncounted_bytes))
         self.replies = replies
+
+    def _apply(self, draft: Draft, allowance: Allowance) -> list[Reply]:
+        replies: list[Reply] = []
+        for operation in self._operations:
+            try:
+                is_script = operation.script is not None
+                replies.append(operation.apply(draft, allowance) if is_script else operation.apply(draft))
+            except (CommandError, RefusedByPluginError) as error:
+                replies.append(error.with_traceback(None))  # a traceback would keep all values in a reference cycle
+            except RequestError:
+                if self._is_pipeline and replies:
+                    break
+                raise
+        return replies
 
 
 class Storage:
@@ -153,6 +178,7 @@ class Storage:
         self.max_command_bytes = max(limits.batch_bytes, limits.max_value_bytes + limits.max_key_bytes + 1024)
         self.max_reply_bytes = max(limits.page_bytes, limits.max_value_bytes)
         self._prefix = prefix
+        self._slow_turn = asyncio.Lock()
 
     def database(self, number: int) -> Database:
         """Return a database by its number."""
@@ -269,7 +295,8 @@ class Storage:
             if failure is not None:
                 await self._prepare_retry(batch, caller, failure)
 
-            async with self.gateway.turn("write", len(request.operations)):
+            slow_turn = self._slow_turn if batch.is_slow else nullcontext()
+            async with slow_turn, self.gateway.turn("write", len(request.operations)):
                 (result,) = await self.service.transact_many([request])
             if not isinstance(result, KvcoreError):
                 return batch.replies
@@ -281,6 +308,8 @@ class Storage:
             # Claim the memory before the commit. Afterwards, the only way to refuse would be to close the connection.
             await caller.claim.wait_for(error.size_bytes)
             batch.spare_bytes += error.size_bytes
+        elif isinstance(error, ScriptTimeoutError) and not batch.is_slow:
+            batch.is_slow = True
         elif not await self.outage.pause(error, caller.requester):
             raise error
 

@@ -6,6 +6,7 @@ The generator leaves out only what "Differences from Redis" in docs/use/redis-cl
 from __future__ import annotations
 
 import random
+import re
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -18,6 +19,7 @@ from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerProcess
 from kvcore_resp.commands import COMMANDS
+from tests.plugins.resp.lua_programs import generate_script
 from tests.plugins.resp.wire import Wire, Words
 from tests.support.fixtures import required
 
@@ -27,7 +29,7 @@ VALUES = [*NUMBERS, "", "tea", '"tea"', '{"a":  1}', '{"a":1}', '{"a":1,"a":2}',
 PATTERN_PARTS = [*"**??[]^-\\ab12", "user:", "[a-u]", "[^a]", "[2-1]"]
 STEP_S = 1000
 """Any two expiries differ by at least this much, so that `GT` and `LT` do not depend on the speed of the test."""
-ABOUT_THE_SERVER = {b"auth", b"hello", b"quit", b"info", b"command", b"config"}
+ABOUT_THE_SERVER = {b"auth", b"hello", b"quit", b"info", b"command", b"config", b"time"}
 
 
 class Generator:
@@ -189,3 +191,36 @@ def test_the_replies_are_those_of_redis(
 
     print(f"{len(names)} commands")
     assert COMMANDS.keys() - names == ABOUT_THE_SERVER
+
+
+def read_keys(server: Wire) -> list[Any]:
+    """Return the values and the rounded TTLs of the keys that scripts use."""
+    commands: list[Words] = [("MGET", "a", "b"), ("TTL", "a"), ("TTL", "b"), ("DBSIZE",)]
+    return normalize(commands, server.pipeline(*commands))
+
+
+def without_lines(reply: Any) -> Any:
+    """Remove the line at the end of an error, which kvcore does not know after a tail call."""
+    return re.sub(r"(@user_script)(:\d+)?\.$", r"\1", reply) if isinstance(reply, str) else reply
+
+
+@pytest.mark.servers
+@pytest.mark.usefixtures("kvcore_url")
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize(
+    ("store", "scripts"), [("memory", 300), pytest.param("sqlite", 10_000, marks=pytest.mark.slow)]
+)
+def test_scripts_reply_and_write_as_in_redis(
+    kvcore_config: dict[str, Any], redis_port: int, protocol: int, scripts: int
+) -> None:
+    """That includes the writes before a script's own error."""
+    rng = random.Random(protocol + scripts)
+    with Wire(kvcore_config["plugins"]["resp"]["port"]) as node, Wire(redis_port) as redis:
+        redis("FLUSHALL")
+        assert type(node("HELLO", protocol)) is type(redis("HELLO", protocol))
+
+        for _ in range(scripts):
+            script = generate_script(rng)
+            words = ("EVAL", script, 2, "a", "b", rng.choice(VALUES), rng.choice(NUMBERS))
+            assert without_lines(node(*words)) == without_lines(redis(*words)), words
+            assert read_keys(node) == read_keys(redis), words

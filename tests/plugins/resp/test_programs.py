@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -12,7 +14,10 @@ from urllib.parse import urlsplit
 import flask
 import pytest
 import redis
+from django.conf import UserSettingsHolder, global_settings, settings
 from django.core.cache.backends.redis import RedisCache
+from django_redis.cache import RedisCache as DjangoRedisCache  # type: ignore[import-untyped]  # it has no types
+from flask_limiter import Limiter
 from flask_session import Session  # type: ignore[import-untyped]  # it has no types
 
 from deploy.servers.group import find_executable
@@ -32,8 +37,8 @@ def shared_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     tokens = str(folder / "tokens.toml")
     created = kvctl("token", "create", "shop", "--scope=read", "--scope=write", "--prefix=redis/3/", "--file", tokens)
 
-    settings = {"store.sqlite.path": str(folder / "kvcore.db"), "auth.file": tokens, "plugins.resp.port": str(port)}
-    with running_node(settings):
+    files = {"store.sqlite.path": str(folder / "kvcore.db"), "auth.file": tokens}
+    with running_node(files | {"plugins.resp.port": str(port)}):
         yield f"redis://:{created.stdout.strip()}@{HOST}:{port}/3"
 
 
@@ -51,6 +56,12 @@ def run(*command: str, stdin: str = "", **variables: str) -> str:
     result = subprocess.run(command, input=stdin, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
+
+
+def run_together(work: Callable[[], Any], count: int) -> list[Any]:
+    """Call a function `count` times in four threads, and return the results."""
+    with ThreadPoolExecutor(4) as pool:
+        return list(pool.map(lambda _: work(), range(count)))
 
 
 def require_library(package: str, program: str, *check: str) -> None:
@@ -114,6 +125,56 @@ def test_flask_session(url: str) -> None:
         assert client.ttl(key) > 0
 
 
+def test_the_lock_of_redis_py(url: str) -> None:
+    """It protects a counter, and only its holder can extend or release it."""
+
+    def count() -> None:
+        with client.lock("lock", timeout=60, sleep=0.001) as lock:
+            assert lock.extend(60)
+            assert lock.reacquire()
+            client.set("count", int(client.get("count") or 0) + 1)
+
+    with redis.Redis.from_url(url) as client:
+        run_together(count, 20)
+        assert client.get("count") == b"20"
+
+        lost = client.lock("lock")
+        assert lost.acquire()
+        client.set("lock", "other")
+        with pytest.raises(redis.exceptions.LockNotOwnedError):
+            lost.release()
+
+
+def test_django_redis(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No increment is lost. Without scripts, the library would silently read and write in two steps."""
+    monkeypatch.setattr(settings, "_wrapped", UserSettingsHolder(global_settings))
+    cache = DjangoRedisCache(url, {})
+
+    def count() -> int:
+        with cache.lock("lock", timeout=60, sleep=0.001):
+            cache.set("locked", cache.get("locked", 0) + 1)
+        return int(cache.incr("count"))
+
+    with cache.client.get_client().connection_pool:
+        cache.set("count", 0)
+        assert sorted(run_together(lambda: cache.incr("count"), 100)) == list(range(1, 101))
+        assert max(run_together(count, 12)) == 112
+        assert cache.get("locked") == 12
+
+
+@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+def test_flask_limiter(url: str, strategy: str) -> None:
+    """Exactly as many requests pass as the limit allows."""
+    app = flask.Flask("shop")
+    app.add_url_rule("/", "index", lambda: "")
+    with redis.ConnectionPool.from_url(url) as pool:
+        options: dict[str, Any] = {"storage_uri": url, "storage_options": {"connection_pool": pool}}
+        Limiter(lambda: "ada", app=app, default_limits=["15/day"], strategy=strategy, **options)
+        statuses = run_together(lambda: app.test_client().get("/").status_code, 40)
+
+    assert sorted(statuses) == [200] * 15 + [429] * 25
+
+
 @pytest.mark.slow
 @pytest.mark.servers
 @pytest.mark.parametrize("protocol", ["-2", "-3"])
@@ -141,7 +202,7 @@ def node_programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["connect-redis", "ioredis"])
+@pytest.mark.parametrize("name", ["connect-redis", "ioredis", "rate-limit-redis", "redlock"])
 def test_a_program_for_node_js(url: str, node_programs: Path, name: str) -> None:
     """Its assertions hold, and its client prints no warning."""
     assert typescript.run(f"node --no-deprecation {name}.js 2>&1", node_programs, REDIS_URL=url) == ""
@@ -157,12 +218,31 @@ def test_the_cache_of_rails(url: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_sessions_of_php(url: str) -> None:
+@pytest.mark.parametrize("locks", [0, 1])
+def test_the_sessions_of_php(url: str, locks: int) -> None:
     """A session lasts across processes, until the program destroys it."""
     require_library("php-redis", "php", "--ri", "redis")
     parts = urlsplit(url)
     path = f"tcp://{HOST}:{parts.port}?auth={parts.password}&database=3"
-    settings = ["-ddisplay_errors=1", "-dsession.save_handler=redis", "-dsession.save_path=${SAVE_PATH}"]
+    options = ["-ddisplay_errors=1", "-dsession.save_handler=redis", "-dsession.save_path=${SAVE_PATH}"]
+    options.append(f"-dredis.session.locking_enabled={locks}")
 
-    visits = [run("php", *settings, str(PROGRAMS / "session.php"), "ada", SAVE_PATH=path) for _ in range(4)]
+    visits = [run("php", *options, str(PROGRAMS / "session.php"), "ada", SAVE_PATH=path) for _ in range(4)]
     assert visits == ["1", "2", "3", "1"]
+
+
+@pytest.mark.slow
+def test_the_cache_of_laravel(url: str) -> None:
+    """`add`, locks and the rate limiter hold across processes, and phpredis raises the refusal of a hash."""
+    require_library("php-redis", "php", "--ri", "redis")
+    for name in ("Cache", "Redis"):
+        require_library(f"php-illuminate-{name.lower()}", "php", "-r", f"require 'Illuminate/{name}/autoload.php';")
+
+    outputs = run_together(lambda: json.loads(run("php", str(PROGRAMS / "laravel.php"), REDIS_URL=url)), 4)
+    added, passed, are_limited, refusals = zip(*outputs, strict=True)
+    assert sum(added) == 10
+    assert sum(passed) == 15
+    assert all(are_limited)
+    assert set(refusals) == {"UNSUPPORTED"}
+    with redis.Redis.from_url(url) as client:
+        assert client.get("laravel:count") == b"40"

@@ -159,8 +159,8 @@ async def test_a_retry_gets_the_result_of_a_commit_whose_reply_was_lost() -> Non
     assert (await other.get("key")).entry == cluster.store.entries["key"]
 
 
-@pytest.mark.parametrize("fault", ["after", "bug"])
-async def test_a_request_with_an_idempotency_key_outlives_a_broken_connection(fault: Fault) -> None:
+@pytest.mark.parametrize(("fault", "outcome"), [("after", "unknown"), ("bug", "not-applied")])
+async def test_a_request_with_an_idempotency_key_outlives_a_broken_connection(fault: Fault, outcome: str) -> None:
     """The node runs it again, and it counts once. A request of the same group without a key is not repeated."""
     cluster = FakeCluster()
     cluster.store.faults.planned.append(fault)
@@ -169,7 +169,7 @@ async def test_a_request_with_an_idempotency_key_outlives_a_broken_connection(fa
     assert with_key == cluster.store.entries["a"]
     assert cluster.store.entries["a"].value == b"1"
     assert isinstance(without_key, UnavailableError)
-    assert without_key.outcome == "unknown"
+    assert without_key.outcome == outcome
 
 
 async def test_a_request_is_not_repeated_after_a_timeout() -> None:

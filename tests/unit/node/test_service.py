@@ -388,7 +388,7 @@ async def test_a_write_without_a_response_says_what_to_do(
 ) -> None:
     """A conditional write without an idempotency key must not be repeated: its own effect might make it fail."""
     cluster = FakeCluster(with_queue=False, settings=make_settings(limits=LimitSettings(write_deadline_s=0.1)))
-    cluster.fail(store="hang")
+    cluster.fail(store="hang after")
     with pytest.raises(UnavailableError, match=advice) as exc_info:
         await cluster.service.put("key", b"1", condition=condition, idempotency_key=idempotency_key)
     assert exc_info.value.outcome == "unknown"

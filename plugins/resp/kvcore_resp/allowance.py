@@ -1,0 +1,67 @@
+"""The limits of scripts, which run while the store holds its locks, and with SQLite on the event loop.
+
+A script first gets `QUICK_S`, which is enough for any lock or rate limiter. If that time runs out, the script has
+changed nothing, and starts again with `MAX_S`. Only one such slow script runs at a time in a node. So a hundred endless
+loops delay other writes by half a second, and not by five seconds.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+import msgspec
+
+from kvcore.plugin import RequestError
+
+__all__ = ("MAX_S", "QUICK_S", "Allowance", "ScriptTimeoutError")
+
+QUICK_S: Final = 0.005
+MAX_S: Final = 0.05
+_MAX_ITEMS: Final = 10_000
+_MAX_BYTES: Final = 8 << 20
+_ITEM_BYTES: Final = 64
+
+
+class ScriptTimeoutError(RequestError):
+    """A script has used up its time."""
+
+    def __init__(self) -> None:
+        super().__init__(f"a script, or all scripts of a transaction, may use {1000 * MAX_S:g} ms of CPU time")
+
+
+class Allowance(msgspec.Struct):
+    """What the scripts of one transaction may still use. The CPU time of the thread counts inside a `with` block.
+
+    Attributes:
+        deadline: When the time of the running script ends, by `time.thread_time`.
+        items: The number of calls, and of values in replies, so far.
+        size_bytes: The memory of their copies in Python.
+    """
+
+    remaining_s: float
+    deadline: float = 0.0
+    items: int = 0
+    size_bytes: int = 0
+
+    def __enter__(self) -> None:
+        if self.remaining_s <= 0:
+            raise ScriptTimeoutError
+        self.deadline = time.thread_time() + self.remaining_s
+
+    def __exit__(self, *error: object) -> None:
+        self.remaining_s = self.deadline - time.thread_time()
+
+    def check_time(self) -> None:
+        """Raise `ScriptTimeoutError` after the deadline."""
+        if time.thread_time() >= self.deadline:
+            raise ScriptTimeoutError
+
+    def take(self, size_bytes: int) -> None:
+        """Count a call, or a value in a reply. Raise `RequestError` if that exceeds a limit."""
+        self.items += 1
+        self.size_bytes += _ITEM_BYTES + size_bytes
+        if self.items > _MAX_ITEMS or self.size_bytes > _MAX_BYTES:
+            raise RequestError(
+                f"the calls and the reply of a script may have {_MAX_ITEMS} items and {_MAX_BYTES} bytes"
+            )

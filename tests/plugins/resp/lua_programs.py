@@ -1,0 +1,81 @@
+"""Generates Lua scripts that use what kvcore offers, for the comparison with Redis."""
+
+from __future__ import annotations
+
+import random
+import re
+from typing import Final
+
+_NUMBERS: Final = [
+    *map(str, (0, 1, 2, 3, -1, 7, 10, 2.5, -2.5, 0.1, 1e15, 1e-7, 123456.789, 1e20, 1e100)),
+    "2^53",
+    "0x10",
+]
+_STRINGS: Final = ["''", "'a'", "'10'", "' 7 '", "'0x1F'", "'1e2'", "'a\\0b'", "'tea time'", "ARGV[1]", "ARGV[2]"]
+_FORMS: Final = {
+    "number": [
+        "(N + N)", "(N - N)", "(N * N)", "(N / 3)", "(N % 7)", "(-N)", "#S", "#T", "(tonumber(S) or 0)",
+        "(tonumber(S, 10) or 0)", "(tonumber('17', 16))", "math.floor(N)", "math.ceil(N)", "math.min(N, N)",
+        "math.max(N, N)", "math.abs(N)", "math.fmod(N, 3)", "math.pow(2, 10)", "string.len(S)", "select('#', V, V)",
+        "table.getn(T)", "(S:byte(1) or 0)", "('10' + N)", "math.log10(1000)",
+    ],
+    "string": [
+        "(S .. S)", "(N .. '')", "tostring(N)", "tostring(B)", "type(V)", "string.sub(S, I, I)", "S:upper()",
+        "string.reverse(S)", "string.format('%d %s', I, I)", "string.format('%.3f|%g|%5s', N, N, 'a')",
+        "string.format('%d', I / 4)", "table.concat({N, S, N}, ',')", "string.char(65, 0, 255)",
+    ],
+    "boolean": ["(N < N)", "(V == V)", "(not V)", "(N >= N)", "(pcall(error, V))", "(pcall(redis.call, W))"],
+    "table": ["{V, V}", "{N, {S, {}}, B}", "{unpack(ARGV)}", "{S:byte(1, 3)}", "{select(2, V, V, V)}", "KEYS"],
+    "value": [
+        "N", "S", "B", "T", "(V or V)", "(V and V)", "redis.pcall(W)", "redis.call(W)", "x", "list", "ARGV[9]",
+        "redis.status_reply('FINE')", "redis.error_reply('MINE no')", "redis.error_reply('no')", "{ok = 'a\\r\\nb'}",
+    ],
+    "words": [
+        "'GET', K", "'get', K", "'SET', K, N", "'SET', K, S", "'SET', K, S, 'NX'", "'SET', K, S, 'XX', 'GET'",
+        "'SET', K, I, 'EX', 500000", "'INCR', K", "'INCRBY', K, N", "'DECRBY', K, I", "'DEL', K, K", "'EXISTS', K, K",
+        "'MGET', unpack(KEYS)", "'MSET', K, S, K, N", "'SETNX', K, S", "'GETDEL', K", "'RENAME', K, K", "'TYPE', K",
+        "'PEXPIRE', K, 7e8", "'EXPIRE', K, -1", "'PERSIST', K", "'STRLEN', K", "'GET'", "'SET', K, B", "'SET', K, T",
+    ],
+    "statement": [
+        "x = V", "x = V", "redis.call(W)", "redis.call(W)", "redis.pcall(W)", "if B then A else A end",
+        "for i = 1, 3 do A end", "table.insert(list, N)", "table.insert(list, 1, S)", "x = table.remove(list)",
+        "x = table.remove(list, I)", "for _, item in ipairs(T) do x = item end", "if B then return V end",
+        "x = {pcall(function() A return 1 end)} x = x[1]", "if B and B then error('mine') end",
+        "if B and B then unknown = 1 end", "if B and B then x = unknown end",
+    ],
+}  # fmt: skip
+_KINDS: Final = {
+    "N": "number",
+    "S": "string",
+    "B": "boolean",
+    "T": "table",
+    "V": "value",
+    "W": "words",
+    "A": "statement",
+}
+_LEAVES: Final = {
+    "N": _NUMBERS,
+    "S": _STRINGS,
+    "B": ["true", "false"],
+    "T": ["{}", "{1, 'a'}"],
+    "V": ["x", "1", "'a'", "false"],
+    "W": ["'GET', KEYS[1]"],
+    "A": ["x = 1"],
+    "I": ["-2", "0", "1", "2", "9"],
+    "K": ["KEYS[1]", "KEYS[2]"],
+}
+
+
+def generate_script(rng: random.Random) -> str:
+    """Return a script for two keys and two arguments. In a form, a capital letter by itself stands for another part."""
+
+    def expand(letter: str, depth: int) -> str:
+        if letter not in _KINDS or (depth > 1 and rng.random() < depth / 5):
+            return f"({rng.choice(_LEAVES[letter])})" if letter in "NS" else rng.choice(_LEAVES[letter])
+
+        form = rng.choice(_FORMS[_KINDS[letter]])
+        text = re.sub(r"\b[NSBTVWAIK]\b", lambda match: expand(match[0], depth + 1), form)
+        return f"({text})" if letter == "S" else text
+
+    statements = [expand("A", 0) for _ in range(rng.randrange(5))]
+    return "\n".join(["local x, list = 0, {}", *statements, f"return {{{expand('V', 0)}, x, list}}"])
