@@ -84,6 +84,8 @@ class Topology(ServerGroup):
             self.redis, self.rabbit, self.database, name="kvcore", database_name=self.database.database
         )
         defaults |= {"http.trusted_proxies": [HOST], "log.format": "text"}
+        if resp_port:  # other settings of the plugin need a port. Each node gets its own below, and workers use none.
+            defaults["plugins.resp.port"] = resp_port
 
         resp_ports = {f"node-{number}": free_port() for number in range(1, nodes + 1)} if resp_port else {}
         self.service = Service(

@@ -46,6 +46,7 @@ class SessionCommand(msgspec.Struct, frozen=True):
         in_multi: What happens after `MULTI`. With "hold-reply", the command runs, and `EXEC` returns its reply.
         is_open: The command needs no token.
         is_for_scripts: As in `KeyCommand`.
+        in_script: Runs the command for a script, and takes only the arguments. None: a script cannot call it.
     """
 
     arity: int
@@ -54,6 +55,7 @@ class SessionCommand(msgspec.Struct, frozen=True):
     in_multi: Literal["reply-now", "hold-reply", "refuse"] = "refuse"
     is_open: bool = False
     is_for_scripts: bool = False
+    in_script: Callable[..., Reply] | None = None
 
 
 Command = KeyCommand | SessionCommand
@@ -62,6 +64,13 @@ Command = KeyCommand | SessionCommand
 def has_arity(command: Command, count: int) -> bool:
     """Return True if a command can have this number of words."""
     return count == command.arity or 0 < -command.arity <= count
+
+
+def _stateless(arity: int, reply: Callable[..., Reply]) -> SessionCommand:
+    async def run(_state: State, _: Caller, *words: bytes) -> Reply:
+        return reply(*words)
+
+    return SessionCommand(arity, None, run, in_multi="hold-reply", in_script=reply)
 
 
 async def _describe_commands(state: State, _caller: Caller, *words: bytes) -> Reply:
@@ -125,7 +134,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"config": SessionCommand(-2, None, handshake.config),
     b"command": SessionCommand(-1, None, _describe_commands),
     b"info": SessionCommand(-1, None, handshake.info, in_multi="hold-reply"),
-    b"ping": SessionCommand(-1, None, handshake.ping, in_multi="hold-reply"),
-    b"time": SessionCommand(1, None, handshake.time_, in_multi="hold-reply"),
-    b"echo": SessionCommand(2, None, handshake.echo, in_multi="hold-reply"),
+    b"ping": _stateless(-1, handshake.ping),
+    b"time": _stateless(1, handshake.time_),
+    b"echo": _stateless(2, handshake.echo),
 }

@@ -22,7 +22,6 @@ __all__ = (
     "info",
     "ping",
     "quit_",
-    "read_clock",
     "select",
     "subcommand_error",
     "time_",
@@ -166,25 +165,20 @@ async def info(state: State, _: Caller, *words: bytes) -> Reply:
     return Text("\r\n".join(sections).encode())
 
 
-async def ping(_state: State, _: Caller, *words: bytes) -> Reply:
+def ping(*words: bytes) -> Reply:
     """`PING [message]`."""
     if len(words) > 1:
         raise arity_error("ping")
     return words[0] if words else "PONG"
 
 
-async def echo(_state: State, _: Caller, message: bytes) -> Reply:
+def echo(message: bytes) -> Reply:
     """`ECHO message`."""
     return message
 
 
-async def time_(_state: State, _: Caller) -> Reply:
-    """`TIME`."""
-    return read_clock()
-
-
-def read_clock() -> Reply:
-    """Return the seconds since 1970 and their microseconds, by the clock of this node."""
+def time_() -> Reply:
+    """`TIME`, by the clock of this node."""
     return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
 
 

@@ -8,8 +8,8 @@ local thread_time, MAX_BYTES, MAX_WORDS = ...
 
 -- The names that Redis has and kvcore lacks. Using one stops the script.
 local MISSING = {
-  globals = "_G _VERSION bit cjson cmsgpack collectgarbage coroutine gcinfo getmetatable load loadstring os rawget "
-    .. "rawset setmetatable struct xpcall",
+  globals = "_G _VERSION arg bit cjson cmsgpack collectgarbage coroutine gcinfo getmetatable load loadstring os "
+    .. "rawget rawset setmetatable struct xpcall",
   math = "random randomseed",
   redis = "REDIS_VERSION REDIS_VERSION_NUM acl_check_cmd breakpoint debug set_repl setresp sha1hex",
   string = "dump find gfind gmatch gsub match rep",
@@ -119,11 +119,16 @@ local function remove(list, position)
   return value
 end
 
-local INFINITIES = { inf = math.huge, ["+inf"] = math.huge, ["-inf"] = -math.huge }
+local SPECIAL_NUMBERS = { nan = -(0 / 0) }
+for _, word in ipairs({ "inf", "infinity" }) do
+  SPECIAL_NUMBERS[word], SPECIAL_NUMBERS["+" .. word], SPECIAL_NUMBERS["-" .. word] = math.huge, math.huge, -math.huge
+end
 
 local function to_number(value, base)
-  if base == nil or base == 10 then return tonumber(value) or INFINITIES[value] end
-  return tonumber(type(value) == "number" and tostring(value) or value, base)
+  if base == nil or base == 10 then
+    return tonumber(value) or (type(value) == "string" and SPECIAL_NUMBERS[string.lower(value)] or nil)
+  end
+  return tonumber(value .. "", base) or (base == 16 and string.find(value, "^0[xX]%x+$") and tonumber(value) or nil)
 end
 
 local function call(...)

@@ -12,7 +12,7 @@ from typing import Final
 from kvcore.plugin import ZERO, Draft, Entry, RequestError, UnreadableValueError, Write
 from kvcore_resp.allowance import Allowance
 from kvcore_resp.commands import COMMANDS, Command, KeyCommand, SessionCommand, has_arity
-from kvcore_resp.handshake import read_clock, subcommand_error
+from kvcore_resp.handshake import subcommand_error
 from kvcore_resp.operations import Database, Operation, arity_error, parse_integer
 from kvcore_resp.replies import CommandError, MissingFeatureError, NoScriptError, Reply, quote
 from kvcore_resp.sandbox import Sandbox
@@ -165,12 +165,12 @@ def _call(database: Database, draft: _ScriptDraft, words: list[bytes]) -> Reply:
     """Run a command for a script."""
     name = words[0].lower()
     command = COMMANDS.get(name)
-    if command is None or not (isinstance(command, KeyCommand) or name == b"time"):
+    if command is None or (isinstance(command, SessionCommand) and command.in_script is None):
         raise MissingFeatureError(f"unknown command {quote(words[0])} in a script", b"eval", name)
     if not has_arity(command, len(words)):
         raise CommandError("Wrong number of args calling Redis command from script")
-    if not isinstance(command, KeyCommand):
-        return read_clock()
+    if isinstance(command, SessionCommand):
+        return command.in_script and command.in_script(*words[1:])
 
     operation = command.build(database, *words[1:])
     if not draft.keys.issuperset(operation.keys):

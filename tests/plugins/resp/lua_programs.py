@@ -11,7 +11,19 @@ _NUMBERS: Final = [
     "2^53",
     "0x10",
 ]
-_STRINGS: Final = ["''", "'a'", "'10'", "' 7 '", "'0x1F'", "'1e2'", "'a\\0b'", "'tea time'", "ARGV[1]", "ARGV[2]"]
+_STRINGS: Final = [
+    "''",
+    "'a'",
+    "'10'",
+    "' 7 '",
+    "'0x1F'",
+    "'1e2'",
+    "'a\\0b'",
+    "'tea time'",
+    "'-Infinity'",
+    "ARGV[1]",
+    "ARGV[2]",
+]
 _FORMS: Final = {
     "number": [
         "(N + N)", "(N - N)", "(N * N)", "(N / 3)", "(N % 7)", "(-N)", "#S", "#T", "(tonumber(S) or 0)",
@@ -34,7 +46,8 @@ _FORMS: Final = {
         "'GET', K", "'get', K", "'SET', K, N", "'SET', K, S", "'SET', K, S, 'NX'", "'SET', K, S, 'XX', 'GET'",
         "'SET', K, I, 'EX', 500000", "'INCR', K", "'INCRBY', K, N", "'DECRBY', K, I", "'DEL', K, K", "'EXISTS', K, K",
         "'MGET', unpack(KEYS)", "'MSET', K, S, K, N", "'SETNX', K, S", "'GETDEL', K", "'RENAME', K, K", "'TYPE', K",
-        "'PEXPIRE', K, 7e8", "'EXPIRE', K, -1", "'PERSIST', K", "'STRLEN', K", "'GET'", "'SET', K, B", "'SET', K, T",
+        "'PEXPIRE', K, 7e8", "'EXPIRE', K, -1", "'PERSIST', K", "'PING'", "'ECHO', N",
+        "'GETEX', K", "'STRLEN', K", "'GET'", "'SET', K, B", "'SET', K, T",
     ],
     "statement": [
         "x = V", "x = V", "redis.call(W)", "redis.call(W)", "redis.pcall(W)", "if B then A else A end",
