@@ -24,9 +24,10 @@ _STRINGS: Final = [
     "ARGV[1]",
     "ARGV[2]",
 ]
+# `tonumber` keeps the compiler from making the constant -0, which Lua 5.1 confuses with the constant 0.
 _FORMS: Final = {
     "number": [
-        "(N + N)", "(N - N)", "(N * N)", "(N / 3)", "(N % 7)", "(-N)", "#S", "#T", "(tonumber(S) or 0)",
+        "(N + N)", "(N - N)", "(tonumber(N) * N)", "(N / 3)", "(N % 7)", "(-tonumber(N))", "#S", "#T", "(tonumber(S) or 0)",
         "(tonumber(S, 10) or 0)", "(tonumber('17', 16))", "math.floor(N)", "math.ceil(N)", "math.min(N, N)",
         "math.max(N, N)", "math.abs(N)", "math.fmod(N, 3)", "math.pow(2, 10)", "string.len(S)", "select('#', V, V)",
         "table.getn(T)", "(S:byte(1) or 0)", "('10' + N)", "math.log10(1000)",

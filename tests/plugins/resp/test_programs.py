@@ -147,7 +147,7 @@ def test_the_lock_of_redis_py(url: str) -> None:
 
 def test_django_redis(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """No increment is lost. Without scripts, the library would silently read and write in two steps."""
-    monkeypatch.setattr(settings, "_wrapped", UserSettingsHolder(global_settings))
+    monkeypatch.setitem(vars(settings), "_wrapped", UserSettingsHolder(global_settings))
     cache = DjangoRedisCache(url, {})
 
     def count() -> int:
