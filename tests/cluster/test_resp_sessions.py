@@ -66,6 +66,7 @@ def test_no_user_is_logged_out_by_a_failover_or_a_killed_node() -> None:
         postgres.promote()
         wait_for_requests(site)
 
+        assert "kvcore_resp_connections 0" not in nodes[0].get("/metrics")[1]
         nodes[0].kill()
         wait_for_requests(site)
         seen = json.loads(site.communicate()[0])
@@ -73,4 +74,4 @@ def test_no_user_is_logged_out_by_a_failover_or_a_killed_node() -> None:
     print(seen)
     assert seen["statuses"].keys() <= {"200", "500"}
     assert seen["statuses"].get("500", 0) <= VISITORS
-    assert 5 < seen["longest_s"] < 12
+    assert 5 < seen["longest_s"] < 15

@@ -206,8 +206,9 @@ class PendingTransaction:
     def withdraw(self) -> bool:
         """Keep the request from running later. Return True if it has certainly not run.
 
-        A request can time out while it waits for its group, or while its group waits for the store. An evaluation in
-        another thread first sets `may_have_run` and then reads the deadline, and this method does the opposite.
+        `Committer` does the same for a whole commit, but a request can also time out before its commit has ended or
+        even begun. An evaluation in another thread first sets `may_have_run` and then reads the deadline, and this
+        method does the opposite.
         """
         self.deadline_at = -math.inf
         return not self.may_have_run

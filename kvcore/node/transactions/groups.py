@@ -442,7 +442,8 @@ def _newest(mappings: Iterable[Mapping[str, Version]]) -> dict[str, Version]:
 def _with_advice(pending: PendingTransaction, error: UnavailableError) -> UnavailableError:
     """Return the error of a request. If the request may have been committed, say whether a retry is safe."""
     error = error.after(may_have_applied=pending.in_doubt)
-    if not pending.write_keys or error.outcome == "not-applied" or pending.withdraw():
+    has_not_run = pending.withdraw()
+    if has_not_run or not pending.write_keys or error.outcome == "not-applied":
         return error.with_outcome("not-applied")
 
     if pending.digest:

@@ -14,12 +14,13 @@ While the store is unavailable, `outage` decides whether a command waits.
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import SHOULD_AGREE, LazyImport, PluginContext, hookimpl
+from kvcore.plugin import SHOULD_AGREE, PluginContext, SettingsError, hookimpl
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -63,7 +64,13 @@ def kvcore_lifespan(
 
     commands = COMMANDS
     if plugin_settings.scripts:
-        commands = commands | LazyImport("kvcore_resp.scripts:build_commands", extra="server")()
+        if find_spec("lupa") is None:
+            raise SettingsError(
+                "scripts need the library lupa: install it with pip, or set plugins.resp.scripts = false"
+            )
+        from kvcore_resp.scripts import build_commands  # noqa: PLC0415 - see above
+
+        commands = commands | build_commands()
 
     server = Server(context, context.gateway, settings, commands, plugin_settings.prefix, plugin_settings.outage_wait_s)
     return server.listen(plugin_settings.port)

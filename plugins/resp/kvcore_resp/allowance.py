@@ -34,27 +34,27 @@ class Allowance(msgspec.Struct):
     """What the scripts of one transaction may still use. The CPU time of the thread counts inside a `with` block.
 
     Attributes:
-        deadline: When the time of the running script ends, by `time.thread_time`.
+        cpu_deadline_s: When the time of the running script ends, by `time.thread_time`.
         items: The number of calls, and of values in replies, so far.
         size_bytes: The memory of their copies in Python.
     """
 
     remaining_s: float
-    deadline: float = 0.0
+    cpu_deadline_s: float = 0.0
     items: int = 0
     size_bytes: int = 0
 
     def __enter__(self) -> None:
         if self.remaining_s <= 0:
             raise ScriptTimeoutError
-        self.deadline = time.thread_time() + self.remaining_s
+        self.cpu_deadline_s = time.thread_time() + self.remaining_s
 
     def __exit__(self, *error: object) -> None:
-        self.remaining_s = self.deadline - time.thread_time()
+        self.remaining_s = self.cpu_deadline_s - time.thread_time()
 
     def check_time(self) -> None:
         """Raise `ScriptTimeoutError` after the deadline."""
-        if time.thread_time() >= self.deadline:
+        if time.thread_time() >= self.cpu_deadline_s:
             raise ScriptTimeoutError
 
     def take(self, size_bytes: int) -> None:

@@ -25,14 +25,14 @@ class KeyCommand(msgspec.Struct, frozen=True):
         arity: The number of words, with the name. As in Redis, -3 means at least 3.
         kind: How the command counts in the node's metrics. Every kind but "read" writes.
         build: Takes the `Database` and the arguments. It raises `RequestError` if an argument is not valid.
-        is_for_scripts: The command needs the scopes `read` and `write`, even without keys.
+        needs_read_and_write: The command needs the scopes `read` and `write`, even without keys.
         prepare: Takes the `State`, the `Caller` and the first argument, and loads what `build` needs.
     """
 
     arity: int
     kind: RequestKind
     build: Callable[..., Operation]
-    is_for_scripts: bool = False
+    needs_read_and_write: bool = False
     prepare: Callable[[State, Caller, bytes], Awaitable[object]] | None = None
 
 
@@ -45,7 +45,7 @@ class SessionCommand(msgspec.Struct, frozen=True):
         run: Takes the `State`, the `Caller` and the arguments.
         in_multi: What happens after `MULTI`. With "hold-reply", the command runs, and `EXEC` returns its reply.
         is_open: The command needs no token.
-        is_for_scripts: As in `KeyCommand`.
+        needs_read_and_write: As in `KeyCommand`.
         in_script: Runs the command for a script, and takes only the arguments. None: a script cannot call it.
     """
 
@@ -54,7 +54,7 @@ class SessionCommand(msgspec.Struct, frozen=True):
     run: Callable[..., Awaitable[Reply]]
     in_multi: Literal["reply-now", "hold-reply", "refuse"] = "refuse"
     is_open: bool = False
-    is_for_scripts: bool = False
+    needs_read_and_write: bool = False
     in_script: Callable[..., Reply] | None = None
 
 

@@ -153,8 +153,8 @@ class Connection(asyncio.Protocol):
         self._server.remove(self)
         if not self.is_busy:
             self._drop_input()
-        elif self.step is not None and self.step.cancel():
-            self.step.add_done_callback(lambda _: self.proceed())
+        elif self.step is not None:
+            self.step.cancel()
 
     # --- steps of a round ---------------------------------------------------------------------------------------------
 

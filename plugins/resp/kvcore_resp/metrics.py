@@ -57,7 +57,7 @@ class Metrics(Collector):
 
         if feature not in self._unknown:
             logger.warning(
-                "a Redis client has sent a command that kvcore does not have (%s): see docs/use/redis-clients.md",
+                "a Redis client needs a command or a feature that kvcore lacks (%s): see docs/use/redis-clients.md",
                 feature.upper(),
             )
         self._unknown[feature] += 1

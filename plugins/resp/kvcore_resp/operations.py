@@ -63,6 +63,7 @@ class Operation(msgspec.Struct):
 class Database(msgspec.Struct, frozen=True):
     """A numbered database of Redis, which is a prefix of kvcore. `check_entry` is `Gateway.check_entry`."""
 
+    number: int
     prefix: str
     check_entry: Callable[[str, bytes], None]
 

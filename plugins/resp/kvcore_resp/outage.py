@@ -56,13 +56,32 @@ class Outage:
         self.wait_s = wait_s
         self._began_at = self._failed_at = -math.inf
 
-    async def pause(self, error: KvcoreError, requester: Requester) -> bool:
+    async def repeat(
+        self, call: Callable[[], Awaitable[T]], requester: Requester, failure: KvcoreError | None = None
+    ) -> T:
+        """Return the result of a call, or raise its last error. `failure` is the error of an attempt before this."""
+        is_retry = False
+        while True:
+            try:
+                if failure is not None:
+                    raise failure
+                return await call()
+            except KvcoreError as error:
+                should_repeat = await self._pause(error, requester, is_retry=is_retry)
+                if not should_repeat:
+                    raise
+            finally:
+                failure = None  # it would form a reference cycle with its traceback
+            is_retry = True
+
+    async def _pause(self, error: KvcoreError, requester: Requester, *, is_retry: bool) -> bool:
         """Note the error of a call. If the call should be repeated, wait a moment and return True."""
         if not is_outage(error) or requester.is_gone:  # the service also drops the writes of clients that have left
             return False
 
+        # A retry begins no new outage, however long it has taken. Otherwise it could be repeated for ever.
         now = asyncio.get_running_loop().time()
-        if now - self._failed_at >= _QUIET_S:
+        if now - self._failed_at >= _QUIET_S and not is_retry:
             self._began_at = now
         self._failed_at = now
 
@@ -72,13 +91,3 @@ class Outage:
 
         await asyncio.sleep(min(_MIN_DELAY_S + age_s / 4, _MAX_DELAY_S, self.wait_s - age_s))
         return not requester.is_gone
-
-    async def repeat(self, call: Callable[[], Awaitable[T]], requester: Requester) -> T:
-        """Return the result of a call, which is repeated while `pause` says so. Raise its last error otherwise."""
-        while True:
-            try:
-                return await call()
-            except KvcoreError as error:
-                should_repeat = await self.pause(error, requester)
-                if not should_repeat:
-                    raise

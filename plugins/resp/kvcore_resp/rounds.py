@@ -95,11 +95,6 @@ class Scheduler:
         self.tasks.add(task)
         return task
 
-    def start_step(self, work: Callable[[], Awaitable[None]], connection: Connection) -> None:
-        """Run work for a single connection, which cancels the work if it is lost."""
-        connection.step = self.start(work, [connection])
-        connection.step.add_done_callback(self.tasks.discard)  # it may be cancelled before it begins
-
     async def postpone(self, connection: Connection) -> None:
         """Move a connection to a later round, which checks its token again. Postponed connections return one by one."""
         async with self._turn:
@@ -129,7 +124,7 @@ class Scheduler:
 class _Round:
     def __init__(self, scheduler: Scheduler, grant: Grant) -> None:
         self._start = scheduler.start
-        self._start_step = scheduler.start_step
+        self._tasks = scheduler.tasks
         self._postpone = scheduler.postpone
         self._storage = scheduler.storage
         self._grant = grant
@@ -179,6 +174,18 @@ class _Round:
             self._transactions.append(run)
         else:
             self._start_run(run, partial(self._storage.transact, Batch(operations, self._storage.max_reply_bytes)))
+
+    def _start_step(self, work: Callable[[], Awaitable[None]], connection: Connection) -> None:
+        """Run work for a single connection, which cancels the work if it is lost."""
+
+        def end(task: asyncio.Task[None]) -> None:
+            if task.cancelled():  # perhaps before it began
+                self._tasks.discard(task)
+                self._storage.gateway.count_traffic(self._grant, 1)
+                connection.proceed()
+
+        connection.step = self._start(work, [connection])
+        connection.step.add_done_callback(end)
 
     def _add_get(self, connection: Connection, name: bytes) -> None:
         session = connection.session

@@ -23,7 +23,7 @@ local collectgarbage, error, rawget, select, type = collectgarbage, error, rawge
 local yield = coroutine.yield
 
 -- The state of the current script.
-local thread, stop_reason, deadline, next_question, work_kb
+local thread, stop_reason, deadline, next_check_at, work_kb
 
 -- Limits ----------------------------------------------------------------------------------------------------------
 
@@ -46,11 +46,11 @@ local function check_limits()
   if not has_memory() then stop("memory") end
 
   -- Only Python has the time of this thread, but calling Python may wait for its global lock. The time of the whole
-  -- process, `os.clock`, is never slower, so it tells when to ask again.
-  if os.clock() < next_question then return end
+  -- process, `os.clock`, grows at least as fast, so the deadline cannot pass before `next_check_at`.
+  if os.clock() < next_check_at then return end
   local remaining = deadline - thread_time()
   if remaining <= 0 then stop("time") end
-  next_question = os.clock() + remaining
+  next_check_at = os.clock() + remaining
 end
 
 -- What scripts can use ----------------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ local function start(source, keys, arguments, own_deadline)
   if not keys then return "return", nil end
 
   globals.KEYS, globals.ARGV = keys, arguments
-  thread, deadline, next_question, work_kb = coroutine.create(script), own_deadline, 0, 0
+  thread, deadline, next_check_at, work_kb = coroutine.create(script), own_deadline, 0, 0
   debug.sethook(thread, check_limits, "", CHECK_INTERVAL)
   return end_step(coroutine.resume(thread))
 end

@@ -77,7 +77,7 @@ class Sandbox:
 
         with self._lock, allowance:
             try:
-                step = self._start(source, self._to_lua(keys), self._to_lua(arguments), allowance.deadline)
+                step = self._start(source, self._to_lua(keys), self._to_lua(arguments), allowance.cpu_deadline_s)
                 _check_compiled(step)
                 while step[0] == b"call" or step == b"call":  # lupa returns a single result without a tuple
                     reply = _answer(step[1:] if isinstance(step, tuple) else (), call, allowance)
@@ -152,7 +152,7 @@ def _finish(step: Any, digest: bytes, allowance: Allowance) -> Reply:
         case b"return", value:
             return _to_reply(value, allowance, 0)
         case b"error", text, line:
-            allowance.take(len(text))
+            allowance.take(4 * len(text))  # as a string
             return _to_error(text + b" script: %b, on @user_script%b." % (digest, b":%d" % line if line else b""))
         case _, b"time":
             raise ScriptTimeoutError

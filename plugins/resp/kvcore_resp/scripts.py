@@ -14,7 +14,7 @@ from kvcore_resp.allowance import Allowance
 from kvcore_resp.commands import COMMANDS, Command, KeyCommand, SessionCommand, has_arity
 from kvcore_resp.handshake import subcommand_error
 from kvcore_resp.operations import Database, Operation, arity_error, parse_integer
-from kvcore_resp.replies import CommandError, MissingFeatureError, NoScriptError, Reply, quote
+from kvcore_resp.replies import OK, CommandError, MissingFeatureError, NoScriptError, Reply, quote
 from kvcore_resp.sandbox import Sandbox
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
@@ -34,9 +34,9 @@ def build_commands() -> dict[bytes, Command]:
     """Return the rows for the table of commands."""
     scripts = _Scripts()
     return {
-        b"eval": KeyCommand(-3, "write", scripts.eval, is_for_scripts=True),
-        b"evalsha": KeyCommand(-3, "write", scripts.evalsha, is_for_scripts=True, prepare=scripts.fetch),
-        b"script": SessionCommand(-2, "write", scripts.script, in_multi="hold-reply", is_for_scripts=True),
+        b"eval": KeyCommand(-3, "write", scripts.eval, needs_read_and_write=True),
+        b"evalsha": KeyCommand(-3, "write", scripts.evalsha, needs_read_and_write=True, prepare=scripts.fetch),
+        b"script": SessionCommand(-2, "write", scripts.script, in_multi="hold-reply", needs_read_and_write=True),
     }
 
 
@@ -165,8 +165,12 @@ def _call(database: Database, draft: _ScriptDraft, words: list[bytes]) -> Reply:
     """Run a command for a script."""
     name = words[0].lower()
     command = COMMANDS.get(name)
-    if command is None or (isinstance(command, SessionCommand) and command.in_script is None):
+    if command is None:
         raise MissingFeatureError(f"unknown command {quote(words[0])} in a script", b"eval", name)
+    if name == b"select" and words[1:] == [b"%d" % database.number]:  # some locks begin each script with this
+        return OK
+    if isinstance(command, SessionCommand) and command.in_script is None:
+        raise MissingFeatureError(f"kvcore does not allow {quote(words[0])} in a script", b"eval", name)
     if not has_arity(command, len(words)):
         raise CommandError("Wrong number of args calling Redis command from script")
     if isinstance(command, SessionCommand):

@@ -7,6 +7,7 @@ import itertools
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -46,7 +47,7 @@ class Server:
         self._connections: set[Connection] = set()
         self._newcomers: dict[Connection, None] = {}  # the connections that may still have no token, oldest first
         self._max_connections = settings.limits.connections
-        self._thread_lock = asyncio.Lock()
+        self._thread = ThreadPoolExecutor(1, "kvcore-resp")
 
         self.settings = settings
         self.storage = Storage(context.service, gateway, settings, prefix, Outage(outage_wait_s))
@@ -77,12 +78,13 @@ class Server:
                 for task in self._scheduler.tasks:
                     task.cancel()
                 await asyncio.gather(*self._scheduler.tasks, return_exceptions=True)
+                self._thread.shutdown(wait=False)
 
     def open_session(self, address: str) -> Session:
         """Return the session of a new client."""
         self.metrics.opened += 1
         state = State(self.storage, self.metrics, self.storage.database(0), self.metrics.opened)
-        return Session(state, address, self._thread_lock)
+        return Session(state, address, self._thread)
 
     def add(self, connection: Connection) -> None:
         """Admit a new connection. At the limit, evict another, or silent connections could lock all clients out."""

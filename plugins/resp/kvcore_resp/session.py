@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from concurrent.futures import Executor
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -51,13 +53,13 @@ class Call(msgspec.Struct):
 
 
 class Session:
-    """The commands of one client. All sessions share `thread_lock`, because checking large JSON needs much memory."""
+    """The commands of one client. All sessions share one `thread`, because checking large JSON needs much memory."""
 
-    def __init__(self, state: State, address: str, thread_lock: asyncio.Lock) -> None:
+    def __init__(self, state: State, address: str, thread: Executor) -> None:
         self.state = state
         self.address = address
         self._storage = state.storage
-        self._thread_lock = thread_lock
+        self._thread = thread
 
     def admit_run(self, calls: Sequence[Call], grant: Grant) -> tuple[list[Operation], bool]:
         """Return the operations of the first calls that can run together, and whether they need a transaction.
@@ -155,11 +157,13 @@ class Session:
         if command is None:
             arguments = "".join(f"{quote(word)} " for word in call.words[1:4])
             details = f", with args beginning with: {arguments}" if arguments else ""
+            if call.name in (b"eval", b"evalsha", b"script"):
+                details = ", because plugins.resp.scripts is false"
             raise MissingFeatureError(f"unknown command {quote(call.words[0])}{details}", call.name)
 
         if not has_arity(command, len(call.words)):
             raise arity_error(call.name.decode())
-        if command.is_for_scripts:
+        if command.needs_read_and_write:
             grant.check_scope("read")
             grant.check_scope("write")
 
@@ -217,7 +221,7 @@ class Session:
         if not multi.has_failed:
             multi.keys.update(key for key in operation.keys if key not in multi.watched)
             self._storage.check_key_count(len(multi.keys) + len(multi.watched))
-            multi.queued.append((operation, command.kind != "read"))
+            multi.queued.append((operation, isinstance(command, KeyCommand) and command.kind != "read"))
             multi.size_bytes += CALL_BYTES + max(
                 call.size_bytes, key_bytes(operation.keys), len(operation.script or b"")
             )
@@ -227,8 +231,8 @@ class Session:
             await command.prepare(self.state, caller, call.words[1])
 
         if call.size_bytes > _LARGE_BYTES:
-            async with self._thread_lock:
-                operation = await asyncio.to_thread(command.build, self.state.database, *call.words[1:])
+            build = partial(command.build, self.state.database, *call.words[1:])
+            operation = await asyncio.get_running_loop().run_in_executor(self._thread, build)
         else:
             operation = command.build(self.state.database, *call.words[1:])
 

@@ -105,6 +105,7 @@ class Batch:
         replies: The replies of the operations that have run, once the service has run the request without an error.
         spare_bytes: The memory for replies that the service does not count. If they need more, nothing is written.
         is_slow: Its scripts have used up their first allowance of time: see `allowance`.
+        may_write: False if the operations only read.
     """
 
     def __init__(
@@ -113,6 +114,7 @@ class Batch:
         self.replies: list[Reply] = []
         self.spare_bytes = SMALL_BYTES
         self.is_slow = False
+        self.may_write = True
         self._operations = operations
         self._max_bytes = max_bytes
         self._is_pipeline = watched is None
@@ -123,10 +125,15 @@ class Batch:
         keys = {key for operation in self._operations for key in operation.keys}.union(self._watched)
         if not keys and any(operation.script is not None for operation in self._operations):
             keys = {_NO_KEY}
+            self.may_write = False
 
         value_keys = {key for operation in self._operations for key in operation.value_keys}
         gets = [Get(key, key in value_keys) for key in keys]
         return TransactionRequest(gets, caller=caller, requester=requester, compute=self.compute)
+
+    def adjust(self, error: KvcoreError) -> KvcoreError:
+        """Return the error of the request. The service cannot know that a batch in a lost commit has only read."""
+        return error if self.may_write else error.with_outcome("not-applied")
 
     def compute(self, draft: Draft) -> None:
         """Run the operations. See `TransactionRequest.compute`."""
@@ -182,7 +189,7 @@ class Storage:
 
     def database(self, number: int) -> Database:
         """Return a database by its number."""
-        return Database(f"{self._prefix}{number}/", self.gateway.check_entry)
+        return Database(number, f"{self._prefix}{number}/", self.gateway.check_entry)
 
     async def read(self, operations: Sequence[Operation], caller: Caller, *, from_store: bool = False) -> list[Reply]:
         """Return the replies of operations that only read."""
@@ -244,15 +251,23 @@ class Storage:
     ) -> dict[str, ReadResult | KvcoreError]:
         """Return what the service has for each key. During an outage, ask again for the keys that have failed."""
         results: dict[str, ReadResult | KvcoreError] = {}
-        while True:
-            async with self.gateway.turn("read", len(keys)):
-                found = await self.service.read(keys, from_store=from_store, max_bytes=self.max_reply_bytes)
-            results.update(zip(keys, found, strict=True))
+
+        async def read() -> None:
+            missing = [key for key in keys if is_outage(results[key])] if results else keys
+            async with self.gateway.turn("read", len(missing)):
+                found = await self.service.read(missing, from_store=from_store, max_bytes=self.max_reply_bytes)
+            results.update(zip(missing, found, strict=True))
 
             error = next(filter(is_outage, found), None)
-            if not isinstance(error, KvcoreError) or not await self.outage.pause(error, caller.requester):
-                return results
-            keys = [key for key in keys if is_outage(results[key])]
+            if isinstance(error, KvcoreError):
+                raise error.with_outcome("not-applied")  # a copy, because the traceback refers to the results
+
+        try:
+            await self.outage.repeat(read, caller.requester)
+        except KvcoreError as error:
+            if not is_outage(error):  # otherwise the keys have their errors, and the cached keys their values
+                raise
+        return results
 
     async def read_versions(self, keys: Sequence[str], caller: Caller) -> dict[str, Version | None]:
         """Return the current version of each key, or None if the key does not exist."""
@@ -291,27 +306,27 @@ class Storage:
             batch.compute(ReadEntries({}))
             return batch.replies
 
-        while True:
-            if failure is not None:
-                await self._prepare_retry(batch, caller, failure)
-
+        async def attempt() -> None:
             slow_turn = self._slow_turn if batch.is_slow else nullcontext()
             async with slow_turn, self.gateway.turn("write", len(request.operations)):
                 (result,) = await self.service.transact_many([request])
-            if not isinstance(result, KvcoreError):
-                return batch.replies
-            failure = result
+            if isinstance(result, KvcoreError):
+                raise batch.adjust(result)
 
-    async def _prepare_retry(self, batch: Batch, caller: Caller, error: KvcoreError) -> None:
-        """Wait until a batch that has failed can run again. Raise its error if another attempt cannot help."""
-        if isinstance(error, _UnclaimedMemoryError):
-            # Claim the memory before the commit. Afterwards, the only way to refuse would be to close the connection.
-            await caller.claim.wait_for(error.size_bytes)
-            batch.spare_bytes += error.size_bytes
-        elif isinstance(error, ScriptTimeoutError) and not batch.is_slow:
-            batch.is_slow = True
-        elif not await self.outage.pause(error, caller.requester):
-            raise error
+        while True:
+            try:
+                await self.outage.repeat(attempt, caller.requester, failure and batch.adjust(failure))
+            except _UnclaimedMemoryError as error:
+                # Claim the memory before the commit. Afterwards, the only way to refuse is to close the connection.
+                await caller.claim.wait_for(error.size_bytes)
+                batch.spare_bytes += error.size_bytes
+            except ScriptTimeoutError:
+                if batch.is_slow:
+                    raise
+                batch.is_slow = True
+            else:
+                return batch.replies
+            failure = None
 
     async def write(self, operation: Operation, caller: Caller) -> Reply:
         """Run an operation that writes, in parts if it has too many keys and allows that."""

@@ -38,8 +38,9 @@ async def exec_(state: State, caller: Caller) -> Reply:
         for operation, is_write in prepared.queued:  # the grant may have changed since the command was queued
             authorize(caller.grant, operation, is_write)
 
-        operations = [operation for operation, _ in prepared.queued]
-        return await state.storage.transact(Batch(operations, state.storage.max_reply_bytes, prepared.watched), caller)
+        batch = Batch([operation for operation, _ in prepared.queued], state.storage.max_reply_bytes, prepared.watched)
+        batch.may_write = any(is_write for _, is_write in prepared.queued)
+        return await state.storage.transact(batch, caller)
     except WatchError:
         return NullArray()
     finally:

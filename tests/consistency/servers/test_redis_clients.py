@@ -67,4 +67,5 @@ def test_with_a_failover(load: RedisLoad, postgres: ReplicatedPostgres, fault: s
     print(load.results)
     assert check(load.history(), faults=True).violations == []
     assert {result for _, result in load.results} <= {"ok", "unknown"}
+    assert not load.results["GET", "unknown"]
     assert sum(count for (_, result), count in load.results.items() if result == "unknown") <= 8

@@ -264,7 +264,7 @@ def test_the_end_of_a_token_frees_all_that_it_holds(
 ) -> None:
     """Its connections are silent, leave replies unread, or wait for a listing."""
     redis("SET", "big", MEGABYTE)
-    expires_at = datetime.now(UTC) + timedelta(seconds=3 if ending == "expired" else 3600)
+    expires_at = datetime.now(UTC) + timedelta(seconds=6 if ending == "expired" else 3600)
     token = create_token(http, expires_at=expires_at.isoformat())
     idle, queueing, uploading, not_reading, listing = (connect(token) for _ in range(5))
 
@@ -284,7 +284,7 @@ def test_the_end_of_a_token_frees_all_that_it_holds(
     if ending == "revoked":
         http.delete("/admin/tokens", params={"name": "app"}).raise_for_status()
     assert idle.read() == "-NOAUTH the token has expired or was revoked"
-    wait_until(lambda: metric(http, "kvcore_http_buffered_bytes") == 0, timeout_s=4, what="all memory is free")
+    wait_until(lambda: metric(http, "kvcore_http_buffered_bytes") == 0, timeout_s=2, what="all memory is free")
     assert metric(http, "kvcore_resp_connections") == 1
 
 

@@ -18,8 +18,10 @@ from kvcore.errors import (
     RateLimitedError,
     UnavailableError,
 )
+from kvcore.node.commits.committer import Committer
 from kvcore.plugin import Requester
 from kvcore_resp.outage import Outage
+from tests.api.calls import metric
 from tests.plugins.resp.wire import Connect, Wire, Words, on_fake_store, pack, with_settings
 from tests.support.fakes import FakeStore, Fault
 from tests.support.virtual_time import VirtualTimeLoop
@@ -41,13 +43,13 @@ WORK: list[tuple[list[Words], Any]] = [
 def count_pauses(monkeypatch: pytest.MonkeyPatch) -> list[Requester]:
     """Return a list that gets the client of each call that fails."""
     requesters: list[Requester] = []
-    pause = Outage.pause
+    pause = Outage._pause
 
-    async def record(outage: Outage, error: UnavailableError, requester: Requester) -> bool:
+    async def record(outage: Outage, error: UnavailableError, requester: Requester, *, is_retry: bool) -> bool:
         requesters.append(requester)
-        return await pause(outage, error, requester)
+        return await pause(outage, error, requester, is_retry=is_retry)
 
-    monkeypatch.setattr(Outage, "pause", record)
+    monkeypatch.setattr(Outage, "_pause", record)
     return requesters
 
 
@@ -57,7 +59,7 @@ def test_commands_wait_for_the_store_and_take_effect_once(
     connect: Connect, redis: Wire, store: FakeStore, fault: Fault, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A transaction that has timed out before it saw its keys was not applied, so it is repeated too."""
-    work = WORK if fault == "before" else WORK[:-2]  # a listing and a fence have longer deadlines
+    work = WORK if fault == "before" else WORK[:-1]  # the fence of `FLUSHDB` has a deadline of several seconds
     redis("SET", "old", 1)
     clients = [connect("root") for _ in work]
     paused = count_pauses(monkeypatch)
@@ -84,6 +86,23 @@ def test_a_write_with_an_unknown_outcome_is_not_repeated(
     assert replies == ["-UNCERTAIN the connection was lost; the write may have been applied"] * 2
     assert redis("INCR", "a") == 3
     assert caplog.text.count("UNCERTAIN") == 1
+
+
+@on_fake_store
+def test_reads_in_a_lost_commit_are_repeated(redis: Wire, store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction that only reads can share its commit with the writes of others."""
+    commit = Committer.commit
+    errors = [UnavailableError("the connection was lost")]
+
+    async def lose_first(*arguments: Any, **options: Any) -> Any:
+        result = await commit(*arguments, **options)
+        if errors:
+            raise errors.pop()
+        return result
+
+    monkeypatch.setattr(Committer, "commit", lose_first)
+    assert redis.pipeline(("MULTI",), ("GET", "a"), ("PING",), ("EXEC",))[-1] == ["$-1", "+PONG"]
+    assert not errors
 
 
 @with_settings(store={"backend": "fake"}, plugins={"resp": {"outage_wait_s": 0}})
@@ -120,6 +139,9 @@ def test_a_waiting_write_is_dropped_with_its_client(
     while client.read():
         pass
 
+    wait_until(lambda: metric(http, "kvcore_resp_connections") == 1, timeout_s=8, what="the connection is gone")
+    assert paused[0].is_gone  # the service drops the writes of such a client
+
     monkeypatch.undo()
     assert redis("SETNX", "a", 2) == 1
 
@@ -145,7 +167,20 @@ def test_the_wait_ends_ten_seconds_after_the_outage_began() -> None:
         assert runner.run(measure_waits()) == [10, 0, 0, 10]
 
 
+def test_slow_attempts_do_not_prolong_the_wait() -> None:
+    """Each of them takes longer than the time that ends an outage."""
+
+    async def time_out() -> None:
+        await asyncio.sleep(6)
+        raise DOWN
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        with pytest.raises(UnavailableError):
+            runner.run(asyncio.wait_for(Outage(10).repeat(time_out, Requester()), 30))
+        assert runner.get_loop().time() < 20
+
+
 @pytest.mark.parametrize("kind", [RateLimitedError, OverloadedError, DiskFullError, DamagedStoreError, BackendError])
 async def test_other_causes_never_wait(kind: type[UnavailableError]) -> None:
     """Waiting would not help, or would add to the load."""
-    assert not await Outage(10).pause(kind("no", outcome="not-applied"), Requester())
+    assert not await Outage(10)._pause(kind("no", outcome="not-applied"), Requester(), is_retry=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import ssl
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -43,6 +44,17 @@ async def test_a_worker_does_not_listen() -> None:
     resolved = resolve_mapping(plugins, {"profile": "memory", "plugins": {"resp": {"port": port}}})
     async with open_worker(resolved, plugins) as worker, run_plugins(worker, plugins):
         assert not is_listening(port)
+
+
+async def test_only_scripts_need_lupa(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names both remedies."""
+    monkeypatch.setitem(sys.modules, "lupa", None)
+    resp = {"port": free_port()}
+    with pytest.raises(SettingsError, match=r"lupa.*plugins\.resp\.scripts"):
+        await create_app({"profile": "memory", "plugins": {"resp": resp}}).lifespan().__aenter__()
+
+    async with create_app({"profile": "memory", "plugins": {"resp": resp | {"scripts": False}}}).lifespan():
+        assert is_listening(resp["port"])
 
 
 async def test_nodes_with_different_keys_cannot_share_a_port() -> None:

@@ -13,6 +13,7 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
+from kvcore_resp.allowance import MAX_S
 from tests.api.calls import metric
 from tests.plugins.resp.lua_programs import generate_script
 from tests.plugins.resp.wire import MEGABYTE, Connect, Wire, Words, on_fake_store, pack, with_settings
@@ -26,7 +27,8 @@ STOPPED = {
     "redis.pcall('SET', 'other', 1)": "REFUSED a script may use only the keys",
     "redis.pcall('MGET', KEYS[1], 'other')": "REFUSED a script may use only the keys",
     "redis.pcall('HSET', KEYS[1], 1, 1)": "UNSUPPORTED unknown command 'HSET'",
-    "redis.pcall('FLUSHDB')": "UNSUPPORTED unknown command",
+    "redis.pcall('FLUSHDB')": "UNSUPPORTED kvcore does not allow",
+    "redis.call('SELECT', 0) redis.pcall('SELECT', 1)": "UNSUPPORTED kvcore does not allow",
     "redis.pcall('SET', KEYS[1], 1, 'EX', 1e11)": "REFUSED an expiry",
     LARGE + "redis.pcall('SET', KEYS[1], s .. 'x')": "REFUSED the value has",
     "cjson.encode(1)": "UNSUPPORTED the scripts of kvcore do not have cjson",
@@ -43,6 +45,7 @@ STOPPED = {
     LARGE + "redis.call('SET', KEYS[1], s) s = KEYS[1] redis.pcall('MGET', s, s, s, s, s)": "REFUSED a script may use",
     LARGE + "for i = 1, 9 do redis.pcall('SET', KEYS[1], s) end": "REFUSED the calls and the reply",
 }
+TIME_ERRORS = ("REFUSED a script, or all scripts", "REFUSED a script")
 
 
 def digest(source: str) -> str:
@@ -53,9 +56,13 @@ def digest(source: str) -> str:
 # --- transactions -----------------------------------------------------------------------------------------------------
 
 
-def test_a_script_that_kvcore_stops_changes_nothing(redis: Wire, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_script_that_kvcore_stops_changes_nothing(
+    redis: Wire, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """`pcall` cannot hide that, the next script works, and the log names each kind once."""
     for body, error in STOPPED.items():
+        # On a busy machine, the limit on time could come before the limit that the case is about.
+        monkeypatch.setattr("kvcore_resp.storage.MAX_S", MAX_S if error in TIME_ERRORS else 10)
         script = f"redis.call('SET', KEYS[1], 1) pcall(function() {body} end) return 1"
         assert str(redis("EVAL", script, 1, "a")).startswith(f"-{error}"), body
         assert redis.pipeline(("DBSIZE",), ("EVAL", "return 1", 0)) == [0, 1], body
@@ -64,8 +71,9 @@ def test_a_script_that_kvcore_stops_changes_nothing(redis: Wire, caplog: pytest.
         assert caplog.text.count(kind) == 1, kind
 
 
-def test_a_source_and_a_reply_have_limits(redis: Wire) -> None:
+def test_a_source_and_a_reply_have_limits(redis: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     """What Lua 5.2 or kvcore would silently take for something else is refused too."""
+    monkeypatch.setattr("kvcore_resp.storage.MAX_S", 10)
     for script, error in {
         LARGE + "local t = {} for i = 1, 999 do t[i] = s end return t": "-REFUSED the calls and the reply",
         "local t = {} t[1] = t return t": "-REFUSED the reply of a script may have",
@@ -125,14 +133,17 @@ def test_a_plugin_refuses_all_writes_of_a_script_or_none(redis: Wire) -> None:
 @pytest.mark.parametrize("keys", [(0,), (1, "a")])
 def test_endless_loops_leave_time_for_others(connect: Connect, redis: Wire, http: httpx.Client, keys: Words) -> None:
     """At their full limit, the first scripts of these pipelines alone would take two seconds."""
-    for client in [connect("root") for _ in range(40)]:
+    clients = [connect("root") for _ in range(40)]
+    for client in clients:
         client.socket.sendall(pack("EVAL", LOOP, *keys) * 20)
+
+    assert clients[0].read().startswith("-REFUSED")
 
     for count in range(1, 3):
         started_at = time.process_time()  # the node runs in this process
         assert http.get("/health/live").status_code == 200
         assert redis("EVAL", INCREMENT, 1, "a") == count
-        assert time.process_time() - started_at < 1.5
+        assert time.process_time() - started_at < 1
 
 
 # --- the scripts of a node --------------------------------------------------------------------------------------------
@@ -157,6 +168,11 @@ def test_a_node_reads_a_loaded_script_that_it_has_evicted(
     assert stored["expires_at"]
     store.entries[stored["key"]] = replace(store.entries[stored["key"]], value=b"return 666")
     assert redis.pipeline(evict, ("EVALSHA", name, 1, "a"))[-1].startswith("-NOSCRIPT")
+
+
+def test_a_script_may_select_its_own_database(redis: Wire) -> None:
+    """A fork of redlock does that."""
+    assert redis.pipeline(("SELECT", 3), ("EVAL", "return redis.call('SELECT', 3)", 0)) == ["+OK", "+OK"]
 
 
 def test_a_transaction_can_use_a_script_that_it_has_just_sent(redis: Wire) -> None:
@@ -193,8 +209,9 @@ def test_scripts_can_be_turned_off(redis: Wire, http: httpx.Client) -> None:
     """The commands are then unknown, and the rest of the plugin does not import lupa."""
     for words in (("EVAL", "return 1", 0), ("EVALSHA", "0" * 40, 0), ("SCRIPT", "LOAD", "return 1")):
         assert redis(*words).startswith("-UNSUPPORTED unknown command"), words
+    assert "plugins.resp.scripts" in redis("EVAL", "return 1", 0)
     assert b"eval" not in redis("COMMAND", "LIST")
-    assert metric(http, 'kvcore_resp_unknown_commands_total{command="eval"}') == 1
+    assert metric(http, 'kvcore_resp_unknown_commands_total{command="eval"}') == 2
 
     program = "import sys, kvcore_resp.server; sys.exit('lupa' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
@@ -206,7 +223,8 @@ def test_scripts_can_be_turned_off(redis: Wire, http: httpx.Client) -> None:
 def test_a_script_reaches_nothing_outside(redis: Wire) -> None:
     """No name leads to Python, files or bytecode."""
     for name in ("python", "io", "os", "debug", "package", "require", "dofile", "load", "_G", "string.dump", "print"):
-        assert redis("EVAL", f"return type({name})", 0).startswith(("-ERR", "-UNSUPPORTED")), name
+        reply = redis("EVAL", f"return type({name})", 0)
+        assert f"nonexistent global variable '{name}'" in reply or f"do not have {name}" in reply, name
     assert redis("EVAL", "return {next(_ENV) or 0, next(redis) or 0, redis, _ENV, string}", 0) == [0, 0, [], [], []]
 
 
@@ -214,7 +232,7 @@ def test_a_script_leaves_nothing_for_the_next(redis: Wire) -> None:
     """That includes the functions that write to tables."""
     for table in ("_ENV", "redis", "string", "math", "table"):
         for change in (f"{table}.len = 1", f"table.insert({table}, 1)", f"table.insert({table}, 1, 1)"):
-            assert redis("EVAL", change, 0).startswith("-ERR"), change
+            assert "readonly table" in redis("EVAL", change, 0), change
 
     assert redis("EVAL", "KEYS[1] = 1 ARGV.x = 1 _ENV = {}", 0) == "$-1"
     assert redis("EVAL", "return {#KEYS, ARGV.x or 0, #redis, ('ab'):len()}", 0) == [0, 0, 0, 2]
