@@ -13,14 +13,15 @@ While the store is unavailable, `outage` decides whether a command waits.
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from msgspec import Meta
 
-from kvcore.plugin import SHOULD_AGREE, PluginContext, SettingsError, hookimpl
+from kvcore.plugin import SHOULD_AGREE, Gateway, PluginContext, SettingsError, hookimpl
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -55,9 +56,13 @@ def kvcore_lifespan(
     context: PluginContext, settings: Settings, plugin_settings: RespSettings
 ) -> AbstractAsyncContextManager[None] | None:
     """Listen on the port, unless this process is a worker."""
-    if context.gateway is None:
-        return None
+    return None if context.gateway is None else _serve(context, context.gateway, settings, plugin_settings)
 
+
+@asynccontextmanager
+async def _serve(
+    context: PluginContext, gateway: Gateway, settings: Settings, plugin_settings: RespSettings
+) -> AsyncIterator[None]:
     # Only a node that listens needs the rest of the plugin, and only scripts need lupa.
     from kvcore_resp.commands import COMMANDS  # noqa: PLC0415 - see above
     from kvcore_resp.server import Server  # noqa: PLC0415 - see above
@@ -72,5 +77,6 @@ def kvcore_lifespan(
 
         commands = commands | build_commands()
 
-    server = Server(context, context.gateway, settings, commands, plugin_settings.prefix, plugin_settings.outage_wait_s)
-    return server.listen(plugin_settings.port)
+    server = Server(context, gateway, settings, commands, plugin_settings.prefix, plugin_settings.outage_wait_s)
+    async with server.listen(plugin_settings.port):
+        yield
