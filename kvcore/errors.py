@@ -297,7 +297,8 @@ class UnavailableError(KvcoreError):
     An unconditional write can be sent again in both cases. Send a conditional write again with the same idempotency
     key, or read the key first.
 
-    In a client, `status` is the HTTP status with which kvcore has reported the error, or None if it has not responded.
+    In a client, `status` is the HTTP status with which kvcore or a proxy has reported the error, or None if neither
+    has responded.
     """
 
     default_outcome: ClassVar[FailureOutcome] = "unknown"

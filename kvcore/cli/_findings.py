@@ -21,6 +21,8 @@ __all__ = ("NodeFindings", "diagnose")
 
 _HIGH_LAG_S: Final = 10.0
 _HIGH_SKEW_S: Final = 1.0
+_NOT_ASKED: Final = (404, 408, 429)
+"""The statuses of a request that a proxy or a rate limit has stopped. They say nothing about the backends."""
 _LEVELS: Final[dict[str, Literal["error", "warning"]]] = {"required": "error", "recommended": "warning"}
 """The level of a finding about a setting that differs between nodes, by the setting's `agreement`."""
 
@@ -174,7 +176,7 @@ def _check_lag(snapshot: NodeSnapshot) -> Iterator[Finding]:
     if isinstance(snapshot.lag_s, float):
         summary = f"a write takes {format_duration(snapshot.lag_s)} through the queue to the store"
         yield Finding(level="ok", subject="lag", summary=summary)
-    elif isinstance(snapshot.lag_s, UnavailableError):
+    elif isinstance(snapshot.lag_s, UnavailableError) and snapshot.lag_s.status not in _NOT_ASKED:
         yield Finding(
             level="error",
             subject="lag",

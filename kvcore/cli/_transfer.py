@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from contextlib import ExitStack, closing
+from http import HTTPStatus
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
@@ -16,7 +17,7 @@ from kvcore.cli._connection import Connection, connected, long_retries
 from kvcore.cli._options import Prefix, PrefixOption, choose_prefix, refuse_options
 from kvcore.cli._output import AsJson, ExitCode, hint_at_pattern, print_message, progress_bar, show, write_json_lines
 from kvcore.cli.files import is_stdout, is_stream
-from kvcore.errors import AccessError, KvcoreError, RequestError, SettingsError
+from kvcore.errors import AccessError, KvcoreError, RequestError, SettingsError, UnavailableError
 from kvcore.system.extras import install_hint
 
 if TYPE_CHECKING:
@@ -336,8 +337,9 @@ def _fetch_limits(connection: Connection, *, required: bool) -> Limits | None:
         client.is_ready()
         try:
             limits = client.health().limits
-        except (AccessError, RequestError):
-            if required:
+        except (AccessError, RequestError, UnavailableError) as error:
+            is_outage = isinstance(error, UnavailableError) and error.status != HTTPStatus.NOT_FOUND
+            if required or is_outage:
                 raise
             return None
 

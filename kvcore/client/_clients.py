@@ -42,7 +42,7 @@ from kvcore.client._near_cache import NearCache, NearCacheStats
 from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
-from kvcore.client._responses import ReceivedResponse, raise_for_status
+from kvcore.client._responses import ReceivedResponse, is_foreign_outage, raise_for_status
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retrier, Retries, Steps, Wait, async_method, sync_method
 from kvcore.client._tracker import Tracker
 from kvcore.client._update import Updater, decode_or_default
@@ -257,7 +257,8 @@ def _build_url_check(endpoint: Endpoint) -> Call[None] | None:
 
     def parse(response: ReceivedResponse) -> None:
         # A node serves /health/live to everyone. With a wrong URL, this request reads the key "health/live" instead.
-        if response.status in (401, 403, 404) or "etag" in response.headers:
+        is_key = response.status in (401, 403, 404) or "etag" in response.headers
+        if is_key and not is_foreign_outage(response):
             raise RequestError(f"no node is mounted at {endpoint.url}: if this is the URL of the keys, remove /kv")
         raise_for_status(response)
 

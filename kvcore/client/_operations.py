@@ -164,6 +164,8 @@ class Operations:
 
         def parse(response: ReceivedResponse) -> ListedKey | None:
             if response.status == 429 or response.status >= 500:
+                if get_media_type(response) != "application/problem+json":
+                    raise unexpected_response_error(response)
                 raise UnavailableError(f"responded with {response.status}", retry_after_s=parse_retry_after(response))
 
             version = get_version(response)

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore.client._responses import ReceivedResponse
+from kvcore.client._responses import ReceivedResponse, is_foreign_outage, unexpected_response_error
 from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Steps, Wait
 from kvcore.errors import KvcoreError, UnavailableError
 
@@ -69,7 +69,11 @@ class _Breaker:
             raise
 
         status = reply.status if isinstance(reply, ReceivedResponse) else HTTPStatus.OK
-        self._record(status, started_at, f"the response had the status {status}")
+        # Only the body tells the 404 of a proxy from a missing key. After a HEAD with that status, a GET follows.
+        if isinstance(reply, ReceivedResponse) and attempt.call.method != "HEAD" and is_foreign_outage(reply):
+            self._record(None, started_at, str(unexpected_response_error(reply)))
+        else:
+            self._record(status, started_at, f"the response had the status {status}")
         return reply
 
     def close(self) -> None:
@@ -77,7 +81,7 @@ class _Breaker:
         self.is_open = False
 
     def _record(self, status: int | None, started_at: float, reason: str) -> None:
-        """Open or close the breaker after a request. A request without a response has no status."""
+        """Open or close the breaker after a request. A request that no node has responded to has no status."""
         is_unreachable = status in (None, HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
         is_unavailable = status == HTTPStatus.SERVICE_UNAVAILABLE and self._opens_on_503
         if not (is_unreachable or is_unavailable or status == HTTPStatus.TOO_MANY_REQUESTS):

@@ -20,6 +20,7 @@ __all__ = (
     "get_media_type",
     "get_version",
     "has_problem",
+    "is_foreign_outage",
     "json_parser",
     "parse_expiry",
     "parse_json",
@@ -32,6 +33,8 @@ __all__ = (
 T = TypeVar("T")
 
 _ETAG: Final = re.compile(ETAG_PATTERN)
+_NOT_FORWARDED: Final = (404, 408, 429)
+"""The statuses of a proxy that has not passed a request on. Traefik responds with 404 once a container has stopped."""
 
 
 class ReceivedResponse(msgspec.Struct, frozen=True):
@@ -68,7 +71,10 @@ def parse_json(response: ReceivedResponse, type_: type[T]) -> T:
 def raise_for_status(response: ReceivedResponse) -> None:
     """Raise the error in a response, unless the request succeeded."""
     if not 200 <= response.status < 300:
-        problem = _parse_problem(response)
+        problem = _find_problem(response)
+        if problem is None:
+            raise unexpected_response_error(response)
+
         error = to_error(problem, version=get_version(response), retry_after_s=parse_retry_after(response))
         message = _explain(problem, response.endpoint)
         raise error if message is None else error.with_message(message)
@@ -102,26 +108,40 @@ def _explain(problem: Problem, endpoint: Endpoint) -> str | None:
 
 
 def has_problem(response: ReceivedResponse, name: str) -> bool:
-    """Return True if a response is the problem with this name.
-
-    Raises:
-        RequestError, UnavailableError: the response is an error, but not from a node.
-    """
-    return response.status >= 400 and _parse_problem(response).type == f"/problems/{name}"
+    """Return True if a response is the problem with this name."""
+    problem = _find_problem(response)
+    return problem is not None and problem.type == f"/problems/{name}"
 
 
-def _parse_problem(response: ReceivedResponse) -> Problem:
+def is_foreign_outage(response: ReceivedResponse) -> bool:
+    """Return True if a proxy has responded instead of passing the request on. The response must not be to HEAD."""
+    return response.status in _NOT_FORWARDED and _find_problem(response) is None
+
+
+def _find_problem(response: ReceivedResponse) -> Problem | None:
+    """Return the problem in a response of kvcore. Some gateways send problems too, but with their own types."""
     if get_media_type(response) != "application/problem+json":
-        raise unexpected_response_error(response)
-    return parse_json(response, Problem)
+        return None
+
+    try:
+        problem = json_decoder(Problem).decode(response.body)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+    return problem if problem.type.startswith("/problems/") else None
 
 
 def unexpected_response_error(response: ReceivedResponse) -> KvcoreError:
     """Return the error for a response that is not from a node, but from a proxy or another server."""
-    hint = response.endpoint.proxy_hint or "is it a node?"
-    message = f"{response.endpoint.url} responded with {response.status}, but not as kvcore does; {hint}"
-    if response.status >= 500:
-        return UnavailableError(message, retry_after_s=parse_retry_after(response))
+    endpoint = response.endpoint
+    message = f"{endpoint.url} responded with {response.status}, but not as kvcore does;"
+    message += " is the URL right, and is it a node?"
+    if endpoint.proxy_hint:
+        message += f" Note that {endpoint.proxy_hint}"
+
+    if response.status >= 500 or response.status in _NOT_FORWARDED:
+        outage = UnavailableError(message, retry_after_s=parse_retry_after(response))
+        outage.status = response.status
+        return outage if response.status >= 500 else outage.with_outcome("not-applied")
 
     error = RequestError(message)
     return error.with_outcome("unknown") if response.status < 300 else error  # it may be a damaged success

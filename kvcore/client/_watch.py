@@ -90,7 +90,7 @@ class Watch:
         try:
             return call.parse(response)
         except RequestError as error:
-            # Once the URL has worked, 404 is from a proxy without nodes, or from a node that is not upgraded yet.
-            if response.status in (408, 429) or (response.status == 404 and self._has_url_worked):
+            # Once the URL has worked, a node's own 404 means that this node is not upgraded yet.
+            if response.status == 408 or (response.status == 404 and self._has_url_worked):
                 raise UnavailableError(str(error), retry_after_s=parse_retry_after(response)) from error
             raise cover_attempts(error, is_write=False, may_have_applied=False) from None

@@ -184,9 +184,10 @@ export class Transport {
     const isRedirect = status === 0 || (status >= 300 && status < 400); // browsers hide its status
     const message = isRedirect
       ? `${this.#url} responded with a redirect; use the URL that it leads to`
-      : `${this.#url} responded with ${status}, but not as kvcore does; is it a node?`;
+      : `${this.#url} responded with ${status}, but not as kvcore does; is the URL right, and is it a node?`;
     const outcome = status >= 400 && status < 500 ? "not-applied" : "unknown";
-    if (!isTemporary(status)) return new RequestError(message, { status, outcome });
+    // A proxy such as Traefik responds with 404 once a container has stopped.
+    if (!isTemporary(status) && status !== 404) return new RequestError(message, { status, outcome });
     return new UnavailableError(message, { status, outcome, retryAfterMs: getRetryAfterMs(reply) });
   }
 }

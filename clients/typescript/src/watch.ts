@@ -36,7 +36,7 @@ export async function* watchPages(
       signal?.throwIfAborted();
       if (!(error instanceof KvcoreError)) throw error;
       const failure = withOutcome(error, "not-applied");
-      // Once the URL has worked, 404 is from a proxy without nodes.
+      // Once the URL has worked, a node's own 404 means that this node is not upgraded yet.
       if (!(failure instanceof UnavailableError || (started && failure.status === 404))) throw failure;
       caughtUp = false;
       onRetry?.(failure);

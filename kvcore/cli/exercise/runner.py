@@ -20,6 +20,7 @@ from kvcore.errors import (
     KvcoreError,
     RefusedByPluginError,
     RequestError,
+    UnavailableError,
     UnsupportedError,
 )
 from kvcore.wire.admin import MAX_DEAD_LETTERS
@@ -97,7 +98,7 @@ def _check_access(client: Client) -> None:
 
     try:
         client.admin.config()
-    except (RequestError, ForbiddenError) as error:
+    except (RequestError, ForbiddenError, UnavailableError) as error:  # a proxy may block a path with 404
         raise RequestError(
             f"--exercise needs /admin to clean up ({error}). If a proxy blocks /admin, use the URL of a node"
         ) from None

@@ -225,8 +225,7 @@ test("a call ends in time even if fetch ignores its signal", async () => {
 test.each([
   respond(200),
   respond(200, '{"data":[{}]}', { ETag: '"abc"' }),
-  respond(404),
-  respond(404, '{"type":"about:blank","status":404}', { "Content-Type": "application/problem+json" }),
+  respond(403),
   respond(307, "", { Location: "/prefix/elsewhere" }),
 ])("a response that is not from a node is an error, and no redirect is followed (%#)", async (fault) => {
   const proxy = await startProxy(Array(20).fill(fault));
@@ -235,6 +234,20 @@ test.each([
   const writes = [client.put("k", 1), client.increment("k"), client.deleteMany(["k"]), client.deletePrefix("k")];
   await Promise.all([...reads, ...writes].map((call) => expect(call).rejects.toThrow(RequestError)));
   expect(proxy.requests.filter(({ url }) => url!.includes("elsewhere"))).toEqual([]);
+});
+
+test.each([
+  respond(404),
+  respond(404, '{"type":"about:blank","status":404}', { "Content-Type": "application/problem+json" }),
+  respond(408),
+  respond(429),
+])("a proxy that passes nothing on is an outage (%#)", async (fault) => {
+  const { client } = await startProxy(Array(40).fill(fault), { retries: { tries: 2, initialDelayMs: 1 } });
+  const reads = [client.get("k"), client.head("k"), client.getMany(["k"]), client.page()];
+  const writes = [client.put("k", 1), client.increment("k"), client.deleteMany(["k"]), client.deletePrefix("k")];
+  const message = expect.stringContaining("is the URL right");
+  const outage = { name: "UnavailableError", outcome: "not-applied", message };
+  await Promise.all([...reads, ...writes].map((call) => expect(call).rejects.toMatchObject(outage)));
 });
 
 test.each(['W/"$1"', '"$1-gzip"'])("versions and sizes are right if a proxy compresses to the ETag %s", async (form) => {

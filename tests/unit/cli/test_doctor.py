@@ -12,7 +12,7 @@ from kvcore.cli._findings import diagnose
 from kvcore.cli._snapshots import NodeSnapshot
 from kvcore.client import Backend, Channel, Health, Limits, Plugin, Plugins, ProcessMetrics, QueueStats, Setting, Tier
 from kvcore.config import describe
-from kvcore.errors import RequestError, UnauthenticatedError, UnavailableError, UnsupportedError
+from kvcore.errors import RequestError, UnauthenticatedError, UnavailableError, UnsupportedError, copy_error
 from kvcore.registry import load_plugins
 from tests.support.cluster_views import make_process, make_view
 from tests.support.fake_node import FakeNode
@@ -123,6 +123,7 @@ CASES = {
         ["warning lag"],
     ),
     "writes do not reach the store": ([make_snapshot(lag_s=UNAVAILABLE)], ["error lag"]),
+    "a proxy hides the lag": ([make_snapshot(lag_s=copy_error(UNAVAILABLE, status=404))], []),
     "a node without a queue": (
         [make_snapshot(health=msgspec.structs.replace(health(), components={}), **NO_QUEUE)],
         [],

@@ -45,6 +45,7 @@ OUTAGES: dict[str, ScriptedResponse] = {
     "killed": KILLED,
     "503": UNAVAILABLE,
     "proxy": httpx.Response(502),
+    "no route": httpx.Response(404, text="404 page not found"),
 }
 
 Action = Callable[[AsyncClient], Awaitable[object]]
@@ -359,6 +360,21 @@ async def test_calls_with_a_fallback_share_the_breakers(scene: Scene) -> None:
 
     scene.node.respond_with(KILLED, value_response())
     assert await scene.client.get_json("k") == "v"
+
+
+@pytest.mark.parametrize("status", [404, 408, 429])
+async def test_a_proxy_without_a_node_opens_the_breaker(scene: Scene, status: int) -> None:
+    """A missing key does not, although the response to HEAD has no body."""
+    client = scene.client.with_time_budget(1, has_fallback=True)
+    scene.node.respond_with(httpx.Response(404), MISSING)
+    assert await client.head("k") is None
+    assert await client.get("k") is None
+
+    scene.node.respond_with(httpx.Response(status))
+    with pytest.raises(UnavailableError):
+        await client.get("k")
+    with pytest.raises(UnavailableError, match=r"a moment ago.*is the URL right"):
+        await client.get("k")
 
 
 async def test_a_probe_passes_nested_budgets(scene: Scene) -> None:

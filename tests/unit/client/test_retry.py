@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.client import Get, Retries
+from kvcore.client import Client, Get, Retries
 from kvcore.errors import (
     ConditionFailedError,
     OverloadedError,
@@ -193,7 +193,8 @@ def test_head_and_the_get_after_it_share_their_attempts(node: FakeNode, connect:
         (httpx.Response(200, text="<html>"), RequestError),
         (httpx.Response(200, headers={"etag": f'"{VERSION}"', "expires-at": "soon"}), RequestError),
         (httpx.Response(301, headers={"location": "http://elsewhere/"}), RequestError),
-        (httpx.Response(404, text="not here"), RequestError),
+        (httpx.Response(403, text="not here"), RequestError),
+        (problem(404, "no-such-resource"), RequestError),
     ],
     ids=str,
 )
@@ -208,6 +209,39 @@ def test_an_error_that_retrying_cannot_change_is_raised_at_once(
             call()
         assert type(raised.value) is error
     assert len(node.requests) == 3
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        httpx.Response(404, text="404 page not found"),
+        httpx.Response(404, json={"message": "no Route matched with those values"}),
+        problem(404, "of-a-gateway", type="about:blank"),
+        httpx.Response(408),
+        httpx.Response(429, text="<html>"),
+    ],
+    ids=str,
+)
+def test_a_proxy_that_passes_nothing_on_is_an_outage(node: FakeNode, client: Any, response: httpx.Response) -> None:
+    """Even a write without an idempotency key is retried, because it was not applied."""
+    node.respond_with(response)
+    calls: list[ClientCall] = [
+        lambda: client.get("k"),
+        lambda: client.head("k"),
+        lambda: client.get_many(["k"]),
+        lambda: client.put("k", 1),
+        lambda: client.increment("k", idempotency_key=False),
+        lambda: client.delete_prefix("k"),
+        client.health,
+        client.is_ready,
+        lambda: Client("http://node/kv", sleep=lambda _: None).get("k"),
+    ]
+    for call in calls:
+        node.requests.clear()
+        with pytest.raises(UnavailableError, match="is the URL right") as raised:
+            call()
+        assert raised.value.outcome == "not-applied"
+        assert len(node.requests) >= 4
 
 
 @pytest.mark.parametrize("invalid", [{"tries": 0}, {"deadline_s": 0}, {"try_timeout_s": -1.0}, {"initial_delay_s": 0}])

@@ -69,7 +69,7 @@ def test_a_watch_outlasts_any_outage(client: Any, node: FakeNode, clock: Clock) 
         (problem(410, "cursor-expired"), CursorExpiredError),
         (problem(403, "forbidden"), ForbiddenError),
         (problem(501, "unsupported"), UnsupportedError),
-        (httpx.Response(404), RequestError),
+        (problem(404, "no-such-resource"), RequestError),
     ],
 )
 def test_a_refusal_ends_a_watch(client: Any, node: FakeNode, response: httpx.Response, error: type[Exception]) -> None:
