@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import math
 import re
-from collections import UserString
+from collections import UserString, deque
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
 from numbers import Integral, Real
+from pathlib import PurePath
 from typing import Any, Final, overload
 from urllib.parse import quote
+from uuid import UUID
 
 import msgspec
 
-from kvcore.client._state import describe_difference
+from kvcore.client._state import COPY_THE_ROW, Difference, find_difference, is_database_row
 from kvcore.errors import InvalidKeyError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.decoding import json_decoder
@@ -23,7 +26,6 @@ from kvcore.wire.kv import embed_value
 from kvcore.wire.records import decode_value, encode_model, get_fields, is_model_class, walk
 
 __all__ = (
-    "HOW_TO_KEEP_VALUES",
     "build_embedded_value",
     "build_headers",
     "build_query",
@@ -39,14 +41,18 @@ __all__ = (
     "to_whole_seconds",
 )
 
-HOW_TO_KEEP_VALUES: Final = (
-    "Declare the exact type of each part, convert times to UTC, do not set a field that the model excludes"
-)
-
 _MASKED_SECRET: Final = b'"**********"'  # what Pydantic writes instead of a secret
 _VISIBLE_ASCII: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
 _is_safe_in_query: Final = re.compile(r"[A-Za-z0-9/:_.~-]*").fullmatch
 _ALWAYS_JSON_TYPES: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
+_CONVERSIONS: Final[tuple[tuple[Any, str], ...]] = (
+    (date | time, "value.isoformat()"),
+    (bytes | bytearray, "value.hex()"),
+    (Enum, "value.value"),
+    (UUID | PurePath, "str(value)"),
+    (set | frozenset | deque, "list(value)"),
+    (object, '{"name": value.name}'),
+)
 
 
 # --- strings and numbers ----------------------------------------------------------------------------------------------
@@ -194,11 +200,12 @@ def _check_json(value: Any, *, is_read_back: bool) -> None:
     if type(value) in _ALWAYS_JSON_TYPES or (type(value) is float and math.isfinite(value)):
         return
 
+    _check_storage(value)
     if isinstance(value, (dict, Mapping)):
         if not is_read_back:
             invalid_keys = [key for key in value if not isinstance(key, (str, UserString))]
             if invalid_keys:
-                raise TypeError(f"the keys of a dict must be str, not {type(invalid_keys[0]).__name__}")
+                raise TypeError(f"the keys of a dict must be str, not {type(invalid_keys[0]).__name__}: use `str(key)`")
         members: Any = value.values()
     elif isinstance(value, (list, tuple)) or (is_read_back and isinstance(value, (set, frozenset))):
         members = value
@@ -216,33 +223,45 @@ def _check_json(value: Any, *, is_read_back: bool) -> None:
         _check_json(member, is_read_back=is_read_back)
 
 
+def _check_storage(value: Any) -> None:
+    """Refuse a subclass that loads its items on demand, because msgspec reads only the storage of a dict or a list."""
+    if type(value) not in (dict, list) and issubclass(type(value), (dict, list)):
+        items = list(value.items() if isinstance(value, dict) else iter(value))  # this may fill the storage
+        base: Any = dict if isinstance(value, dict) else list
+        if len(items) != base.__len__(value):
+            copy = "dict(value.items())" if base is dict else "list(value)"
+            raise TypeError(f"{type(value).__name__} loads its items late. Pass a copy: `{copy}`")
+
+
 def _check_record(record: Any) -> None:
     """Raise an error unless the class of a record restores all its fields from JSON."""
     _check_json(record, is_read_back=True)
     data = _encode_json(record)
     if _MASKED_SECRET in data and any(hasattr(part, "get_secret_value") for _, part in walk(record)):
-        name = type(record).__name__
-        raise ValueError(f"Pydantic writes a secret in {name} as asterisks: give the field a serializer")
+        raise ValueError("Pydantic writes a secret as asterisks. Give its field a serializer: `@field_serializer(...)`")
 
     try:
-        difference = _describe_loss(record, data)
+        difference = _find_loss(record, data)
     except msgspec.ValidationError as error:
-        difference = f"{type(record).__name__} could not be read back ({error})"
+        remedy = (
+            COPY_THE_ROW if is_database_row(record) else "Declare the type that the field has, such as `int | None`"
+        )
+        raise ValueError(f"{type(record).__name__} could not be read back ({error}). {remedy}") from None
 
     if difference:
-        raise ValueError(f"{difference}. {HOW_TO_KEEP_VALUES}, or pass a dict of plain JSON")
+        raise ValueError(difference.explain())
 
 
-def _describe_loss(record: Any, data: bytes) -> str | None:
+def _find_loss(record: Any, data: bytes) -> Difference | None:
     class_ = type(record)
     if not getattr(class_, "__parameters__", None):  # only the reader knows the `T` of a `Box[T]`
         # An annotation may be unsupported, imported only for type checkers, or missing, as attrs allows.
         with suppress(TypeError, NameError, KeyError):
-            return describe_difference(record, decode_value(data, class_), as_declared=True, path=class_.__name__)
+            return find_difference(record, decode_value(data, class_), as_declared=True, path=class_.__name__)
 
     # The reader's type is unknown, but no type restores the zone of a time.
     times = [part for _, part in walk(record) if type(part) is datetime]
-    return describe_difference(times, decode_value(_encode_json(times), list[datetime]), as_declared=True, path="times")
+    return find_difference(times, decode_value(_encode_json(times), list[datetime]), as_declared=True, path="times")
 
 
 def _check_scalar(value: Any, *, is_read_back: bool) -> None:
@@ -250,11 +269,12 @@ def _check_scalar(value: Any, *, is_read_back: bool) -> None:
         return
     if isinstance(value, (float, Decimal, Real)):
         if not math.isfinite(value):
-            raise ValueError(f"JSON has no {value}: use None or a string")
+            raise ValueError(f"JSON has no {value}: use `None`")
         if not (is_read_back or isinstance(value, Decimal) or float(value) == value):
-            raise ValueError(f"this {type(value).__name__} would be rounded: convert it to a float or a string")
+            raise ValueError(f"this {type(value).__name__} would be rounded: convert it with `str(value)`")
     elif not is_read_back:
-        raise TypeError(f"JSON has no {type(value).__name__}: convert it, or make it a field of a dataclass or a model")
+        examples = (code for classes, code in _CONVERSIONS if isinstance(value, classes))
+        raise TypeError(f"JSON has no {type(value).__name__}: convert it, as with `{next(examples)}`")
 
 
 def _to_builtin(value: Any) -> object:

@@ -422,15 +422,15 @@ class Client(_BaseClient[Connections]):
         If the key changes meanwhile, `function` runs again, so it should have no side effects. Conflicts and outages
         are retried for `Retries.deadline_s`, however many tries that takes.
 
-        `type`: as in `get_json`. Members that `function` does not change keep their stored JSON, even if the type lacks
-        or excludes them.
+        `type`: as in `get_json`. Top-level members that `function` does not change keep their stored JSON, even if the
+        type lacks them. A changed member is written anew. A value that is not an object counts as one member.
         `default`: if the key does not exist, `function` gets a copy of this value.
         `ttl_s`: applies only if this creates the key.
 
         Raises:
             KeyNotFoundError: the key does not exist, and there is no `default`.
-            RequestError: the result or `default` would be read back with another value or type, or `function` has
-                changed a list or moved an object that has members which the type lacks. Nothing was changed.
+            RequestError: the result or `default` would be read back with another value or type, or a changed member
+                would lose anything else, such as a digit or a member that the type lacks. Nothing was changed.
             ConditionFailedError: others kept changing the key until the deadline. Nothing was changed.
             UnavailableError: an outage has outlasted the deadline. Call again only if `outcome` is "not-applied".
             msgspec.DecodeError: the stored value is not JSON, or does not match `type`.
@@ -456,15 +456,15 @@ class Client(_BaseClient[Connections]):
         The near cache is not used. A run that takes longer than both `ttl_s` and 10 minutes is not cached.
 
         `key`: a function that gets the same arguments, and returns the values that decide the result. By default, all
-        arguments count, with their types. The order in a dict or a set does not count.
-        `name`: identifies the function. The default is derived from its module, name and source, its decorators, the
-        variables that it captures, and the object of a bound method. While that state differs from the state at the
-        decoration, nothing is cached. A lambda needs a name.
+        arguments count, with their types and attributes, and with which fields of a Pydantic model are set. The order
+        in a dict or a set does not count.
+        `name`: identifies the function, so it must include whatever decides the results besides the arguments. The
+        default is derived from the function's module, name and source.
         `prefix`: the keys are `<prefix><name>/<digest of the arguments>`.
 
         Raises:
-            TypeError: at the decoration, if the function carries something that is not data, such as a connection: pass
-                `name`. On a call, if an argument does: pass `key`.
+            TypeError: at the decoration, if a closure, a wrapper, a lambda, a partial or a bound method has no `name`.
+                On a call, if an argument is not data of a global class, such as a connection or a function: pass `key`.
         """
 
         def decorate(function: Any) -> Any:

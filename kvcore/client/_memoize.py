@@ -24,14 +24,14 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvcore.client._arguments import HOW_TO_KEEP_VALUES, to_str, to_whole_seconds
-from kvcore.client._memo_keys import VARIANT_SEPARATOR, derive_name, digest, get_captured_variables
+from kvcore.client._arguments import to_str, to_whole_seconds
+from kvcore.client._memo_keys import VARIANT_SEPARATOR, derive_name, digest
 from kvcore.client._memo_results import decode_result, encode_result
 from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Steps, Wait
-from kvcore.client._state import describe_difference
+from kvcore.client._state import find_difference
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON, MAX_TTL_S
@@ -181,7 +181,6 @@ class Memo:
         self._signature, self._is_signature_certain = _find_signature(function)
         self._select_arguments = key
         self._name = derive_name(function) if name is None else to_str("name", name)
-        self._is_name_derived = name is None
         self._prefix = f"{to_str('prefix', prefix)}{quote(self._name, safe=':')}/"
         self._has_warned = False
 
@@ -193,9 +192,6 @@ class Memo:
             raise TypeError("memoize an async function with an AsyncClient, because a Client blocks the event loop")
 
         def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if not self._is_state_unchanged():
-                return self._function(*args, **kwargs)
-
             with _MemoCall(self._memoizer, self, self._build_key(args, kwargs)) as call:
                 result = run_steps(call.find())
                 if result is _MISSING:
@@ -210,9 +206,6 @@ class Memo:
             raise TypeError("an AsyncClient memoizes only async functions: use a Client for this function")
 
         async def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if not self._is_state_unchanged():
-                return await self._function(*args, **kwargs)
-
             with _MemoCall(self._memoizer, self, self._build_key(args, kwargs)) as call:
                 result = await run_steps(call.find())
                 if result is _MISSING:
@@ -226,18 +219,6 @@ class Memo:
         wrapper.invalidate = lambda *args, **kwargs: run_steps(self._invalidate(args, kwargs))
         wrapper.invalidate_all = lambda: run_steps(self._invalidate_prefix(self._prefix))
         return wrapper
-
-    def _is_state_unchanged(self) -> bool:
-        """Return True if the name still stands for the state of the function. Otherwise warn.
-
-        After `price = memoize(...)(shop.price)` and `shop.currency = "USD"`, the cached prices are those in euros.
-        """
-        with suppress(TypeError, RuntimeError):  # RuntimeError: another thread is changing a captured dict
-            if not self._is_name_derived or derive_name(self._function) == self._name:
-                return True
-
-        self.warn("its object or a variable that it captures has changed. If the results stay the same, pass `name`")
-        return False
 
     def _check_receiver(self, args: tuple[Any, ...]) -> None:
         """Refuse `shop.price.invalidate("tea")`, which could take "tea" for `self` and silently delete nothing."""
@@ -318,8 +299,9 @@ class Memo:
         original = inspect.unwrap(self._function)
         global_names = getattr(original, "__globals__", {})
         try:
-            hints = get_type_hints(holder, global_names, get_captured_variables(original), include_extras=True)
-        except (NameError, AttributeError, TypeError):
+            local_names = inspect.getclosurevars(original).nonlocals if inspect.isroutine(original) else {}
+            hints = get_type_hints(holder, global_names, local_names, include_extras=True)
+        except (NameError, AttributeError, TypeError, ValueError):
             return Any
         return hints["return"]
 
@@ -332,19 +314,15 @@ class Memo:
 
     def encode(self, result: object) -> bytes | None:
         """Return the JSON of a result, or None if the result must not be cached."""
-        if not self._is_state_unchanged():  # the state can change while the function runs
-            return None
-
         try:
             data = encode_result(result)
-            difference = describe_difference(result, decode_result(data, self._result_type), path="result")
+            difference = find_difference(result, decode_result(data, self._result_type), path="result")
         except Exception as error:  # noqa: BLE001 - a cache must not fail a call that has succeeded
             self.warn(error)
             return None
 
         if difference:
-            remedy = "Annotate the exact return type" if self._result_type is Any else HOW_TO_KEEP_VALUES
-            self.warn(f"{difference}. {remedy}, or return plain JSON")
+            self.warn(difference.explain("Annotate the return type, such as `-> {}`"))
             return None
         return data
 

@@ -6,6 +6,7 @@ moment with a fixed offset. `repr` can leave out state. So `get_state` knows eac
 
 from __future__ import annotations
 
+import re
 import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Hashable, Mapping
@@ -19,14 +20,28 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from numbers import Number
 from pathlib import PurePath
 from types import MemberDescriptorType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from kvcore.wire.records import SCALAR_TYPES, get_fields, is_model_class, list_declared_fields
 
-__all__ = ("describe_difference", "get_state")
+__all__ = (
+    "COPY_THE_ROW",
+    "PLAIN_TYPES",
+    "UPDATE_WITHOUT_TYPE",
+    "Difference",
+    "find_difference",
+    "get_state",
+    "is_database_row",
+)
 
+PLAIN_TYPES: Final = SCALAR_TYPES | {list, dict}
+COPY_THE_ROW: Final = "Copy the row into a model without a table: `Model.model_validate(row, from_attributes=True)`"
+UPDATE_WITHOUT_TYPE: Final = "Update the value as plain JSON: `client.update(key, function)`"
+
+_CONTAINERS: Final = {"[*]": "dict[str, {}]", "{*}": "dict[{}, ...]", "{}": "set[{}]"}
+"""The type to suggest for each kind of step in a path."""
 _CONTENT: Final = ""
 """The name under which a state has what is not an attribute, such as the items of a list."""
 _TYPES_WITH_EXACT_REPR: Final[tuple[Any, ...]] = (str, int, float, complex, Decimal, Fraction, timedelta, range)
@@ -128,25 +143,77 @@ def _is_standard(class_: type) -> bool:
 # --- comparing --------------------------------------------------------------------------------------------------------
 
 
-def describe_difference(value: Any, copy: Any, *, as_declared: bool = False, path: str = "value") -> str | None:
-    """Return a sentence about the first part that has another type or content in `copy`, or None if there is none.
+class Difference(NamedTuple):
+    """A part of a value that JSON would change. `path` has no keys of dicts, because they may be secret."""
 
-    The sentence quotes neither values nor the keys of dicts, because they may be secret.
+    path: str
+    value: Any
+    copy: Any
+    owner: Any
+    """The innermost object that has the part as an attribute, or None."""
+
+    def explain(self, how_to_declare: str = "") -> str:
+        """Return the change and its remedy. `how_to_declare` is the remedy outside a record, with `{}` for a type."""
+        if isinstance(self.owner, datetime | time):
+            path = self.path.rpartition(".")[0]
+            has_zone = isinstance(self.owner, datetime) and self.owner.tzinfo
+            call = "astimezone(datetime.UTC)" if has_zone else "replace(tzinfo=None, fold=0)"
+            return f"JSON keeps only the offset of {path}. Convert the time: `{path.rpartition('.')[2]}.{call}`"
+
+        old, new = type(self.value).__name__, type(self.copy).__name__
+        change = "would not be kept" if old == new else f"would change from {old} to {new}"
+        return f"{self.path} {change}. {self._choose_remedy(how_to_declare)}"
+
+    def _choose_remedy(self, how_to_declare: str) -> str:
+        name, *steps = re.split(r"(?=[\[{])", self.path.rpartition(".")[2])  # "prices[0]" has the step "[0]"
+        field = getattr(type(self.owner), "model_fields", {}).get(name)
+
+        if is_database_row(self.owner) or is_database_row(self.value):
+            return COPY_THE_ROW
+        if field and field.exclude:
+            return f"Remove `exclude=True` from the field `{name}`"
+        if field and hasattr(field.validation_alias, "path"):  # the model reads the field from another member
+            return UPDATE_WITHOUT_TYPE
+        if hasattr(self.value, "get_secret_value"):
+            return f"Give the secret a serializer: `@field_serializer({name!r})`"
+        if type(self.value) is type(self.copy):
+            record = self.value if self.owner is None else self.owner
+            return f"Keep all state in fields, and let the constructor set them: `{type(record).__name__}(...)`"
+        if type(self.value) in PLAIN_TYPES:
+            return f"Convert it: `{type(self.copy).__name__}(...)`"
+
+        type_ = type(self.value).__name__
+        for step in reversed(steps):
+            type_ = _CONTAINERS.get(step, "list[{}]").format(type_)
+        return how_to_declare.format(type_) if self.owner is None else f"Declare its exact type: `{name}: {type_}`"
+
+
+def is_database_row(value: object) -> bool:
+    """Return True for a row of SQLAlchemy or SQLModel. Its class cannot convert what it reads."""
+    return hasattr(type(value), "_sa_class_manager")
+
+
+def find_difference(
+    value: Any, copy: Any, *, as_declared: bool = False, path: str = "value", owner: object = None
+) -> Difference | None:
+    """Return the first part that has another type or content in `copy`, or None if there is none.
 
     `as_declared`: compare only the fields of records, and accept the conversions that a class asks for and that lose
     nothing, such as 0 to 0.0, or `ZoneInfo("UTC")` to `UTC`.
     """
     if type(value) is not type(copy):
         is_widened = as_declared and type(value) is int and type(copy) in (float, Decimal) and value == copy
-        return None if is_widened else f"{path} would change from {type(value).__name__} to {type(copy).__name__}"
+        return None if is_widened else Difference(path, value, copy, owner)
 
     parts = _pair_parts(value, copy, as_declared=as_declared)
     if parts is None:
-        hint = " (a secret needs a serializer)" if hasattr(value, "get_secret_value") else ""
-        return f"{path} would not be kept{hint}"
+        return Difference(path, value, copy, owner)
 
     for step, part, copied_part in parts:
-        if difference := describe_difference(part, copied_part, as_declared=as_declared, path=path + step):
+        part_owner = value if step.startswith(".") else owner
+        if difference := find_difference(
+            part, copied_part, as_declared=as_declared, path=path + step, owner=part_owner
+        ):
             return difference
     return None
 
@@ -196,7 +263,7 @@ def _convert_as_declared(record: Any, fields: dict[str, Any], copy: Any) -> dict
 
     if class_.model_config.get("use_enum_values"):
         for name, member in fields.items():
-            if describe_difference(member, vars(copy).get(name)):
+            if find_difference(member, vars(copy).get(name)):
                 fields[name] = _use_enum_values(member)
     return fields
 
@@ -207,7 +274,7 @@ def _convert_default(field: Any, value: object, copy: object) -> object:
         is_generated_at_each_read = field.default_factory is not None and isinstance(value, Hashable)
         return copy if is_generated_at_each_read else value
 
-    if describe_difference(value, copy) and not describe_difference(value, field.default):
+    if find_difference(value, copy) and not find_difference(value, field.default):
         with suppress(TypeError, ValueError, RuntimeError):  # the caller then reports the difference
             return sys.modules["pydantic"].TypeAdapter(field.annotation).validate_python(value)
     return value
@@ -228,20 +295,20 @@ def _pair_items(value: Any, copy: Any) -> list[tuple[str, Any, Any]] | None:
         return [(f"[{index}]", item, copy[index]) for index, item in enumerate(value)]
 
     copied_keys = {key: key for key in copy}  # finds the 1 that has replaced an equal member of an enum
-    if any(key not in copied_keys for key in value):
-        return None
+    pairs = [(key, copied_keys[key]) for key in value if key in copied_keys]
+    if isinstance(value, set):
+        return [("{}", *pair) for pair in pairs] if len(pairs) == len(value) else None
 
-    parts = [("{...}", key, copied_keys[key]) for key in value]
-    if isinstance(value, dict):
-        parts += [("[...]", member, copy[key]) for key, member in value.items()]
-    return parts
+    if len(pairs) < len(value):  # pair the keys by position, to tell that 1 has become "1"
+        pairs = list(zip(value, copy, strict=True))
+    return [("{*}", *pair) for pair in pairs] + [("[*]", value[key], copy[copied]) for key, copied in pairs]
 
 
 def _are_equal(value: Any, copy: Any) -> bool:
     """Compare objects of a class that only an application's own serializer knows."""
     class_: Any = type(value)
     if class_.__eq__ is object.__eq__ and (attributes := _get_attributes(value)):
-        return value is copy or describe_difference(attributes, _get_attributes(copy)) is None
+        return value is copy or find_difference(attributes, _get_attributes(copy)) is None
     if hasattr(value, "dtype") and hasattr(value, "tolist"):  # NumPy's `==` returns an array
         return bool(value.dtype == copy.dtype and value.tolist() == copy.tolist())
     return (value == copy) is True

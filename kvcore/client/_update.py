@@ -12,7 +12,7 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -23,31 +23,25 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvcore.client._arguments import HOW_TO_KEEP_VALUES, encode_value, to_key, to_whole_seconds
+from kvcore.client._arguments import encode_value, to_key, to_whole_seconds
 from kvcore.client._batch_operations import Get
-from kvcore.client._moves import find_displaced_paths, list_placements
+from kvcore.client._members import apply_changes
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import MAX_ATTEMPT_S, Retrier, Retries, Steps, Wait
-from kvcore.client._state import describe_difference
-from kvcore.client._three_way_merge import Snapshot, ThreeWayMerge
+from kvcore.client._state import PLAIN_TYPES, find_difference
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.kv import Value
-from kvcore.wire.records import decode_value, get_fields, walk
+from kvcore.wire.records import decode_value, get_fields
 
 __all__ = ("Updater", "decode_or_default")
 
 _MIN_ROUND_S: Final = 0.002
 _MAX_PAUSE_ROUNDS: Final = 16
 """The longest pause, in durations of a round. With longer pauses, a caller that has lost often would rarely try."""
-_PLAIN_TYPES: Final = frozenset((type(None), bool, int, float, str, list, dict))
 _IMPLIED_TYPES: Final = (Decimal, date, time, timedelta, UUID, Enum, tuple, set, frozenset)
-_HOW_TO_KEEP_FIELDS: Final = (
-    f"{HOW_TO_KEEP_VALUES}. If the class derives or normalizes the field, return a new object from its constructor."
-    " If the class reads the field from another member, update the value as plain JSON, without a type"
-)
 
 
 def decode_or_default(key: str, value: Value | None, type_: Any, default: Any) -> Any:
@@ -65,7 +59,7 @@ def decode_or_default(key: str, value: Value | None, type_: Any, default: Any) -
 
 def _choose_type(type_: Any, default: object) -> Any:
     """With `default=Cart()` and no type, the caller expects a `Cart` from an existing key too, not a dict."""
-    if type_ is not Any or type(default) in _PLAIN_TYPES:
+    if type_ is not Any or type(default) in PLAIN_TYPES:
         return type_
 
     implies_type = isinstance(default, _IMPLIED_TYPES) or get_fields(default) is not None
@@ -202,33 +196,13 @@ class _Update(msgspec.Struct, frozen=True):
         if get_fields(self.default) is None:
             self._copy_default()
 
-        argument = decode_or_default(self.key, current, self.type_, default=None)
-        old_placements = list_placements(argument)
+        new_value = self._compute(decode_or_default(self.key, current, self.type_, default=None))
+        old_value = decode_value(current.data, self.type_)  # again, because the function may have changed its argument
 
-        new_value = self._compute(argument)
-        after = encode_value(new_value, is_read_back=True)
-        displaced_paths = find_displaced_paths(old_placements, list_placements(new_value))
-        return self._merge(current.data.strip(), after, new_value, displaced_paths)
-
-    def _merge(
-        self, stored: bytes, new_json: bytes, new_value: Any, displaced_paths: set[tuple[object, ...]]
-    ) -> tuple[bytes, Any]:
-        # Decode again, because the function may have changed its argument.
-        old_value = decode_value(stored, self.type_)
-        before = Snapshot(encode_value(old_value, is_read_back=True), old_value)
-        after = Snapshot(new_json, new_value)
-
-        displaced_ids = {id(part) for path, part in walk(old_value) if path in displaced_paths}
-        merge = ThreeWayMerge(displaced_ids=displaced_ids, keeps_elements=True)
-
-        data = merge.apply(stored, before, after)
-        with suppress(RequestError):
-            return data, self._read_back(data, new_value, "result")
-
-        # The first merge pairs stored and decoded elements by position, which is wrong if a set or a validator has
-        # reordered them. If [3, 1] is read as {1, 3} and the function removes 3, that merge keeps the first stored
-        # element, which is 3. Reading back has revealed such a mistake, so write each changed list anew.
-        data = replace(merge, keeps_elements=False).apply(stored, before, after)
+        try:
+            data = apply_changes(current.data.strip(), old_value, new_value)
+        except RequestError as error:
+            raise error.with_message(f"{self.key!r} was not updated, because {error}") from None
         return data, self._read_back(data, new_value, "result")
 
     def _copy_default(self) -> Any:
@@ -237,7 +211,7 @@ class _Update(msgspec.Struct, frozen=True):
             return self.default
 
         data = encode_value(self.default, is_read_back=True)
-        is_plain_json = describe_difference(self.default, decode_value(data, Any)) is None
+        is_plain_json = find_difference(self.default, decode_value(data, Any)) is None
         if is_plain_json:  # it stands for a stored value, as in `type=Cart, default={}`
             return self._decode(data, "default")
         return self._read_back(data, self.default, "default")
@@ -255,9 +229,9 @@ class _Update(msgspec.Struct, frozen=True):
     def _read_back(self, data: bytes, value: Any, name: str) -> Any:
         """Return `data` as the next update would get it. Raise RequestError unless that is the same as `value`."""
         copy = self._decode(data, name)
-        if difference := describe_difference(value, copy, as_declared=True, path=name):
-            remedy = "Pass the exact `type`, or use plain JSON" if self.type_ is Any else _HOW_TO_KEEP_FIELDS
-            raise RequestError(f"{self.key!r} was not updated, because {difference}. {remedy}")
+        if difference := find_difference(value, copy, as_declared=True, path=name):
+            reason = difference.explain("Pass the exact `type`, such as `type={}`")
+            raise RequestError(f"{self.key!r} was not updated, because {reason}")
         return copy
 
     def _decode(self, data: bytes, name: str) -> Any:

@@ -41,17 +41,40 @@ def is_model_class(type_: object) -> bool:
 
 
 def get_fields(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a record by name, or None for any other value."""
+    """Return the fields of a record by name, or None for any other value. This loads the fields that load late.
+
+    Raises:
+        TypeError: a field cannot be loaded.
+    """
     class_ = type(value)
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)
     if dataclasses.is_dataclass(class_):
-        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+        return {field.name: _load_field(value, field.name) for field in dataclasses.fields(value)}
     if hasattr(class_, "__attrs_attrs__"):
-        return {field.name: getattr(value, field.name, None) for field in value.__attrs_attrs__}
+        return {field.name: _load_field(value, field.name) for field in value.__attrs_attrs__}
     if is_model_class(class_):
-        return {name: vars(value).get(name) for name in class_.model_fields} | (value.model_extra or {})
+        return {name: _load_model_field(value, name) for name in class_.model_fields} | (value.model_extra or {})
     return None
+
+
+def _load_field(record: object, name: str) -> Any:
+    """A row of SQLAlchemy forgets its fields at a commit, and queries the database at the next access."""
+    try:
+        return getattr(record, name, None)
+    except Exception as error:  # the class of an application can raise anything
+        raise TypeError(
+            f"{type(record).__name__}.{name} cannot be loaded ({type(error).__name__})."
+            " Load the fields first, as with `session.refresh(row)`"
+        ) from error
+
+
+def _load_model_field(model: object, name: str) -> Any:
+    """Pydantic writes only what is in `__dict__`, and silently leaves out the other fields."""
+    if name not in vars(model) and _load_field(model, name) is not None and name not in vars(model):
+        class_name = type(model).__name__
+        raise TypeError(f"{class_name}.{name} is not kept in the object. Pass a copy: `{class_name}({name}=..., ...)`")
+    return vars(model).get(name)
 
 
 def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[object, ...], Any]]:

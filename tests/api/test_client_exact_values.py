@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 from collections import OrderedDict
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
@@ -104,6 +105,16 @@ LEAVES = st.one_of(
 CONTAINERS = st.sampled_from(["dataclass", "model", "list", "tuple", "dict", "ordered", "untyped"])
 SAMPLES = st.recursive(LEAVES, lambda inner: st.builds(wrap, inner, CONTAINERS), max_leaves=4)
 RECORDS = st.builds(wrap, SAMPLES, st.sampled_from(["dataclass", "model"]))
+DOCUMENTS = st.recursive(
+    st.from_regex(r'-?[1-9][0-9]{0,9}(\.[0-9]{1,20})?|true|null|"[a-z]"', fullmatch=True),
+    lambda inner: st.builds(str.format, st.sampled_from(["[{}, {}]", '{{"x": {}, "y": {}}}']), inner, inner),
+    max_leaves=4,
+)
+
+
+def read_exactly(text: str) -> Any:
+    """Return JSON with each number as its text."""
+    return json.loads(text, parse_float=str, parse_int=str)
 
 
 def spell_out(value: Any) -> object:
@@ -122,6 +133,11 @@ def spell_out(value: Any) -> object:
     return [type(value).__name__, content]
 
 
+def has_generated_class(sample: Sample) -> bool:
+    """Return True if `wrap` has made a class for a part of the value."""
+    return re.search(r"'(Record|Model)'", repr(spell_out(sample.value))) is not None
+
+
 @pytest.fixture(scope="module")
 def client(embedded: NodeProcess) -> Iterator[Client]:
     """Provide a client of the node. On a busy machine, a slow response must not count as an outage."""
@@ -134,9 +150,13 @@ def client(embedded: NodeProcess) -> Iterator[Client]:
 @many_examples
 @given(st.lists(SAMPLES, max_size=8))
 def test_different_arguments_have_different_keys(arguments: list[Sample]) -> None:
-    """None of them is refused."""
-    keys = {digest(sample.value) for sample in arguments}
-    assert len(keys) == len({repr(spell_out(sample.value)) for sample in arguments})
+    """Only the records of this module's generated classes are refused, because these classes are not global."""
+    values = [sample.value for sample in arguments if not has_generated_class(sample)]
+    assert len(set(map(digest, values))) == len({repr(spell_out(value)) for value in values})
+
+    for sample in filter(has_generated_class, arguments):
+        with pytest.raises(TypeError, match="not a global class"):
+            digest(sample.value)
 
 
 @many_examples
@@ -150,7 +170,8 @@ def test_a_memoized_call_is_like_a_direct_call(client: Client, sample: Sample) -
         return value
 
     echo.__annotations__["return"] = sample.type_
-    memoized = client.memoize(ttl_s=60, name=uuid4().hex)(echo)
+    select = spell_out if has_generated_class(sample) else None
+    memoized = client.memoize(ttl_s=60, name=uuid4().hex, key=select)(echo)
 
     assert memoized(sample.value) is sample.value
     assert spell_out(memoized(sample.value)) == spell_out(sample.value)
@@ -191,20 +212,53 @@ def test_a_record_comes_back_from_put(client: Client, sample: Sample) -> None:
 
 
 @many_examples
-@given(SAMPLES, st.sampled_from(["dataclass", "model"]), DECIMALS)
-def test_an_update_keeps_an_unknown_member(client: Client, sample: Sample, container: str, number: Decimal) -> None:
-    """Its neighbour gets the new value exactly, or the update is refused."""
+@given(SAMPLES, st.sampled_from(["dataclass", "model"]), DECIMALS, st.booleans())
+def test_an_update_keeps_an_unknown_member(
+    client: Client, sample: Sample, container: str, number: Decimal, is_nested: bool
+) -> None:
+    """At the top level, its neighbour gets the new value exactly. Inside the changed member, the update is refused."""
     key = uuid4().hex
-    new = wrap(wrap(sample._replace(type_=sample.type_ | None), container), container)
-    client.put(key, f'{{"item": {{"item": null, "new": {number}}}}}'.encode(), media_type="application/json")
+    new = wrap(sample._replace(type_=sample.type_ | None), container)
+    text = f'{{"item": null, "new": {number}}}'
+    if is_nested:
+        new, text = wrap(new, container), f'{{"item": {text}}}'
+    client.put(key, text.encode(), media_type="application/json")
 
     try:
         client.update(key, lambda _: new.value, type=new.type_)
     except RequestError:
-        assert not sample.is_safe
+        assert is_nested or not sample.is_safe
+        assert client.get_many([key])[key].text() == text
     else:
         assert spell_out(client.get_json(key, type=new.type_)) == spell_out(new.value)
+        assert read_exactly(client.get_many([key])[key].text())["new"] == str(number)
 
-    stored = client.get(key)
-    assert stored is not None
-    assert json.loads(stored.data, parse_float=str, parse_int=str)["item"]["new"] == str(number)
+
+@many_examples
+@given(SAMPLES.filter(lambda sample: sample.is_safe))
+def test_what_the_client_has_written_can_be_changed(client: Client, sample: Sample) -> None:
+    """Only the JSON of other programs or other classes can make an update lose something."""
+    key = uuid4().hex
+    type_: Any = GenericAlias(list, sample.type_)
+    for count in (1, 2, 3):
+        result: Any = client.update(key, lambda items: [*items, sample.value], type=type_, default=[])
+        assert spell_out(result) == spell_out([sample.value] * count)
+
+
+@many_examples
+@given(DOCUMENTS, DOCUMENTS)
+def test_an_update_keeps_every_digit(client: Client, unchanged: str, neighbour: str) -> None:
+    """An unchanged member keeps its text. In a changed member, the neighbours keep their digits, or it is refused."""
+    key = uuid4().hex
+    text = f'{{"a":{unchanged},"b":[{neighbour}]}}'
+    client.put(key, text.encode(), media_type="application/json")
+
+    try:
+        client.update(key, lambda old: old | {"b": [*old["b"], None]})
+    except RequestError:
+        assert read_exactly(json.dumps(json.loads(neighbour))) != read_exactly(neighbour)
+        assert client.get_many([key])[key].text() == text
+    else:
+        stored = client.get_many([key])[key].text()
+        assert stored.startswith(f'{{"a":{unchanged},')
+        assert read_exactly(stored)["b"] == [read_exactly(neighbour), None]

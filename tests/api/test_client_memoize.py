@@ -64,6 +64,14 @@ class User(BaseModel):
     born: date
 
 
+class Basket(BaseModel):
+    """An argument that gets an attribute when it is used."""
+
+    @cached_property
+    def total(self) -> int:
+        return 2
+
+
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     """On a busy machine, a slow response of a real node must not count as an outage."""
@@ -166,7 +174,7 @@ def test_a_result_of_an_earlier_return_type_is_replaced(client: Client, key: str
 
 
 def test_methods(client: Client) -> None:
-    """The object is an argument like any other, so an object with a connection needs `key`."""
+    """The object is an argument like any other, so an object of a local class needs `key`."""
     numbers = [1, 0]
 
     @dataclass
@@ -178,15 +186,18 @@ def test_methods(client: Client) -> None:
         def plain(self) -> str:
             return self.name
 
+        @client.memoize(ttl_s=60, key=lambda self: self.name)
+        def title(self) -> str:
+            return super().__repr__()
+
         @client.memoize(ttl_s=60, name="price", key=lambda self, item: (self.name, item))
         def price(self, item: str = "tea") -> int:
             return numbers.pop()
 
-    assert Shop("a").plain() == "a"
-    assert Shop("b").plain() == "b"
-    shop = Shop("a", object())
+    shop, other = Shop("a", object()), Shop("b")
+    assert shop.title() == Shop("a").title() != other.title()
     with pytest.raises(TypeError, match="key=lambda self: "):
-        shop.plain()
+        other.plain()
 
     assert assert_type(shop.price(), int) == Shop("a").price(item="tea") == 0
     with pytest.raises(TypeError, match="first argument"):
@@ -200,8 +211,8 @@ def test_functions_with_equal_names_share_nothing(client: Client) -> None:
 
     def make(value: object) -> Callable[[], str]:
         @client.memoize(ttl_s=60)
-        def show() -> str:
-            return str(value)
+        def show(shown: object = value) -> str:
+            return str(shown)
 
         return show
 
@@ -218,9 +229,7 @@ def test_functions_with_equal_names_share_nothing(client: Client) -> None:
 
     assert client.memoize(ttl_s=60)(version)() == 2
 
-    with pytest.raises(TypeError, match="unique `name`"):
-        make(object())
-    with pytest.raises(TypeError, match="unique `name`"):
+    with pytest.raises(TypeError, match="Pass a `name`"):
         client.memoize(ttl_s=60)(lambda: 1)
     with pytest.raises(TypeError, match="AsyncClient"):
         client.memoize(ttl_s=60)(asyncio.sleep)
@@ -235,7 +244,7 @@ def test_a_decorator_below_can_supply_an_argument(client: Client, key: str, sele
 
     def with_rate(rate: int) -> Any:
         wrapper = wraps(price)(lambda *args, **kwargs: price(rate, *args, **kwargs))
-        return client.memoize(ttl_s=60, key=select, prefix=key)(wrapper)
+        return client.memoize(ttl_s=60, name=f"price-{rate}", key=select, prefix=key)(wrapper)
 
     assert with_rate(1)(4) == 4
     assert with_rate(100)(4) == 400
@@ -251,7 +260,7 @@ def test_invalidation_above_a_wrapper_that_names_self(client: Client, key: str, 
         return f"{self}{item}{amount}{uuid4()}"
 
     wrapper = wraps(price)(lambda self, *args, **kwargs: price(self, *args, **kwargs))
-    memoized: Any = client.memoize(ttl_s=60, key=select, prefix=key)(wrapper)
+    memoized: Any = client.memoize(ttl_s=60, name=key, key=select)(wrapper)
 
     first = memoized(None, "tea")
     assert memoized(None, item="tea") == first
@@ -263,20 +272,14 @@ def test_invalidation_ignores_cached_properties(client: Client, key: str) -> Non
     """The key does not, because such a property can be assigned."""
     rate = 1
 
-    @dataclass
-    class Order:
-        @cached_property
-        def total(self) -> int:
-            return 2
-
     price = client.memoize(ttl_s=60, name=key)(lambda order: order.total * rate)
-    order = Order()
+    order = Basket()
     assert price(order) == price(order) == 2
 
     rate = 5
     assert price(order) == 2
     price.invalidate(order)
-    assert price(Order()) == price(order) == 10
+    assert price(Basket()) == price(order) == 10
 
     order.total = 3
     assert price(order) == 15
@@ -295,22 +298,6 @@ def test_a_hit_knows_which_fields_were_set(client: Client, key: str) -> None:
 
     assert list_orders() == list_orders()
     assert [order.model_fields_set for order in list_orders()] == [set(), {"amount"}]
-
-
-def test_a_changed_variable_turns_the_cache_off(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    """The results for the earlier value would be wrong."""
-    tenant = "a"
-
-    @client.memoize(ttl_s=60)
-    def repeat(times: int) -> str:
-        return tenant + repeat(times - 1) if times else ""
-
-    assert repeat(2) == "aa"
-    assert not caplog.text
-
-    tenant = "b"
-    assert repeat(2) == "bb"
-    assert caplog.text.count("pass `name`") == 1
 
 
 def test_a_function_can_call_itself_with_the_same_arguments(client: Client) -> None:
@@ -386,7 +373,7 @@ def test_a_silent_node_delays_one_call_in_ten_seconds(caplog: pytest.LogCaptureF
 
     transport = partial(FakeTransport, node)
     client = Client("http://node", transport=transport, sleep=elapsed_s.append, clock=lambda: sum(elapsed_s))
-    absolute: Any = client.memoize(ttl_s=60)(abs)
+    absolute: Any = client.memoize(ttl_s=60, name="abs")(abs)
     node.respond_with(hang)
     assert [absolute(-number) for number in range(100)] == list(range(100))
     assert sum(elapsed_s) == 1

@@ -13,7 +13,7 @@ from uuid import UUID, uuid4
 import httpx
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, SecretStr, computed_field
+from pydantic import BaseModel, Field, RootModel, SecretStr, computed_field
 
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import AsyncClient, Client, Retries
@@ -143,14 +143,12 @@ def test_mistakes_change_nothing(client: Client, key: str) -> None:
             '{"secret":"s","visits":2,"new":[1.50, 1e2]}',
         ),
         (' {"visitCount": 1}', assign(visits=2), '{"visitCount":2}'),
-        ('{"home":{"zip":1,"city":"a"}}', assign(home=Address(city="b")), '{"home":{"zip":1,"city":"b"}}'),
         ('{"earlier":[{"zip":1}]}', assign(visits=1), '{"earlier":[{"zip":1}],"visits":1}'),
-        ('{"places":{"a":{"zip":1},"b":{"zip":2}}}', assign(places={"b": Address()}), '{"places":{"b":{"zip":2}}}'),
-        ('{"places":{"a":{},"b":{}}}', assign(places=dict.fromkeys("ba", Address())), '{"places":{"b":{},"a":{}}}'),
-        ('{"rates":[1,0.10000000000000000001]}', assign(rates=[0.1, 2.5]), '{"rates":[0.10000000000000000001,2.5]}'),
+        ('{"places":{"a":{}}}', assign(places={"b": Address()}), '{"places":{"b":{"city":""}}}'),
+        ('{"rates":[1, 1e2]}', lambda user: assign(rates=[*user.rates, 2.5])(user), '{"rates":[1.0,100.0,2.5]}'),
         ("{}", assign(visits=0), '{"visits":0}'),
         ("{}", assign(home=Address(city="")), '{"home":{"city":""}}'),
-        ('{"codes":[3,2,1,1]}', assign(codes={1, 2}), '{"codes":[1,2]}'),
+        ('{"codes":[3,2,1]}', assign(codes={1, 2}), '{"codes":[1,2]}'),
     ],
 )
 def test_only_what_the_function_changes_is_changed(
@@ -165,15 +163,16 @@ def test_only_what_the_function_changes_is_changed(
 @pytest.mark.parametrize(
     ("function", "message"),
     [
-        (assign(secret=""), r"result\.secret would not be kept"),
-        (assign(earlier=[Address(), Address()]), "changed a list that contains the member 'zip'"),
-        (lambda user: assign(places={"b": user.places["a"]})(user), "moved an object that contains the member 'zip'"),
+        (assign(secret=""), r"result\.secret would not be kept\. Remove `exclude=True`"),
+        (assign(earlier=[Address(), Address()]), "'earlier' was changed.* would lose 'zip'"),
+        (assign(places={"a": Address(city="b")}), "'places' was changed.* would lose 'zip'"),
+        (assign(codes={1, 2}), "would lose an element"),
         (lambda user: user.model_dump(), "from dict to User"),
     ],
 )
 def test_an_update_that_would_lose_data_is_refused(kvcore_client: Client, function: Any, message: str) -> None:
     """The value stays as it is."""
-    stored = {"secret": "s", "earlier": [{"zip": 1}], "places": {"a": {"zip": 2}}}
+    stored = {"secret": "s", "earlier": [{"zip": 1}], "places": {"a": {"zip": 2}}, "codes": [1, 1]}
     kvcore_client.put("user", stored)
     with pytest.raises(RequestError, match=message):
         kvcore_client.update("user", function, type=User)
@@ -191,43 +190,67 @@ def test_an_update_that_would_lose_data_is_refused(kvcore_client: Client, functi
     ],
 )
 def test_unknown_members_stay_with_their_object(kvcore_client: Client, function: Any) -> None:
-    """Neither another class nor a copy hides a move."""
+    """A member with unknown members can be neither replaced nor renamed."""
     kvcore_client.put("places", {"a": {"city": "a", "zip": 1}, "b": {"city": "b", "zip": 2}})
-    with pytest.raises(RequestError, match="the member 'zip'"):
+    with pytest.raises(RequestError, match="would lose 'zip'"):
         kvcore_client.update("places", function, type=dict[str, Address | Depot])
 
 
-def test_an_edit_in_place_is_no_move(kvcore_client: Client) -> None:
-    """The edited object may come to equal its neighbour, and a new object may equal its earlier state."""
+@pytest.mark.parametrize(
+    ("stored", "type_", "function", "expected"),
+    [
+        ('{"a":{"zip":1},"b":{"zip":2}}', dict[str, Address], lambda old: {"b": old["b"]}, '{"b":{"zip":2}}'),
+        ('{"a":1.0,"b":19.50}', Any, lambda old: dict(reversed(old.items())), '{"b":19.50,"a":1.0}'),
+        ('{"a":{"price":19.50}}', Any, lambda _: {"a": {"price": 20}}, '{"a":{"price":20}}'),
+        ('{"amount":2,"tax":1}', Line, lambda _: Line(), '{"tax":1}'),
+        ('{"city":"a","zip":1}', Address | Depot, lambda _: Depot(number=1), '{"zip":1,"number":1}'),
+        ('["2030-01-01T00:00:00.000Z"]', list[datetime], lambda old: old[1:], "[]"),
+        ("[2,1]", set[float], lambda old: old - {1}, "[2.0]"),
+        ('[{"zip": 1}]', list[Address], lambda old: old, '[{"zip": 1}]'),
+    ],
+)
+def test_what_loses_nothing_else_is_accepted(
+    kvcore_client: Client, stored: str, type_: Any, function: Any, expected: str
+) -> None:
+    """A function may remove members, reorder a dict, replace a number, or change the class."""
+    kvcore_client.put("key", stored.encode(), media_type="application/json")
+    kvcore_client.update("key", function, type=type_)
+    assert kvcore_client.get_many(["key"])["key"].text() == expected
 
-    def edit(lines: dict[str, Line]) -> dict[str, Line]:
-        lines["a"].amount = 2
-        return lines | {"c": Line()}
 
-    kvcore_client.put("lines", {"a": {"tax": 1}, "b": {"amount": 2}})
-    kvcore_client.update("lines", edit, type=dict[str, Line])
-    assert kvcore_client.get_json("lines") == {"a": {"tax": 1, "amount": 2}, "b": {"amount": 2}, "c": {}}
+@pytest.mark.parametrize(
+    ("element", "type_", "message"),
+    [
+        ("19.50", Any, "a digit.*Decimal"),
+        ("0.10000000000000000001", list[float], "a digit"),
+        ('{"zip":1}', list[Address], r"'zip'.*`client.update\(key, function\)`"),
+        ('"2030-01-01T00:00:00.123456789Z"', list[datetime], "another form"),
+        ("1.5", list[RootModel[Decimal]], "writes as a string"),
+    ],
+)
+def test_a_list_counts_as_one_member(kvcore_client: Client, element: str, type_: Any, message: str) -> None:
+    """Appending would write the other elements anew."""
+    kvcore_client.put("key", f"[{element}]".encode(), media_type="application/json")
+    with pytest.raises(RequestError, match=message):
+        kvcore_client.update("key", lambda old: old * 2, type=type_)
 
 
 def test_members_that_a_class_does_not_write_are_no_obstacle(kvcore_client: Client) -> None:
-    """These are secrets, excluded and computed fields, and omitted defaults."""
+    """These are secrets, and excluded and computed fields."""
     stored = {"net": "1", "token": "t", "owner": "o", "gross": 2}
     kvcore_client.put("invoice", stored)
     default = Invoice.model_validate(stored)
     kvcore_client.update("invoice", lambda old: old.model_copy(update={"net": Decimal(2)}), default=default)
     assert kvcore_client.get_json("invoice") == stored | {"net": "2", "gross": 4}
 
-    with pytest.raises(RequestError, match="a secret needs a serializer"):
+    with pytest.raises(RequestError, match="Give the secret a serializer"):
         kvcore_client.update("invoice", lambda old: old.model_copy(update={"token": SecretStr("u")}), type=Invoice)
-
-    kvcore_client.put("lines", [{"amount": 1}])
-    assert kvcore_client.update("lines", lambda lines: [*lines, Line(2)], type=list[Line]) == [Line(), Line(2)]
 
 
 def test_what_was_read_inexactly_is_not_written(kvcore_client: Client) -> None:
     """A number would lose digits, and a key would be stored twice."""
     kvcore_client.put("invoice", {"net": Decimal("1234567890.123456789012"), "token": "t", "owner": "o"})
-    with pytest.raises(RequestError, match="last digits"):
+    with pytest.raises(RequestError, match="Pydantic reads as a float"):
         kvcore_client.update("invoice", lambda old: old.model_copy(update={"net": old.net + 1}), type=Invoice)
 
     kvcore_client.put("counts", {str(UUID(int=255)).upper(): 1})

@@ -1,16 +1,16 @@
-"""Arguments and callables that differ in any state do not share a key of `memoize`."""
+"""Arguments and functions that differ do not share a key of `memoize`, or are refused."""
 
 from __future__ import annotations
 
-import logging
-from collections import UserDict, defaultdict, deque, namedtuple
+from collections import UserDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import InitVar, dataclass, make_dataclass
 from datetime import datetime, timedelta, timezone
 from enum import Enum
-from functools import cached_property, lru_cache, partial, update_wrapper, wraps
+from functools import lru_cache, partial, wraps
 from pathlib import Path
-from typing import Any
+from types import MappingProxyType
+from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
 
 import attrs
@@ -20,6 +20,8 @@ from django.utils.datastructures import MultiValueDict
 from pydantic import BaseModel, create_model
 
 from kvcore.client._memo_keys import derive_name, digest
+
+T = TypeVar("T")
 
 
 @dataclass
@@ -48,65 +50,80 @@ def with_tenant(value: Any, tenant: object) -> Any:
     return value
 
 
-def of_local_class(base: Any, tenant: object) -> object:
-    """Return a record whose class carries the state."""
+class Name(str):
+    """A string with a slot."""
 
-    class Local(base):  # type: ignore[misc]  # any kind of record
-        def show(self) -> object:
-            return tenant
+    __slots__ = ("_tenant",)
+
+
+class Rows(list[int]):
+    """A list with attributes."""
+
+
+class Row(NamedTuple):
+    """A tuple with names."""
+
+    tenant: object
+
+
+@attrs.define
+class Order:
+    """A class with slots."""
+
+    tenant: object
+
+
+class Page(BaseModel, Generic[T]):
+    """A model whose subclasses Pydantic creates on demand."""
+
+    item: T
+
+
+def of_local_class(base: Any) -> object:
+    """Return an object whose class could carry state."""
+
+    class Local(base):  # type: ignore[misc]  # any kind of value
+        pass
 
     return Local()
 
 
-def scaled(factor: object, function: Any = abs) -> Any:
-    """Return a wrapper."""
-    return wraps(function)(lambda *args: function(*args) * factor)
+def make_closure(tenant: str) -> Callable[[], str]:
+    """Return a function that captures a variable."""
+
+    def show() -> str:
+        return tenant
+
+    return show
+
+
+@wraps(abs)
+def wrapper() -> None:
+    """Capture nothing, but stand for another function."""
 
 
 CARRIERS: list[Callable[[Any], object]] = [
     Shop,
     lambda state: with_tenant(Patch(), state),
     lambda state: with_tenant(UserDict(), state),
-    lambda state: with_tenant(type("Name", (str,), {"__slots__": ("_tenant",)})(), state),
-    lambda state: with_tenant(type("Rows", (list,), {})(), state),
-    lambda state: type("Id", (int,), {"tenant": state})(),
-    lambda state: defaultdict(lambda: state),
+    lambda state: with_tenant(Name(), state),
+    lambda state: with_tenant(Rows(), state),
+    lambda state: defaultdict(list, tenant=state),
     lambda state: MultiValueDict({"tag": [state, "last"]}),
-    lambda state: Enum("Plan", {"FREE": state}).FREE,  # type: ignore[attr-defined]  # just defined
-    lambda state: namedtuple("Row", "tenant")(state),
-    lambda state: attrs.make_class("Row", ["tenant"], slots=True)(state),
-    partial(of_local_class, Patch),
-    partial(of_local_class, msgspec.Struct),
-    lambda state: create_model("Row", tenant=(int | None, state)),
-    lambda state: make_dataclass("Row", [("tenant", list[int], state)], slots=True, frozen=True),
-    lambda state: msgspec.defstruct("Row", [("tenant", int, state)]),
-    lambda state: type("Row", (), {"rate": cached_property(lambda _: state)}),
-    lambda state: type("Row", (), {"_rate": lambda _: state}),
-    lambda state: type("Row", (), {"rate": scaled(state, with_tenant)}),
-]
-CALLABLES: list[Callable[[Any], Any]] = [
-    scaled,
-    lambda state: wraps(abs)(lambda tenant=state: tenant),
-    lambda state: lru_cache(scaled(state)),
-    lambda state: scaled(logging.getLogger("shop"), scaled(state)),
-    lambda state: scaled(1, scaled(state)),
-    lambda state: scaled(lambda tenant=state: tenant),
-    lambda state: with_tenant(scaled(1), state),
-    lambda state: Shop(state).price,
-    lambda state: scaled(1, Shop(state).price),
-    lambda state: {"tenant": state}.get,
+    lambda state: MappingProxyType({"tenant": state}),
+    lambda state: Page[Any](item=state),
+    Row,
+    Order,
 ]
 
 
-@pytest.mark.parametrize(
-    ("identify", "make"), [(digest, make) for make in CARRIERS] + [(derive_name, make) for make in CALLABLES]
-)
-def test_all_state_counts(identify: Callable[[Any], str], make: Callable[[object], object]) -> None:
+@pytest.mark.parametrize("make", CARRIERS)
+def test_all_state_counts(make: Callable[[object], object]) -> None:
     """State that is not data is refused."""
-    assert identify(make(1)) == identify(make(1))
-    assert identify(make(1)) != identify(make(2))
+    assert digest(make(1)) == digest(make(1))
+    assert digest(make(1)) != digest(make(2))
     with pytest.raises(TypeError, match="class object cannot be part of a key"):
-        identify(make(object()))
+        digest(make(object()))
 
 
 def test_similar_arguments_differ() -> None:
@@ -114,18 +131,53 @@ def test_similar_arguments_differ() -> None:
     noon = datetime.fromisoformat("2030-01-01T12:00")
     values: list[object] = [noon, noon.replace(fold=1), Patch(), Patch(name=None), deque(), deque(maxlen=1)]
     values += [noon.replace(tzinfo=timezone(timedelta(0), name)) for name in ("GMT", "WET")]
-    values += [Path("a"), Path("b"), UUID(int=1), UUID(int=2), lambda: 1, lambda: 2]
-    values += [create_model("Row", a=int), create_model("Row", b=int), create_model("Row", a=str)]
+    values += [Path("a"), Path("b"), UUID(int=1), UUID(int=2), Shop, Patch]
     assert len(set(map(digest, values))) == len(values)
 
 
-def test_callables_whose_state_is_out_of_sight_need_a_name() -> None:
-    """A variable may get its value only after the decoration."""
+@pytest.mark.parametrize(
+    "argument",
+    [
+        abs,
+        with_tenant,
+        Shop(1).price,
+        defaultdict(lambda: 1),
+        *map(of_local_class, (Patch, msgspec.Struct, int)),
+        Enum("Plan", {"FREE": 1}),
+        make_dataclass("Shop", [])(),
+        create_model("Patch", __module__=__name__),
+    ],
+)
+def test_functions_and_local_classes_are_no_arguments(argument: object) -> None:
+    """A class from a factory is refused even if a global class has the same name."""
+    with pytest.raises(TypeError, match="cannot be part of a key"):
+        digest(argument)
 
-    def show() -> str:
-        return tenant
 
-    for function in (show, update_wrapper(partial(abs, 1), abs)):
-        with pytest.raises(TypeError, match="unique `name`"):
-            derive_name(function)
-    tenant = "late"
+@pytest.mark.parametrize(
+    ("function", "reason"),
+    [
+        (make_closure("a"), "captures the variable `tenant`"),
+        (wrapper, "is a wrapper"),
+        (lru_cache(with_tenant), "is a wrapper"),
+        (Shop(1).price, "is a bound method"),
+        (partial(with_tenant, 1), "is not defined with `def`"),
+        (lambda: 1, "is not defined with `def`"),
+    ],
+)
+def test_only_a_plain_function_has_a_name(function: Any, reason: str) -> None:
+    """The error says why, and what to do."""
+    with pytest.raises(TypeError, match=f"because it {reason}. Pass a `name`"):
+        derive_name(function)
+
+
+def test_a_function_without_a_file_is_named_by_its_code() -> None:
+    """This is the case in an interactive session."""
+
+    def name(result: int) -> str:
+        namespace: dict[str, Any] = {"__name__": "session"}
+        exec(f"def show(): return [{result} for _ in 'a']", namespace)  # noqa: S102 - the test's own code
+        return derive_name(namespace["show"])
+
+    assert name(1) == name(1) != name(2)
+    assert name(1).startswith("session.show-")

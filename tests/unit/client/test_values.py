@@ -133,15 +133,21 @@ def test_a_model_that_would_lose_data_is_refused(node: FakeNode, item: object) -
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (Box[datetime](item=datetime(2030, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo"))), "item.tzinfo would not be kept"),
-        (Box(item=datetime(2030, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo"))), "convert times to UTC"),
-        ([make_dataclass("Offer", [("prices", list)])([Decimal("19.50")])], "from Decimal to float"),
+        (
+            Box[datetime](item=datetime(2030, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo"))),
+            r"`item.astimezone\(datetime.UTC\)`$",
+        ),
+        (Box(item=datetime(2030, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo"))), "only the offset"),
+        ([make_dataclass("Offer", [("prices", list)])([Decimal("19.50")])], r"to float. Declare.*list\[Decimal\]`$"),
+        (make_dataclass("Offer", [("prices", dict)])({1: 2}), r"from int to str. Convert it: `str\(...\)`$"),
+        (make_dataclass("Offer", [("price", Decimal)])(1.5), r"Convert it: `Decimal\(...\)`$"),
+        ({"day": date.min}, r"`value.isoformat\(\)`$"),
         (make_dataclass("Offer", [("price", int)])(None), "could not be read back"),
         (Fraction(1, 3), "would be rounded"),
     ],
 )
 def test_a_value_that_would_come_back_changed_is_refused(node: FakeNode, value: object, message: str) -> None:
-    """The error names the part."""
+    """The error names the part, and one remedy."""
     with pytest.raises(RequestError, match=message):
         Client("http://node").put("k", value)
     assert not node.requests
