@@ -15,6 +15,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import is_dataclass
 from decimal import Decimal
 from functools import partial
 from typing import Any, Final
@@ -25,7 +26,7 @@ from kvcore.client._arguments import encode_value
 from kvcore.client._state import UPDATE_WITHOUT_TYPE
 from kvcore.errors import RequestError
 from kvcore.wire.decoding import json_decoder
-from kvcore.wire.records import is_model_class, list_declared_fields
+from kvcore.wire.records import get_fields, is_model_class, list_declared_fields, walk
 
 __all__ = ("apply_changes",)
 
@@ -42,6 +43,11 @@ def apply_changes(stored: bytes, old_value: Any, new_value: Any) -> bytes:
     Raises:
         RequestError: a changed member would lose something, or `new_value` cannot be written as JSON.
     """
+    # A decoded dataclass lacks its defaults in `__dict__`, and so in its JSON, but a copy by `replace` has them.
+    for _, part in walk([old_value, new_value]):
+        if is_dataclass(type(part)) and hasattr(part, "__dict__"):
+            vars(part).update(get_fields(part) or {})
+
     before = encode_value(old_value, is_read_back=True)
     after = encode_value(new_value, is_read_back=True)
     if not all(document.startswith(b"{") for document in (stored, before, after)):

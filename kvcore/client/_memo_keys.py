@@ -60,7 +60,7 @@ def derive_name(function: Callable[..., object]) -> str:
         reason = "it is a wrapper"
     elif not inspect.isfunction(function) or function.__code__.co_name == "<lambda>":
         reason = "it is not defined with `def`"
-    elif captured := set(function.__code__.co_freevars) - {"__class__"}:  # `super()` uses that variable
+    elif captured := _list_captured(function.__code__):
         reason = f"it captures the variable `{min(captured)}`"
     else:
         code = function.__code__
@@ -71,6 +71,11 @@ def derive_name(function: Callable[..., object]) -> str:
         f"memoize cannot name {getattr(function, '__name__', 'this function')}, because {reason}."
         ' Pass a `name` that includes whatever decides the results, such as `name=f"prices-{tenant}"`'
     )
+
+
+def _list_captured(code: CodeType) -> set[str]:
+    """`super()` needs the variable `__class__`, which is no capture then."""
+    return set(code.co_freevars) - ({"__class__"} if "super" in code.co_names else set())
 
 
 def _digest_code(code: CodeType) -> str:

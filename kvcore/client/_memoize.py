@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import re
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
@@ -260,7 +261,8 @@ class Memo:
         try:
             return self._prefix + digest(arguments)
         except (TypeError, RecursionError) as error:
-            example = f"key=lambda {', '.join(self._signature.parameters)}: ..."
+            names = (re.split("[:=]", str(parameter))[0] for parameter in self._signature.parameters.values())
+            example = f"key=lambda {', '.join(names)}: ..."
             raise TypeError(
                 f"{self._name}: {error}. Pass `{example}` to memoize, and return the values that decide the result"
             ) from None

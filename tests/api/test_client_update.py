@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Any, assert_type
@@ -262,6 +263,19 @@ def test_a_default_can_be_plain_json(kvcore_client: Client) -> None:
     """The function gets the default as the type."""
     default: Any = {}
     assert kvcore_client.update("cart", Cart.add_tea, type=Cart, default=default) == Cart(items=["tea"])
+
+
+def test_a_copy_of_a_dataclass_does_not_change_its_defaults(kvcore_client: Client) -> None:
+    """So they are not stored."""
+
+    @dataclass
+    class User:
+        visits: int
+        plan: str = "free"
+
+    kvcore_client.put("user", {"visits": 1})
+    kvcore_client.update("user", lambda user: replace(user, visits=2), type=User)
+    assert kvcore_client.get_json("user") == {"visits": 2}
 
 
 def test_a_generated_default_is_stored(kvcore_client: Client) -> None:

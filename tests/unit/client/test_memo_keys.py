@@ -154,10 +154,19 @@ def test_functions_and_local_classes_are_no_arguments(argument: object) -> None:
         digest(argument)
 
 
+class ReadsItsClass:
+    """A factory could make several such classes, with the same source."""
+
+    @staticmethod
+    def rate() -> object:
+        return __class__  # type: ignore[name-defined]
+
+
 @pytest.mark.parametrize(
     ("function", "reason"),
     [
         (make_closure("a"), "captures the variable `tenant`"),
+        (ReadsItsClass.rate, "captures the variable `__class__`"),
         (wrapper, "is a wrapper"),
         (lru_cache(with_tenant), "is a wrapper"),
         (Shop(1).price, "is a bound method"),
