@@ -1,8 +1,9 @@
 """The limits of scripts, which run while the store holds its locks, and with SQLite on the event loop.
 
 A script first gets `QUICK_S`, which is enough for any lock or rate limiter. If that time runs out, the script has
-changed nothing, and starts again with `MAX_S`. Only one such slow script runs at a time in a node. So a hundred endless
-loops delay other writes by half a second, and not by five seconds.
+changed nothing, and starts again with `MAX_S`. Only one such slow script runs at a time in a node, and the next script
+of its connection counts as slow from the start. So a hundred pipelines of endless loops delay other writes by 0.2
+seconds once, and not by five seconds each time.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from kvcore.plugin import RequestError
 
 __all__ = ("MAX_S", "QUICK_S", "Allowance", "ScriptTimeoutError")
 
-QUICK_S: Final = 0.005
+QUICK_S: Final = 0.002
 MAX_S: Final = 0.05
 _MAX_ITEMS: Final = 10_000
 _MAX_BYTES: Final = 8 << 20
@@ -35,12 +36,14 @@ class Allowance(msgspec.Struct):
 
     Attributes:
         cpu_deadline_s: When the time of the running script ends, by `time.thread_time`.
+        longest_s: The most time that one script has taken.
         items: The number of calls, and of values in replies, so far.
         size_bytes: The memory of their copies in Python.
     """
 
     remaining_s: float
     cpu_deadline_s: float = 0.0
+    longest_s: float = 0.0
     items: int = 0
     size_bytes: int = 0
 
@@ -49,8 +52,12 @@ class Allowance(msgspec.Struct):
             raise ScriptTimeoutError
         self.cpu_deadline_s = time.thread_time() + self.remaining_s
 
-    def __exit__(self, *error: object) -> None:
-        self.remaining_s = self.cpu_deadline_s - time.thread_time()
+    def __exit__(self, kind: object, *error: object) -> None:
+        remaining_s = self.cpu_deadline_s - time.thread_time()
+        self.longest_s = max(self.longest_s, self.remaining_s - remaining_s)
+        self.remaining_s = remaining_s
+        if remaining_s <= 0 and kind is None:
+            raise ScriptTimeoutError
 
     def check_time(self) -> None:
         """Raise `ScriptTimeoutError` after the deadline."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
-from kvcore.plugin import Grant, KvcoreError, OverloadedError, Requester, RequestError, UnauthenticatedError
+from kvcore.plugin import Grant, KvcoreError, OverloadedError, RequestError, UnauthenticatedError
 from kvcore_resp.commands import COMMANDS, Command
 from kvcore_resp.memory import TINY_BYTES, ConnectionMemory
 from kvcore_resp.metrics import Metrics
@@ -22,7 +22,7 @@ from kvcore_resp.parser import Parser
 from kvcore_resp.replies import Reply, encode
 from kvcore_resp.session import CALL_BYTES, NO_TOKEN, Call, Session
 from kvcore_resp.state import Multi
-from kvcore_resp.storage import SMALL_BYTES, Storage
+from kvcore_resp.storage import SMALL_BYTES, Client, Storage
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -64,7 +64,7 @@ class Connection(asyncio.Protocol):
     """
 
     session: Session
-    requester: Requester
+    requester: Client
     _transport: asyncio.Transport
 
     def __init__(self, server: _Server) -> None:

@@ -89,7 +89,7 @@ async def flushdb(state: State, caller: Caller, *words: bytes) -> Reply:
         try:
             page = await state.storage.outage.repeat(partial(delete_page, after), caller.requester)
         except KvcoreError as error:
-            return error.after(may_have_applied=after is not None)
+            return error.with_traceback(None).after(may_have_applied=after is not None)
 
         after = page.after
         if after is None:

@@ -170,7 +170,10 @@ class _Round:
             self._start_step(partial(self._execute, connection), connection)
         elif not has_writes:
             self._reads.append(run)
-        elif sum(len(operation.keys) for operation in operations) <= _FEW_KEYS:
+        elif (
+            sum(len(operation.keys) for operation in operations) <= _FEW_KEYS
+            and not connection.requester.has_slow_scripts
+        ):
             self._transactions.append(run)
         else:
             self._start_run(run, partial(self._storage.transact, Batch(operations, self._storage.max_reply_bytes)))

@@ -11,19 +11,21 @@ local MISSING = {
   globals = "_G _VERSION arg bit cjson cmsgpack collectgarbage coroutine gcinfo getmetatable load loadstring os "
     .. "rawget rawset setmetatable struct xpcall",
   math = "random randomseed",
-  redis = "REDIS_VERSION REDIS_VERSION_NUM acl_check_cmd breakpoint debug set_repl setresp sha1hex",
+  redis = "REDIS_VERSION REDIS_VERSION_NUM REPL_ALL REPL_AOF REPL_NONE REPL_REPLICA REPL_SLAVE "
+    .. "acl_check_cmd breakpoint debug set_repl setresp sha1hex",
   string = "dump find gfind gmatch gsub match rep",
   table = "foreach foreachi maxn setn sort",
 }
 local NO_MEMORY = "not enough memory"
 local CHECK_INTERVAL = 4 -- instructions, because a single one can take 50 ms, such as a comparison of long strings
 local CLOCK_INTERVAL_KB = 8192
+local MAX_PCALL_DEPTH = 8 -- near Lua's own limit of 200, there would be no room to call `check_limits`
 
 local collectgarbage, error, rawget, select, type = collectgarbage, error, rawget, select, type
 local yield = coroutine.yield
 
 -- The state of the current script.
-local thread, stop_reason, deadline, next_check_at, work_kb
+local thread, stop_reason, deadline, next_check_at, work_kb, pcall_depth
 
 -- Limits ----------------------------------------------------------------------------------------------------------
 
@@ -51,6 +53,18 @@ local function check_limits()
   local remaining = deadline - thread_time()
   if remaining <= 0 then stop("time") end
   next_check_at = os.clock() + remaining
+end
+
+-- Arguments can repeat one large string, and so cost much more than the memory of the script.
+local function fits(...)
+  local count, size = select("#", ...), 0
+  if count > MAX_WORDS then return false end
+
+  local words = { ... }
+  for index = 1, count do
+    size = size + (type(words[index]) == "string" and #words[index] or 0)
+  end
+  return size <= MAX_BYTES
 end
 
 -- What scripts can use ----------------------------------------------------------------------------------------------
@@ -84,11 +98,38 @@ local function copy(library, names, members)
 end
 
 local function finish_pcall(has_succeeded, ...)
+  pcall_depth = pcall_depth - 1
   if has_succeeded then return true, ... end
 
   local problem = ...
   if stop_reason or problem == NO_MEMORY then stop("memory") end
   return false, type(problem) == "table" and type(rawget(problem, "err")) == "string" and problem.err or problem
+end
+
+local function protected_call(action, ...)
+  pcall_depth = pcall_depth + 1
+  if pcall_depth > MAX_PCALL_DEPTH then stop("depth") end
+  return finish_pcall(pcall(action, ...))
+end
+
+-- These functions take any number of strings, and parse each in one call that no limit can interrupt.
+local function bounded(action)
+  return function(...)
+    if not fits(...) then stop("memory") end
+    return action(...)
+  end
+end
+
+-- Lua 5.2 would format the `false` of a missing key as a word.
+local function format(...)
+  local values = { ... }
+  for index = 2, select("#", ...) do
+    local kind = type(values[index])
+    if kind ~= "string" and kind ~= "number" then
+      error("bad argument #" .. index .. " to 'format' (string expected, got " .. kind .. ")", 2)
+    end
+  end
+  return string.format(...)
 end
 
 local function to_integer(number)
@@ -149,20 +190,24 @@ local function status_reply(message)
 end
 
 local globals = copy(_G, "assert error ipairs next pairs rawequal select tostring type", {
-  pcall = function(...) return finish_pcall(pcall(...)) end,
+  pcall = protected_call,
   tonumber = to_number,
   unpack = table.unpack,
   math = protect("math", copy(
     math,
-    "abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp max min modf pi pow rad sin sinh sqrt "
-      .. "tan tanh",
+    "abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp modf pi pow rad sin sinh sqrt tan tanh",
     {
       log = function(number) return math.log(number) end,
       log10 = function(number) return math.log(number, 10) end,
+      max = bounded(math.max),
+      min = bounded(math.min),
       mod = math.fmod,
     }
   )),
-  string = protect("string", copy(string, "byte char format len lower reverse sub upper", {})),
+  string = protect("string", copy(string, "byte len lower reverse sub upper", {
+    char = bounded(string.char),
+    format = bounded(format),
+  })),
   table = protect("table", {
     concat = table.concat,
     getn = function(list) return #list end,
@@ -187,6 +232,7 @@ python = nil
 
 local function reset()
   thread, stop_reason, globals.KEYS, globals.ARGV = nil, nil, nil, nil
+  has_memory() -- only a full collection shrinks a stack
 end
 
 local function describe_error(problem)
@@ -200,18 +246,6 @@ local function describe_error(problem)
     if frame and frame.source == "@user_script" then return message, frame.currentline end
   end
   return message, nil -- a tail call has replaced the frame of the script
-end
-
--- Python copies each word, even if all words are the same string.
-local function fits(...)
-  local count, size = select("#", ...), 0
-  if count > MAX_WORDS then return false end
-
-  local words = { ... }
-  for index = 1, count do
-    size = size + (type(words[index]) == "string" and #words[index] or 0)
-  end
-  return size <= MAX_BYTES
 end
 
 local function end_step(has_succeeded, ...)
@@ -230,7 +264,7 @@ local function start(source, keys, arguments, own_deadline)
   if not keys then return "return", nil end
 
   globals.KEYS, globals.ARGV = keys, arguments
-  thread, deadline, next_check_at, work_kb = coroutine.create(script), own_deadline, 0, 0
+  thread, deadline, next_check_at, work_kb, pcall_depth = coroutine.create(script), own_deadline, 0, 0, 0
   debug.sethook(thread, check_limits, "", CHECK_INTERVAL)
   return end_step(coroutine.resume(thread))
 end

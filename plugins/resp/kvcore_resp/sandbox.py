@@ -6,7 +6,7 @@ Python starts a script, and resumes it with the reply to each of its calls. Each
     "return", value         the script has ended
     "error", text, line     the script has raised an error
     "invalid", text         the source does not compile
-    "stopped", reason       "time", "memory", or the name of a function that kvcore lacks
+    "stopped", reason       "time", "memory", "depth", or the name of a function that kvcore lacks
 
 This is Lua 5.2, because a script can crash Lua 5.1, and later versions have other numbers.
 """
@@ -33,7 +33,7 @@ __all__ = ("Sandbox",)
 _MAX_BYTES: Final = 4 << 20
 """The memory of a script. `sandbox.lua` checks it every few instructions."""
 _MAX_HEAP_BYTES: Final = 3 * _MAX_BYTES
-"""Lua can never have more. The difference leaves room for what Python passes, because lupa aborts without memory."""
+"""No step can take more. The difference leaves room for its arguments, because lupa aborts if they do not fit."""
 _MAX_WORDS: Final = 8000
 """The arguments of a script or of a call. `unpack` has this limit in Redis."""
 _MAX_DEPTH: Final = 32
@@ -45,9 +45,7 @@ class Sandbox:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._lua = lua52.LuaRuntime(
-            encoding=None, register_eval=False, register_builtins=False, max_memory=_MAX_HEAP_BYTES
-        )
+        self._lua = lua52.LuaRuntime(encoding=None, register_eval=False, register_builtins=False, max_memory=0)
         source = files(__package__).joinpath("sandbox.lua").read_bytes()
         self._start, self._resume, self._reset = self._lua.execute(
             source, time.thread_time, _MAX_BYTES, _MAX_WORDS, name="=kvcore"
@@ -56,7 +54,7 @@ class Sandbox:
     def check(self, source: bytes) -> None:
         """Raise `CommandError` if a script does not compile."""
         with self._lock:
-            _check_compiled(self._start(source))
+            _check_compiled(self._step(self._start, source))
 
     def run(
         self,
@@ -77,18 +75,26 @@ class Sandbox:
 
         with self._lock, allowance:
             try:
-                step = self._start(source, self._to_lua(keys), self._to_lua(arguments), allowance.cpu_deadline_s)
+                tables = self._to_lua(keys), self._to_lua(arguments)
+                step = self._step(self._start, source, *tables, allowance.cpu_deadline_s)
                 _check_compiled(step)
-                while step[0] == b"call" or step == b"call":  # lupa returns a single result without a tuple
-                    reply = _answer(step[1:] if isinstance(step, tuple) else (), call, allowance)
-                    step = self._resume(self._to_lua(reply))
+                while step[0] == b"call":
+                    reply = _answer(step[1:], call, allowance)
+                    step = self._step(self._resume, self._to_lua(reply))
                 return _finish(step, digest, allowance)
-            except lua52.LuaMemoryError:
-                raise _memory_error() from None
             finally:
-                self._lua.set_max_memory(0)  # even this call may need memory
                 self._reset()
-                self._lua.set_max_memory(_MAX_HEAP_BYTES)
+
+    def _step(self, function: Callable[..., Any], *arguments: object) -> Any:
+        """Call Lua with a limit on its heap, and return a tuple."""
+        self._lua.set_max_memory(_MAX_HEAP_BYTES)
+        try:
+            result = function(*arguments)
+        except lua52.LuaMemoryError:
+            raise _memory_error() from None
+        finally:
+            self._lua.set_max_memory(0)  # no limit
+        return result if isinstance(result, tuple) else (result,)
 
     def _to_lua(self, reply: Reply) -> Any:
         if isinstance(reply, bytes):
@@ -105,8 +111,13 @@ class Sandbox:
 
 
 def _check_compiled(step: Any) -> None:
-    if step[0] == b"invalid":
-        raise CommandError(f"Error compiling script (new function): {step[1].decode(errors='replace')}")
+    if step[0] != b"invalid":
+        return
+
+    problem = step[1].decode(errors="replace")
+    if "invalid escape sequence" in problem or problem.endswith("near 'goto'"):  # Lua 5.1 allows these
+        raise MissingFeatureError(f"the Lua 5.2 of kvcore cannot compile this script: {problem}", b"eval", b"syntax")
+    raise CommandError(f"Error compiling script (new function): {problem}")
 
 
 def _answer(values: Sequence[object], call: Callable[[list[bytes]], Reply], allowance: Allowance) -> Reply:
@@ -158,6 +169,8 @@ def _finish(step: Any, digest: bytes, allowance: Allowance) -> Reply:
             raise ScriptTimeoutError
         case _, b"memory":
             raise _memory_error()
+        case _, b"depth":
+            raise RequestError("a script has nested too many calls of pcall")
     raise MissingFeatureError(f"the scripts of kvcore do not have {step[1].decode()}", b"eval", step[1].strip(b"_"))
 
 

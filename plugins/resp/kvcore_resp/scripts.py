@@ -188,7 +188,7 @@ def _check_source(source: bytes) -> None:
     if source.startswith(b"#!"):
         raise MissingFeatureError("a script cannot have flags: remove its first line", b"eval", b"flags")
     if _has_new_escape(source):
-        raise MissingFeatureError(r"a script cannot have the escapes \x and \z: use digits", b"eval", b"escapes")
+        raise MissingFeatureError(r"a script cannot have the escapes \x and \z: use digits", b"eval", b"syntax")
 
 
 def _hash(source: bytes) -> bytes:

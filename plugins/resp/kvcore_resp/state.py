@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from kvcore.plugin import Grant, Requester, Version
+from kvcore.plugin import Grant, Version
 from kvcore_resp.metrics import Metrics
 from kvcore_resp.operations import Database, Operation
-from kvcore_resp.storage import Storage
+from kvcore_resp.storage import Client, Storage
 
 __all__ = ("Multi", "State", "authorize")
 
@@ -41,7 +41,7 @@ class State(msgspec.Struct):
     metrics: Metrics
     database: Database
     id: int
-    requester: Requester = msgspec.field(default_factory=Requester)
+    requester: Client = msgspec.field(default_factory=Client)
     token: str = ""
     protocol: int = 2
     name: bytes = b""

@@ -42,7 +42,7 @@ from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-__all__ = ("SMALL_BYTES", "Batch", "Caller", "ReadEntries", "Storage", "WatchError")
+__all__ = ("SMALL_BYTES", "Batch", "Caller", "Client", "ReadEntries", "Storage", "WatchError")
 
 SMALL_BYTES: Final = 64 << 10
 """The node's memory budget always has room for a request of this size."""
@@ -54,16 +54,26 @@ _NO_KEY: Final = _OWN_PREFIX + "none"
 """Stands in for the keys of a script that has none, so that the script takes turns in the commits like any other."""
 
 
+class Client(Requester, eq=False, gc=False):
+    """The client of a connection. `has_slow_scripts` says whether its last script was slow: see `allowance`."""
+
+    has_slow_scripts: bool = False
+
+
 class Caller(msgspec.Struct, frozen=True):
     """Whom a task serves: what the token allows, the claim that counts the memory, and the client."""
 
     grant: Grant
     claim: Claim
-    requester: Requester
+    requester: Client
 
 
 class WatchError(RequestError):
     """A watched key has changed."""
+
+
+class _SlowScriptError(RequestError):
+    """A script has used up its first allowance of time, so its batch must start again as slow."""
 
 
 class _UnclaimedMemoryError(RequestError):
@@ -104,9 +114,11 @@ class Batch:
     Attributes:
         replies: The replies of the operations that have run, once the service has run the request without an error.
         spare_bytes: The memory for replies that the service does not count. If they need more, nothing is written.
-        is_slow: Its scripts have used up their first allowance of time: see `allowance`.
+        is_slow: Its scripts wait for their turn, and then get their full time: see `allowance`.
         may_write: False if the operations only read.
     """
+
+    _requester: Client
 
     def __init__(
         self, operations: Sequence[Operation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
@@ -120,12 +132,14 @@ class Batch:
         self._is_pipeline = watched is None
         self._watched = watched or {}
 
-    def build_request(self, caller: str, requester: Requester | None = None) -> TransactionRequest:
+    def build_request(self, caller: str, requester: Client) -> TransactionRequest:
         """Return the request for the service."""
+        self._requester = requester
         keys = {key for operation in self._operations for key in operation.keys}.union(self._watched)
-        if not keys and any(operation.script is not None for operation in self._operations):
-            keys = {_NO_KEY}
-            self.may_write = False
+        if (not keys or requester.has_slow_scripts) and any(item.script is not None for item in self._operations):
+            self.is_slow |= requester.has_slow_scripts
+            self.may_write &= bool(keys)
+            keys = keys or {_NO_KEY}
 
         value_keys = {key for operation in self._operations for key in operation.value_keys}
         gets = [Get(key, key in value_keys) for key in keys]
@@ -142,7 +156,15 @@ class Batch:
                 raise WatchError
 
         allowance = Allowance(MAX_S if self.is_slow else QUICK_S)
-        replies = self._apply(draft, allowance)
+        try:
+            replies = self._apply(draft, allowance)
+        except ScriptTimeoutError:
+            if self.is_slow:
+                raise
+            raise _SlowScriptError from None
+        finally:
+            if allowance.longest_s:
+                self._requester.has_slow_scripts = allowance.longest_s >= QUICK_S
 
         size_bytes = reply_bytes(replies)
         _check_reply_size(size_bytes, self._max_bytes)
@@ -299,7 +321,7 @@ class Storage:
 
     async def transact(self, batch: Batch, caller: Caller, failure: KvcoreError | None = None) -> list[Reply]:
         """Run a batch, and return its replies. `failure` is the error of a first attempt, if there was one."""
-        request = batch.build_request(caller.grant.name)
+        request = batch.build_request(caller.grant.name, caller.requester)
         self.check_key_count(len(request.operations))
 
         if not request.operations:
@@ -320,9 +342,7 @@ class Storage:
                 # Claim the memory before the commit. Afterwards, the only way to refuse is to close the connection.
                 await caller.claim.wait_for(error.size_bytes)
                 batch.spare_bytes += error.size_bytes
-            except ScriptTimeoutError:
-                if batch.is_slow:
-                    raise
+            except _SlowScriptError:
                 batch.is_slow = True
             else:
                 return batch.replies
@@ -337,7 +357,7 @@ class Storage:
                 (reply,) = await self.transact(Batch([part], self.max_reply_bytes), caller)
                 replies.append(unwrap(reply))
             except KvcoreError as error:
-                return error.after(may_have_applied=bool(replies))
+                return error.with_traceback(None).after(may_have_applied=bool(replies))
 
         counts = [reply for reply in replies if isinstance(reply, int)]
         return sum(counts) if counts else replies[0]

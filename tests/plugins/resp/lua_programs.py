@@ -35,7 +35,8 @@ _FORMS: Final = {
     "string": [
         "(S .. S)", "(N .. '')", "tostring(N)", "tostring(B)", "type(V)", "string.sub(S, I, I)", "S:upper()",
         "string.reverse(S)", "string.format('%d %s', I, I)", "string.format('%.3f|%g|%5s', N, N, 'a')",
-        "string.format('%d', I / 4)", "table.concat({N, S, N}, ',')", "string.char(65, 0, 255)",
+        "string.format('%d', I / 4)", "string.format('%s', S)",
+        "table.concat({N, S, N}, ',')", "string.char(65, 0, 255)",
     ],
     "boolean": ["(N < N)", "(V == V)", "(not V)", "(N >= N)", "(pcall(error, V))", "(pcall(redis.call, W))"],
     "table": ["{V, V}", "{N, {S, {}}, B}", "{unpack(ARGV)}", "{S:byte(1, 3)}", "{select(2, V, V, V)}", "KEYS"],

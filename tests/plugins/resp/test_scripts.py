@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import random
 import subprocess
 import sys
 import time
+import tracemalloc
 from typing import Any
 
 import httpx
@@ -22,6 +24,7 @@ from tests.support.fakes import FakeStore
 INCREMENT = "return redis.call('INCR', KEYS[1])"
 LOOP = "while true do end"
 LARGE = "local s = 'x' for i = 1, 20 do s = s .. s end "
+DIGITS = "local s, t = '0', {} for i = 1, 20 do s = s .. s end for i = 1, 1500 do t[i] = s end"
 SPARSE = "local t = {" + ", ".join(f"[{2**power}] = 1" for power in range(31)) + "} "
 STOPPED = {
     "redis.pcall('SET', 'other', 1)": "REFUSED a script may use only the keys",
@@ -36,7 +39,11 @@ STOPPED = {
     "table.sort({})": "UNSUPPORTED the scripts of kvcore do not have table.sort",
     LOOP: "REFUSED a script, or all scripts",
     f"while true do pcall(function() {LOOP} end) end": "REFUSED a script, or all scripts",
-    "local function f() pcall(f) pcall(f) end f()": "REFUSED a script",
+    "local function f(...) return pcall(f), f(0, ...) end f()": "REFUSED a script has nested",
+    **{
+        f"{DIGITS} {name}(unpack(t))": "REFUSED a script may use 4194304 bytes"
+        for name in ("math.max", "math.min", "string.char", "string.format")
+    },
     "local s = '\\0' for i = 1, 20 do s = s .. s end while s <= s do end": "REFUSED a script, or all scripts",
     SPARSE + "table.insert(t, 1, 1) " + LOOP: "REFUSED a script",
     "local s = 'x' while true do s = s .. s end": "REFUSED a script may use 4194304 bytes",
@@ -81,6 +88,7 @@ def test_a_source_and_a_reply_have_limits(redis: Wire, monkeypatch: pytest.Monke
         "return {map = {a = 1}}": "-UNSUPPORTED",
         "return 1" + " " * 17_000: "-REFUSED a script may have 16384 bytes",
         r"return '\x41'": "-UNSUPPORTED",
+        r"return '\d'": "-UNSUPPORTED",
     }.items():
         assert redis("EVAL", f"redis.call('SET', KEYS[1], 1) {script}", 1, "a").startswith(error), script
 
@@ -236,6 +244,29 @@ def test_a_script_leaves_nothing_for_the_next(redis: Wire) -> None:
 
     assert redis("EVAL", "KEYS[1] = 1 ARGV.x = 1 _ENV = {}", 0) == "$-1"
     assert redis("EVAL", "return {#KEYS, ARGV.x or 0, #redis, ('ab'):len()}", 0) == [0, 0, 0, 2]
+
+
+def test_a_script_leaves_room_for_the_arguments_of_the_next(redis: Wire) -> None:
+    """The first script enlarges the stack of Lua. Without memory for the arguments, lupa would abort the process."""
+    arguments = [b"%524d" % number for number in range(8000)]
+    for count in (60_000, 112_500, 200_000):
+        assert redis("EVAL", f"return redis.pcall(unpack({{}}, 1, {count}))", 0).startswith("-REFUSED")
+        assert redis("EVAL", "return 1", 0, *arguments) != ""
+
+
+@pytest.mark.parametrize("script", ["error('mine')", "return (", LOOP])
+def test_a_failed_script_does_not_keep_its_arguments(redis: Wire, script: str) -> None:
+    """A reference cycle would keep them until a garbage collection, and the memory budget would not know."""
+    gc.disable()
+    tracemalloc.start()
+    try:
+        for _ in range(8):
+            assert redis("EVAL", script, 0, MEGABYTE).startswith("-")
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert kept_bytes < 4 * len(MEGABYTE)
 
 
 @pytest.mark.parametrize("count", [200, pytest.param(30_000, marks=pytest.mark.slow)])
