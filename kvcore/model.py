@@ -195,7 +195,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         key: The key.
         entry: The new entry. A tombstone deletes the key.
-        traceparent: The trace of the write, or nothing. See `kvcore.backends.tracer`.
+        traceparent: The trace of the write, or nothing. See `Tracer`.
         restored: The entry has an old version, from an import or a replayed dead letter, but never from an undo.
             It never replaces an entry that was written later, even if that entry has a lower base. Prefix fences and
             the purge horizon do not stop it.

@@ -15,7 +15,7 @@ requests into one call. These rules hold for all three kinds:
 * Times are Unix milliseconds, TTLs are milliseconds.
 
 A backend inherits from its contract, and lists in `capabilities` what it can do beyond that contract. The conformance
-suites in `kvcore.testing` test each listed capability, and check that the others are refused.
+suites in `kvcore.testing` test the contract and those capabilities, and report what they have left untested.
 """
 
 from kvcore.backends.cache import (

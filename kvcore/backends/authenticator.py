@@ -107,8 +107,8 @@ class AuthenticatorFactory(msgspec.Struct, frozen=True, kw_only=True):
         settings: A frozen msgspec Struct. It is the table `[auth.<name>]` in the configuration.
         open: Takes the settings and a callback, and returns an async context manager that yields the authenticator. It
             raises `SettingsError` if the settings cannot work. The authenticator calls the callback whenever a file of
-            tokens or keys has changed and cannot be read, as `kvcore.system.reloading.ReloadedFile` does. The node
-            counts these calls in `kvcore_auth_file_errors_total`.
+            tokens or keys has changed and cannot be read, as `ReloadedFile` does. The node counts these calls in
+            `kvcore_auth_file_errors_total`.
     """
 
     name: str

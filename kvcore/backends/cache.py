@@ -88,7 +88,7 @@ class CacheStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Cache(Protocol):
-    """A slot for each key, which holds an entry or a lease until its TTL ends. `kvcore.backends.slots` has the rules.
+    """A slot for each key, which holds an entry or a lease until its TTL ends. `slots` has the rules.
 
     Each operation is atomic per key. A cache may lose any slot at any time. But it must never bring back content that
     it has lost or replaced, as would happen after a restart from an old snapshot, or a failover to a replica that is
@@ -183,8 +183,8 @@ class AcceptedWrites(Protocol):
         """Raise the cache floor to `version`, unless it is higher already.
 
         From then on, `install` must skip each `accepted` entry below the floor. A deletion by prefix calls this before
-        `scan`, so that no older write appears in a slot that the scan has already passed. `kvcore.model` has an
-        example. A cache may forget the floor after a minute, or lose it as it may lose any slot.
+        `scan`, so that no older write appears in a slot that the scan has already passed. A cache may forget the
+        floor after a minute, or lose it as it may lose any slot.
         """
         ...
 

@@ -172,8 +172,8 @@ class TransactionRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         idempotency_key: If the same `caller` sends the same request with this key again, any node returns the first
-            result. A different request with this key gets `IdempotencyKeyReusedError`. `kvcore.wire.idempotency` says
-            how long results are kept.
+            result. A different request with this key gets `IdempotencyKeyReusedError`. Results are kept for at most
+            `RESULT_TTL_S` seconds.
         caller: The name of the token.
         requester: As in `Write`.
         compute: Decides what to write. It gets a `Draft` with the keys of the operations, which must all be `Get`. No

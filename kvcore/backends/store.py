@@ -112,9 +112,9 @@ class Store(Protocol):
 
         The store keeps a *purge horizon*: the highest `version_stamp` of all tombstones and fences that it has ever
         removed, or `ZERO`. No write below the horizon can create a key, so a late write cannot bring back a key whose
-        tombstone is gone. `kvcore.model` has an example. Any call that finds a row gone must also see a horizon that
-        covers that row. To ensure this, the store may raise the horizon in one call, and remove the rows in a later
-        call. The horizon is durable, and never falls.
+        tombstone is gone. Any call that finds a row gone must also see a horizon that covers that row. To ensure this,
+        the store may raise the horizon in one call, and remove the rows in a later call. The horizon is durable, and
+        never falls.
 
         Saved results are removed once they have expired, whatever `before` is. A store with a server must use the
         server's clock for them, both here and when it saves them. Otherwise one node with a wrong clock could remove
@@ -136,7 +136,8 @@ class Store(Protocol):
     def limits(self) -> Limits:
         """The largest key and value that the store takes. The core enforces the lower of these and its own limits.
 
-        While the server is unknown, return the lowest limits of all supported servers.
+        A store takes at least keys of 255 bytes and values of 64 KiB. While the server is unknown, return the lowest
+        limits of all supported servers.
         """
         return _DEFAULT_LIMITS
 
@@ -155,7 +156,7 @@ class Store(Protocol):
         return [entries[key].version if key in entries else snapshot.purge_horizon for key in keys]
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        """Let the newest version of each key win, as `kvcore.model.evaluate_mutation` decides. Return when durable.
+        """Let the newest version of each key win, as `evaluate_mutation` decides. Return when durable.
 
         This is atomic per key, and applying a mutation a second time changes nothing. A mutation that the store refuses
         is REJECTED with a reason, and the others are still applied. A store may repeat a call that got no reply from
@@ -212,13 +213,14 @@ class PrefixFences(Protocol):
     """The capability FENCES of a store. A node with a queue needs it to delete by prefix.
 
     A deletion by prefix lists the keys to delete, and so misses a key whose first write is still queued. A *prefix
-    fence* keeps such a write from creating its key afterwards. `kvcore.model` has an example.
+    fence* keeps such a write from creating its key afterwards.
+    "The three lower bounds of versions" has an example.
     """
 
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:
         """Durably add a fence for the keys that begin with `prefix`. No entry changes, and a repeat does nothing.
 
-        `Store.apply` passes the fences of each key to `kvcore.model.evaluate_mutation`, and `Store.transact` puts them
+        `Store.apply` passes the fences of each key to `evaluate_mutation`, and `Store.transact` puts them
         into its snapshot. When this method returns, every concurrent `apply` or `transact` must either have committed,
         or be certain to see the fence. The core never adds two fences with the same version.
 

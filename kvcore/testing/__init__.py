@@ -1,27 +1,7 @@
 """Conformance suites: the tests that every backend and authenticator must pass.
 
-Inherit a suite and say how to open the backend. The suite tests the contract, and each capability that the backend
-declares::
-
-    from typing import ClassVar
-
-    import pytest
-    from kvcore.backends import BackendFactory, Store
-    from kvcore.testing import StoreConformance
-    from my_plugin import FACTORY, MySettings
-
-
-    class TestMyStore(StoreConformance):
-        factory: ClassVar[BackendFactory[Store]] = FACTORY
-
-        @pytest.fixture
-        def settings(self, tmp_path):
-            return MySettings(path=str(tmp_path / "kv"))
-
-`settings` defaults to the default settings of the backend. Nothing else may use the same data while a test runs. Stores
-and caches may hold data of earlier tests; a queue must be empty.
-
-The suites need the extra `kvcore[testing]`.
+Inherit a suite, set its `factory`, and override the fixture `settings`: see docs/extend/backends.md. The suites need
+the extra `kvcore[testing]`.
 """
 
 from importlib import import_module

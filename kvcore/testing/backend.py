@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import secrets
-from collections.abc import AsyncIterator, Coroutine, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, ClassVar, get_args
 
 import msgspec
@@ -14,12 +15,22 @@ import pytest
 from kvcore.backends import BackendFactory, Capability, Diagnosis, PoolStats, Status, require
 from kvcore.backends.wrapper import StoreWrapper
 from kvcore.errors import SettingsError, UnavailableError
+from kvcore.testing.relay import FaultyRelay, outcome_of
+from kvcore.testing.requirements import needs, skip_without
 
-__all__ = ("BackendConformance",)
+__all__ = ("BackendConformance", "OpenRelayed", "RelayTarget")
+
+RelayTarget = tuple[str, Callable[[str], msgspec.Struct]]
+OpenRelayed = Callable[[int], AbstractAsyncContextManager[tuple[Any, FaultyRelay]]]
+"""Opens another instance of the backend, behind a relay that fails at the given step."""
 
 
 class BackendConformance:
-    """Opens the backend for each test. A result that takes longer than `timeout_s` counts as lost."""
+    """Opens the backend for each test. A result that takes longer than `timeout_s` counts as lost.
+
+    pytest runs the tests of a base class first, and those of one class from top to bottom. The simplest come first, so
+    that the first failure points at the cause.
+    """
 
     pytestmark = pytest.mark.anyio
 
@@ -43,13 +54,79 @@ class BackendConformance:
         return None
 
     @pytest.fixture
+    def relay_target(self) -> RelayTarget | None:
+        """Return the server's address as "host:port", and a function that returns `settings` with another address."""
+        return None
+
+    @pytest.fixture(autouse=True)
+    def _check_needs(self, request: pytest.FixtureRequest) -> None:
+        for capability in getattr(request.function, "needs", ()):
+            self.skip_unless(capability)
+
+    def skip_unless(self, capability: Capability) -> None:
+        """Skip the rest of the test if the backend does not declare a capability."""
+        if capability not in self.factory.capabilities:
+            skip_without(capability)
+
+    @pytest.fixture
     async def unreachable(self, unreachable_settings: msgspec.Struct | None) -> AsyncIterator[Any]:
-        """Yield a backend whose server is down, or None if it has no server."""
+        """Yield a backend whose server is down."""
         if unreachable_settings is None:
-            yield None
-        else:
-            async with self.factory.open(unreachable_settings) as backend:
-                yield backend
+            skip_without("the fixture `unreachable_settings`", "a server that is down")
+        async with self.factory.open(unreachable_settings) as backend:
+            yield backend
+
+    @pytest.fixture
+    def open_relayed(self, relay_target: RelayTarget | None) -> OpenRelayed:
+        """Return a function that opens the backend behind a relay, and waits until it has connected."""
+        if relay_target is None:
+            skip_without("the fixture `relay_target`", "lost and frozen connections")
+        server, make_settings = relay_target
+
+        @asynccontextmanager
+        async def open_relayed(step: int) -> AsyncIterator[tuple[Any, FaultyRelay]]:
+            relay = FaultyRelay(server, step)
+            async with relay.serve() as address, self.factory.open(make_settings(address)) as backend:
+                await self.wait_until_applied(backend.ping, "a ping through the relay")
+                yield backend, relay
+
+        return open_relayed
+
+    async def at_each_step(
+        self, open_relayed: OpenRelayed, check: Callable[[Any, FaultyRelay], Awaitable[None]]
+    ) -> None:
+        """Run a check with a relay that fails at step 0, 1 and so on, until its call ends before the step."""
+        for step in itertools.count():
+            async with open_relayed(step) as (backend, relay), asyncio.timeout(2 * self.timeout_s):
+                await check(backend, relay)
+                if not relay.has_failed.is_set():
+                    break
+        assert step > 0, "the call did not pass the relay: check the fixture `relay_target`"
+
+    async def assert_recovers(self, open_relayed: OpenRelayed, use: Callable[[Any, str], Awaitable[object]]) -> None:
+        """Cut all connections, first idle and then busy ones, and check that concurrent calls soon work again."""
+        async with open_relayed(0) as (backend, relay):
+
+            async def use_all() -> None:
+                outcomes = await asyncio.gather(*(outcome_of(use(backend, secrets.token_hex(8))) for _ in range(20)))
+                if set(outcomes) != {"applied"}:
+                    raise UnavailableError("a call has failed")
+
+            await use_all()
+            relay.cut()
+            for relay.step in range(0, 12, 3):
+                await self.wait_until_applied(use_all, "the use of the backend after its connections were cut")
+                await asyncio.wait_for(relay.cut_during(use_all()), self.timeout_s)
+            await self.wait_until_applied(use_all, "the use of the backend after its connections were cut")
+
+    async def wait_until_applied(self, call: Callable[[], Awaitable[object]], what: str) -> None:
+        """Repeat a call while it raises `UnavailableError`. It must succeed within half of `timeout_s`."""
+        try:
+            async with asyncio.timeout(self.timeout_s / 2):
+                while await outcome_of(call()) != "applied":  # a backend does not say when it is back
+                    await asyncio.sleep(0.02)
+        except TimeoutError:
+            pytest.fail(f"{what} did not succeed within {self.timeout_s / 2:g} s")
 
     async def assert_unavailable(self, *calls: Coroutine[Any, Any, Any]) -> None:
         """Check that each call raises `UnavailableError`."""
@@ -74,6 +151,18 @@ class BackendConformance:
                 second = None
             yield first, second
 
+    @pytest.fixture
+    async def nodes(self, settings: msgspec.Struct) -> AsyncIterator[tuple[Any, Any]]:
+        """Yield the backend as two nodes see it, or the same one twice if it is not shared.
+
+        A race needs two instances, because a lock inside one instance would hide it.
+        """
+        async with self.open_twice(settings) as (first, second):
+            nodes = first, second if Capability.SHARED in first.capabilities else first
+            for node in nodes:
+                await node.ping()
+            yield nodes
+
     def test_the_settings_are_strict_and_frozen(self) -> None:
         """Settings are a frozen Struct that refuses unknown names."""
         config = self.factory.settings.__struct_config__
@@ -96,109 +185,12 @@ class BackendConformance:
             assert backend.capabilities == self.factory.capabilities
             assert backend.capabilities <= set(Capability)
 
-    async def test_counts_its_connections_if_declared(self, settings: msgspec.Struct) -> None:
-        """A backend that has a pool knows its connections at any time, and has none once it is closed."""
-        if Capability.STATUS not in self.factory.capabilities:
-            return
-
-        async with self.factory.open(settings) as backend:
-            status = require(backend, Capability.STATUS)
-            await backend.ping()
-            if _is_default(status.pool):
-                return
-
-            for stats in [status.pool(), *await _pool_stats_during(status, (backend.ping() for _ in range(100)))]:
-                assert isinstance(stats, PoolStats)
-                assert 0 <= stats.in_use <= stats.open
-                assert stats.open >= 1
-                assert stats.limit is None or stats.in_use <= stats.limit
-                assert stats.retries >= 0
-
-        closed = status.pool()
-        assert closed is None or closed.open == 0
-
     async def test_ping_returns_the_server_name(self, settings: msgspec.Struct) -> None:
         """A ping returns the name of the server."""
         async with self.factory.open(settings) as backend:
             served_by = await backend.ping()
             assert isinstance(served_by, str)
             assert served_by
-
-    async def test_opens_while_the_server_is_down(self, unreachable: Any) -> None:
-        """Opening works, and `ping` raises."""
-        if unreachable is not None:
-            await self.assert_unavailable(unreachable.ping())
-
-    async def test_returns_warnings_if_declared(self, settings: msgspec.Struct) -> None:
-        """`warnings` is not async, and returns a sequence of messages."""
-        if Capability.STATUS in self.factory.capabilities:
-            async with self.factory.open(settings) as backend:
-                await backend.ping()
-                warnings = backend.warnings()
-                assert not isinstance(warnings, str)
-                assert all(isinstance(warning, str) and warning for warning in warnings)
-
-    async def test_keeps_the_last_report_of_each_process_if_declared(self, settings: msgspec.Struct) -> None:
-        """Other processes read a report with its age, until it is replaced or purged."""
-        if Capability.REPORTS not in self.factory.capabilities:
-            return
-
-        one, other = secrets.token_hex(4), secrets.token_hex(4)
-        async with self.open_twice(settings) as (first, second):
-            assert second is not None, "a backend with the capability REPORTS must be SHARED"
-            writer = require(first, Capability.REPORTS)
-            reader = require(second, Capability.REPORTS)
-
-            async def read_ages() -> dict[bytes, int]:
-                reports = await reader.reports()
-                return {data: age_ms for data, age_ms in map(msgspec.structs.astuple, reports) if data in candidates}
-
-            candidates = replaced, older, newer = [b"\x00\xff'" + secrets.token_bytes(1000) for _ in range(3)]
-            await writer.save_report(one, replaced)
-            await writer.save_report(other, older)
-            await asyncio.sleep(0.05)  # the difference between the ages
-            await writer.save_report(one, newer)
-
-            await writer.purge_reports(60_000)
-            ages = await read_ages()
-            assert ages.keys() == {older, newer}
-            assert 0 <= ages[newer] <= ages[older] - 40 < self.timeout_s * 1000
-
-            await writer.purge_reports(0)
-            assert await read_ages() == {}
-
-    async def test_lists_its_servers_if_declared(self, settings: msgspec.Struct, unreachable: Any) -> None:
-        """Each server has an address and a role. One that does not reply is down, which is not an error."""
-        if Capability.STATUS not in self.factory.capabilities:
-            return
-
-        async with self.factory.open(settings) as backend, asyncio.timeout(self.timeout_s):
-            status = require(backend, Capability.STATUS)
-            if _is_default(status.servers):
-                return
-
-            states = await status.servers()
-            assert any(state.status == "up" for state in states)
-            assert all(state.address and state.role and "@" not in state.address for state in states)
-            assert len({state.address for state in states}) == len(states)
-            if unreachable is not None:
-                assert {(state.status, bool(state.detail)) for state in await unreachable.servers()} == {("down", True)}
-
-    async def test_diagnose_never_raises(
-        self, settings: msgspec.Struct, unreachable_settings: msgspec.Struct | None
-    ) -> None:
-        """An unreachable server is a finding."""
-        if self.factory.diagnose is not None:
-            assert isinstance(await self.factory.diagnose(settings), Diagnosis)
-            if unreachable_settings is not None:
-                diagnosis = await self.factory.diagnose(unreachable_settings)
-                assert any(finding.level != "ok" for finding in diagnosis.findings)
-
-    async def test_migrating_again_applies_nothing(self, settings: msgspec.Struct) -> None:
-        """Several nodes may migrate at once, at every start."""
-        if self.factory.migrate is not None:
-            await asyncio.gather(self.factory.migrate(settings), self.factory.migrate(settings))
-            assert list(await self.factory.migrate(settings)) == []
 
     async def test_opens_again_after_closing(self, settings: msgspec.Struct) -> None:
         """A closed backend can be opened again."""
@@ -232,6 +224,104 @@ class BackendConformance:
 
         async with self.factory.open(settings) as backend:
             await backend.ping()
+
+    async def test_opens_while_the_server_is_down(self, unreachable: Any) -> None:
+        """Opening works, and `ping` raises."""
+        await self.assert_unavailable(unreachable.ping())
+
+    @needs(Capability.STATUS)
+    async def test_counts_its_connections_if_declared(self, settings: msgspec.Struct) -> None:
+        """A backend that has a pool knows its connections at any time, and has none once it is closed."""
+        async with self.factory.open(settings) as backend:
+            status = require(backend, Capability.STATUS)
+            await backend.ping()
+            if _is_default(status.pool):
+                skip_without("the method `pool`", "the counts of connections")
+
+            for stats in [status.pool(), *await _pool_stats_during(status, (backend.ping() for _ in range(100)))]:
+                assert isinstance(stats, PoolStats)
+                assert 0 <= stats.in_use <= stats.open
+                assert stats.open >= 1
+                assert stats.limit is None or stats.in_use <= stats.limit
+                assert stats.retries >= 0
+
+        closed = status.pool()
+        assert closed is None or closed.open == 0
+
+    @needs(Capability.STATUS)
+    async def test_returns_warnings_if_declared(self, settings: msgspec.Struct) -> None:
+        """`warnings` is not async, and returns a sequence of messages."""
+        async with self.factory.open(settings) as backend:
+            await backend.ping()
+            warnings = backend.warnings()
+            assert not isinstance(warnings, str)
+            assert all(isinstance(warning, str) and warning for warning in warnings)
+
+    @needs(Capability.REPORTS)
+    async def test_keeps_the_last_report_of_each_process_if_declared(self, settings: msgspec.Struct) -> None:
+        """Other processes read a report with its age, until it is replaced or purged."""
+        one, other = secrets.token_hex(4), secrets.token_hex(4)
+        async with self.open_twice(settings) as (first, second):
+            assert second is not None, "a backend with the capability REPORTS must be SHARED"
+            writer = require(first, Capability.REPORTS)
+            reader = require(second, Capability.REPORTS)
+
+            async def read_ages() -> dict[bytes, int]:
+                reports = await reader.reports()
+                return {data: age_ms for data, age_ms in map(msgspec.structs.astuple, reports) if data in candidates}
+
+            candidates = replaced, older, newer = [b"\x00\xff'" + secrets.token_bytes(1000) for _ in range(3)]
+            await writer.save_report(one, replaced)
+            await writer.save_report(other, older)
+            await asyncio.sleep(0.05)  # the difference between the ages
+            await writer.save_report(one, newer)
+
+            await writer.purge_reports(60_000)
+            ages = await read_ages()
+            assert ages.keys() == {older, newer}
+            assert 0 <= ages[newer] <= ages[older] - 40 < self.timeout_s * 1000
+
+            await writer.purge_reports(0)
+            assert await read_ages() == {}
+
+    @needs(Capability.STATUS)
+    async def test_lists_its_servers_if_declared(
+        self, settings: msgspec.Struct, unreachable_settings: msgspec.Struct | None
+    ) -> None:
+        """Each server has an address and a role. One that does not reply is down, which is not an error."""
+        async with self.factory.open(settings) as backend, asyncio.timeout(self.timeout_s):
+            status = require(backend, Capability.STATUS)
+            if _is_default(status.servers):
+                skip_without("the method `servers`", "the list of servers")
+
+            states = await status.servers()
+            assert any(state.status == "up" for state in states)
+            assert all(state.address and state.role and "@" not in state.address for state in states)
+            assert len({state.address for state in states}) == len(states)
+
+        if unreachable_settings is not None:
+            async with self.factory.open(unreachable_settings) as unreachable, asyncio.timeout(self.timeout_s):
+                assert {(state.status, bool(state.detail)) for state in await unreachable.servers()} == {("down", True)}
+
+    async def test_diagnose_never_raises(
+        self, settings: msgspec.Struct, unreachable_settings: msgspec.Struct | None
+    ) -> None:
+        """An unreachable server is a finding."""
+        if self.factory.diagnose is None:
+            skip_without("`diagnose` in the factory", "the findings for `kvctl doctor`")
+
+        assert isinstance(await self.factory.diagnose(settings), Diagnosis)
+        if unreachable_settings is not None:
+            diagnosis = await self.factory.diagnose(unreachable_settings)
+            assert any(finding.level != "ok" for finding in diagnosis.findings)
+
+    async def test_migrating_again_applies_nothing(self, settings: msgspec.Struct) -> None:
+        """Several nodes may migrate at once, at every start."""
+        if self.factory.migrate is None:
+            skip_without("`migrate` in the factory", "migrations of a schema")
+
+        await asyncio.gather(self.factory.migrate(settings), self.factory.migrate(settings))
+        assert list(await self.factory.migrate(settings)) == []
 
 
 def _is_default(method: Any) -> bool:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Mapping
+from functools import partial
 from typing import ClassVar, Final
 
 import msgspec
 import pytest
 
 from kvcore.backends import (
+    MAX_READ_BYTES,
     BackendFactory,
     Cache,
     CacheStats,
@@ -22,14 +24,18 @@ from kvcore.backends import (
 )
 from kvcore.backends.slots import Lease, Reservation, Slot
 from kvcore.model import ZERO, Entry, Version, successor
-from kvcore.testing.backend import BackendConformance
+from kvcore.testing.backend import BackendConformance, OpenRelayed
 from kvcore.testing.cache_model import LONG_MS, Request, histories, perform, transition, with_prefix
-from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
+from kvcore.testing.relay import FaultyRelay
+from kvcore.testing.requirements import needs, skip_without
+from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, shorten, version
 from kvcore.testing.waiting import cancel_midway, eventually, for_all, read_all
 
 __all__ = ("CacheConformance",)
 
 SHORT_MS: Final = 60
+
+Nodes = tuple[Cache, Cache]
 
 SLOTS: Final[dict[str, Slot]] = {
     "absent": None,
@@ -45,6 +51,7 @@ SLOTS: Final[dict[str, Slot]] = {
 }
 
 FIVE: Final = Entry(version(5), b"five")
+SIX: Final = Entry(version(6), b"six")
 REQUESTS: Final[dict[str, Request]] = {
     "reserve-as-writer": ReserveRequest("", "mine", False, LONG_MS),
     "reserve-as-reader": ReserveRequest("", "mine", True, LONG_MS),
@@ -69,77 +76,7 @@ class CacheConformance(BackendConformance):
         async with self.factory.open(settings) as cache:
             yield cache
 
-    # --- the transitions ---
-
-    @pytest.mark.parametrize("request_name", REQUESTS)
-    @pytest.mark.parametrize("slot_name", SLOTS)
-    async def test_slot_transitions_match_the_model(
-        self, cache: Cache, prefix: str, slot_name: str, request_name: str
-    ) -> None:
-        """Every operation finds and leaves every kind of slot as `kvcore.backends.slots` has it."""
-        before, request = SLOTS[slot_name], with_prefix(prefix, REQUESTS[request_name])
-        await _set_slot(cache, prefix, before)
-        after, result = transition(before, request)
-        assert list(await perform(cache, [request])) == [result]
-        assert await _inspect_slot(cache, prefix) == after
-
-    async def test_agrees_with_the_pure_functions_on_any_history(self, cache: Cache, prefix: str) -> None:
-        """Any sequence of operations gives the same results and slots as the model."""
-        counter = itertools.count()
-
-        async def check(history: list[list[Request]]) -> None:
-            namespace = f"{prefix}{next(counter)}/"
-            model: dict[str, Slot] = {f"{namespace}{key}": None for key in "abc"}
-            for call in history:
-                requests = [with_prefix(namespace, request) for request in call]
-                results = []
-                for request in requests:
-                    model[request.key], result = transition(model[request.key], request)
-                    results.append(result)
-
-                assert list(await perform(cache, requests)) == results
-                assert list(await cache.read(list(model))) == [
-                    slot if isinstance(slot, Entry) else None for slot in model.values()
-                ]
-
-        await for_all(histories(), check, examples=100)
-
-    # --- the shape of calls ---
-
-    async def test_accepts_empty_calls(self, cache: Cache) -> None:
-        """An empty call returns an empty result."""
-        assert list(await cache.read([])) == []
-        assert list(await cache.reserve([])) == []
-        assert list(await cache.install([])) == []
-        assert list(await cache.refresh([])) == []
-
-    async def test_returns_results_in_request_order(self, cache: Cache, prefix: str) -> None:
-        """Results are in the order of the request, including misses and repeated keys."""
-        entries = {f"{prefix}{n}": Entry(version(n + 1), b"%d" % n) for n in range(0, 1000, 2)}
-        await _fill(cache, entries)
-        keys = [f"{prefix}{n}" for n in (*range(999, -1, -1), 4, 4, 5)]
-        assert await read_all(cache.read, keys) == [entries.get(key) for key in keys]
-
-    async def test_handles_a_repeated_key_in_order(self, cache: Cache, prefix: str) -> None:
-        """Within one call too the first to ask for a lease gets it, and the newest entry stays."""
-        key = f"{prefix}key"
-        requests = [ReserveRequest(key, "first", True, LONG_MS), ReserveRequest(key, "second", True, LONG_MS)]
-        assert [result.granted for result in await cache.reserve(requests)] == [True, False]
-        newer, older = Entry(version(2), b"two"), Entry(version(1), b"one")
-        await cache.install(
-            [InstallRequest(key, newer, "first", LONG_MS), InstallRequest(key, older, "first", LONG_MS)]
-        )
-        assert list(await cache.read([key, key])) == [newer, newer]
-
     # --- round trips ---
-
-    async def test_keeps_keys_of_every_kind_apart(self, cache: Cache, prefix: str) -> None:
-        """Keys are equal only if all their characters are, whatever these mean to the server, up to the longest key."""
-        entries = {key: Entry(version(n + 1), b"%d" % n) for n, key in enumerate(edge_case_keys(prefix))}
-        await _fill(cache, entries)
-        actual = dict(zip(entries, await read_all(cache.read, list(entries)), strict=True))
-        mismatches = {key[:80]: entry for key, entry in actual.items() if entry != entries[key]}
-        assert mismatches == {}
 
     @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
     async def test_returns_any_bytes_unchanged(self, cache: Cache, prefix: str, value: bytes) -> None:
@@ -147,12 +84,35 @@ class CacheConformance(BackendConformance):
         await _fill(cache, {prefix: Entry(version(1), value)})
         assert list(await cache.read([prefix])) == [Entry(version(1), value)]
 
-    async def test_returns_a_large_value_whole_or_not_at_all(self, cache: Cache, prefix: str) -> None:
+    async def test_keeps_keys_of_every_kind_apart(self, cache: Cache, prefix: str) -> None:
+        """Keys are equal only if all their characters are, whatever these mean to the server, up to the longest key."""
+        entries = {key: Entry(version(n + 1), b"%d" % n) for n, key in enumerate(edge_case_keys(prefix))}
+        await _fill(cache, entries)
+        actual = dict(zip(entries, await read_all(cache.read, list(entries)), strict=True))
+        mismatches = {shorten(key): entry for key, entry in actual.items() if entry != entries[key]}
+        assert mismatches == {}
+
+    @pytest.mark.parametrize("method", ["install", "refresh"])
+    async def test_returns_a_large_value_whole_or_not_at_all(self, cache: Cache, prefix: str, method: str) -> None:
         """An entry that is too large may be left out. It is never cut, and nothing older stays in its place."""
-        large = Entry(version(2), bytes(range(256)) * 8192)
-        await _fill(cache, {prefix: Entry(version(1), b"small")})
-        (is_visible,) = await cache.install([InstallRequest(prefix, large, "", LONG_MS)])
-        assert list(await cache.read([prefix])) == [large if is_visible else None]
+        large = Entry(version(6), bytes(range(256)) * 8192)
+        await _fill(cache, {prefix: FIVE})
+        (result,) = await perform(cache, [_replacement(method, prefix, large)])
+        allowed = [large if result else None] if method == "install" else [large, None]
+        assert (await cache.read([prefix]))[0] in allowed
+
+    @needs(Capability.SHARED)
+    async def test_a_read_of_large_values_keeps_max_read_bytes(self, cache: Cache, prefix: str) -> None:
+        """The values of a shared cache are not in the node's memory, so one `read` returns only the first of them."""
+        entry, keys = Entry(version(1), bytes(MAX_READ_BYTES // 8)), [f"{prefix}{n}" for n in range(64)]
+        for key in keys:
+            await _fill(cache, {key: entry})
+        entries = list(await cache.read(keys))
+        await cache.clear()
+
+        if len(entries) == len(keys) and entries.count(None) > len(keys) // 4:
+            skip_without("room for 32 MiB in the cache", "the limit MAX_READ_BYTES")
+        assert 0 < len(entries) < len(keys), "`read` has returned 6 times MAX_READ_BYTES at once"
 
     @pytest.mark.parametrize("media_type", MEDIA_TYPES, ids=lambda media_type: media_type[:20])
     async def test_returns_the_media_type(self, cache: Cache, prefix: str, media_type: str) -> None:
@@ -203,69 +163,87 @@ class CacheConformance(BackendConformance):
         refreshes = [RefreshRequest(prefix, entry.version, None, LONG_MS) for entry in (low, middle, high)]
         assert list(await cache.refresh(refreshes)) == [False, False, True]
 
-    # --- accepted writes ---
+    async def test_compares_lease_ids_in_all_their_characters(self, cache: Cache, prefix: str) -> None:
+        """The ids of one node's leases differ only at their ends."""
+        own = "w0123456789abcdef012"
+        await cache.reserve([ReserveRequest(prefix, own, False, LONG_MS)])
+        installs = [InstallRequest(prefix, FIVE, lease_id, LONG_MS) for lease_id in (own[:-1], own + "0", own)]
+        assert [(await cache.install([install]))[0] for install in installs] == [False, False, True]
 
-    async def test_scans_entries_but_not_leases(self, cache: Cache, prefix: str) -> None:
-        """A scan finds the version of every kind of entry, and neither leases nor slots whose TTL has ended."""
-        if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
-            return
-        for name, slot in SLOTS.items():
-            await _set_slot(cache, prefix + name, slot)
-        await self._wait_for_short_ttl(cache, prefix)
-        expected = {prefix + name: slot.version for name, slot in SLOTS.items() if isinstance(slot, Entry)}
-        assert await _scan(cache, prefix) == expected
-        assert (await _scan(cache, "")).items() >= expected.items()
+    # --- the shape of calls ---
 
-    async def test_scans_a_prefix_literally(self, cache: Cache, prefix: str) -> None:
-        """No character of a prefix has a special meaning, and a prefix may be as long as a key."""
-        if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
-            return
-        keys = edge_case_keys(prefix)
-        await _fill(cache, dict.fromkeys(keys, FIVE))
-        for start in keys:
-            assert set(await _scan(cache, start)) == {key for key in keys if key.startswith(start)}
+    async def test_accepts_empty_calls(self, cache: Cache) -> None:
+        """An empty call returns an empty result."""
+        assert list(await cache.read([])) == []
+        assert list(await cache.reserve([])) == []
+        assert list(await cache.install([])) == []
+        assert list(await cache.refresh([])) == []
 
-    async def test_a_scan_misses_no_entry_while_others_change(self, cache: Cache, prefix: str) -> None:
-        """Reads, removals and new entries between the pages hide no entry that was there throughout."""
-        if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
-            return
-        keys = [f"{prefix}{n}" for n in range(7000)]
-        await _fill(cache, dict.fromkeys(keys, FIVE))
-        page = await require(cache, Capability.ACCEPTED_WRITES).scan(prefix, None)
-        await read_all(cache.read, keys[::-7])
-        await cache.refresh([RefreshRequest(key, version(9), None, LONG_MS) for key in list(page.versions)[:500]])
-        await _fill(cache, {f"{prefix}new {n}": FIVE for n in range(100)})
-        rest = {} if page.cursor is None else await _scan(cache, prefix, page.cursor)
-        assert set(keys) - set(page.versions) - set(rest) == set()
-        await cache.clear()
+    async def test_returns_results_in_request_order(self, cache: Cache, prefix: str) -> None:
+        """Results are in the order of the request, including misses and repeated keys."""
+        entries = {f"{prefix}{n}": Entry(version(n + 1), b"%d" % n) for n in range(0, 1000, 2)}
+        await _fill(cache, entries)
+        keys = [f"{prefix}{n}" for n in (*range(999, -1, -1), 4, 4, 5)]
+        assert await read_all(cache.read, keys) == [entries.get(key) for key in keys]
 
-    async def test_the_floor_stops_older_accepted_entries(self, cache: Cache, prefix: str) -> None:
-        """Newer ones and fills from the store pass, and a lower floor changes nothing."""
-        if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
-            return
+    async def test_handles_a_repeated_key_in_order(self, cache: Cache, prefix: str) -> None:
+        """Within one call too the first to ask for a lease gets it, and the newest entry stays."""
+        key = f"{prefix}key"
+        requests = [ReserveRequest(key, "first", True, LONG_MS), ReserveRequest(key, "second", True, LONG_MS)]
+        assert [result.granted for result in await cache.reserve(requests)] == [True, False]
+        newer, older = Entry(version(2), b"two"), Entry(version(1), b"one")
+        await cache.install(
+            [InstallRequest(key, newer, "first", LONG_MS), InstallRequest(key, older, "first", LONG_MS)]
+        )
+        assert list(await cache.read([key, key])) == [newer, newer]
 
-        cases = {f"{prefix}older": (4, True), f"{prefix}newer": (6, True), f"{prefix}fill": (4, False)}
-        await cache.reserve([ReserveRequest(key, "mine", False, LONG_MS) for key in cases])
-        for number in (5, 3):
-            await require(cache, Capability.ACCEPTED_WRITES).raise_cache_floor(version(number))
+    # --- the transitions ---
 
-        installs = [
-            InstallRequest(key, Entry(version(number), b""), "mine", LONG_MS, accepted)
-            for key, (number, accepted) in cases.items()
-        ]
-        assert list(await cache.install(installs)) == [False, True, True]
-        assert [entry is not None for entry in await cache.read(list(cases))] == [False, True, True]
+    @pytest.mark.parametrize("request_name", REQUESTS)
+    @pytest.mark.parametrize("slot_name", SLOTS)
+    async def test_slot_transitions_match_the_model(
+        self, cache: Cache, prefix: str, slot_name: str, request_name: str
+    ) -> None:
+        """Every operation finds and leaves every kind of slot as `kvcore.backends.slots` has it."""
+        before, request = SLOTS[slot_name], with_prefix(prefix, REQUESTS[request_name])
+        await _set_slot(cache, prefix, before)
+        after, result = transition(before, request)
+        assert list(await perform(cache, [request])) == [result]
+        assert await _inspect_slot(cache, prefix) == after
+
+    async def test_agrees_with_the_pure_functions_on_any_history(self, cache: Cache, prefix: str) -> None:
+        """Any sequence of operations gives the same results and slots as the model."""
+        counter = itertools.count()
+
+        async def check(history: list[list[Request]]) -> None:
+            namespace = f"{prefix}{next(counter)}/"
+            model: dict[str, Slot] = {f"{namespace}{key}": None for key in "abc"}
+            for call in history:
+                requests = [with_prefix(namespace, request) for request in call]
+                results = []
+                for request in requests:
+                    model[request.key], result = transition(model[request.key], request)
+                    results.append(result)
+
+                assert list(await perform(cache, requests)) == results
+                assert list(await cache.read(list(model))) == [
+                    slot if isinstance(slot, Entry) else None for slot in model.values()
+                ]
+
+        await for_all(histories(), check, examples=100)
 
     # --- the checkpoint ---
 
-    async def test_replaces_only_the_expected_checkpoint(self, cache: Cache, prefix: str) -> None:
+    async def test_replaces_only_the_expected_checkpoint(self, nodes: Nodes, prefix: str) -> None:
         """Exactly one of many concurrent callers replaces a checkpoint. An empty string matches no saved one."""
+        cache = nodes[0]
         previous = await cache.checkpoint()
         candidates = [f"{prefix}{n}".ljust(1023, ".") for n in range(20)]
-        saved = await asyncio.gather(*(cache.save_checkpoint(previous, candidate) for candidate in candidates))
+        saved = await asyncio.gather(*(nodes[n % 2].save_checkpoint(previous, candidates[n]) for n in range(20)))
         assert saved.count(True) == 1
         winner = candidates[saved.index(True)]
         assert not await cache.save_checkpoint("", prefix)
+        assert not await cache.save_checkpoint(winner[:-1] + "!", prefix)
         assert await cache.checkpoint() == winner
         assert await cache.save_checkpoint(winner, winner)
 
@@ -334,33 +312,107 @@ class CacheConformance(BackendConformance):
         await cache.refresh([RefreshRequest(prefix, FIVE.version, FIVE, SHORT_MS)])
         await self._wait_until_absent(cache, prefix)
 
-    async def test_a_new_entry_sets_its_ttl(self, cache: Cache, prefix: str) -> None:
-        """A new entry has its own TTL, not the remainder of the previous one."""
-        await _fill(cache, {prefix: FIVE}, ttl_ms=SHORT_MS)
-        await cache.refresh([RefreshRequest(prefix, version(6), Entry(version(6), b"six"), LONG_MS)])
+    @pytest.mark.parametrize("method", ["install", "refresh"])
+    @pytest.mark.parametrize("before", [FIVE, Lease("seed")], ids=["entry", "lease"])
+    async def test_a_new_entry_sets_its_ttl(self, cache: Cache, prefix: str, method: str, before: Slot) -> None:
+        """A new entry has its own TTL, shorter or longer than the TTL of what it replaces."""
+        short, long = f"{prefix}short", f"{prefix}long"
+        await _set_slot(cache, short, before)
+        await perform(cache, [_replacement(method, short, SIX, SHORT_MS)])
+
+        await _set_slot(cache, long, before, 2 * SHORT_MS)
+        await perform(cache, [_replacement(method, long, SIX)])
+        # On a machine that stood still, the first slot may have ended before it was replaced. Then there is no entry.
+        entries = list(await cache.read([long]))
+
+        await self._wait_until_absent(cache, short)
         await self._wait_for_short_ttl(cache, prefix)
-        actual = list(await cache.read([prefix]))
-        # On a machine that stood still for long the first entry may have ended before it was replaced: then there is
-        # none.
-        assert actual != [FIVE]
+        await self._wait_for_short_ttl(cache, prefix)
+        assert list(await cache.read([long])) == entries
+
+    async def test_takes_a_ttl_of_months(self, cache: Cache, prefix: str) -> None:
+        """It needs more than 32 bits. Memcached takes a TTL of more than 30 days for a point in time."""
+        await _fill(cache, {prefix: FIVE}, ttl_ms=90 * 86_400_000)
+        assert list(await cache.read([prefix])) == [FIVE]
+
+    # --- accepted writes ---
+
+    @needs(Capability.ACCEPTED_WRITES)
+    async def test_scans_entries_but_not_leases(self, cache: Cache, prefix: str) -> None:
+        """A scan finds the version of every kind of entry, and neither leases nor slots whose TTL has ended."""
+        for name, slot in SLOTS.items():
+            await _set_slot(cache, prefix + name, slot)
+        await self._wait_for_short_ttl(cache, prefix)
+        expected = {prefix + name: slot.version for name, slot in SLOTS.items() if isinstance(slot, Entry)}
+        assert await _scan(cache, prefix) == expected
+        assert (await _scan(cache, "")).items() >= expected.items()
+
+    @needs(Capability.ACCEPTED_WRITES)
+    async def test_scans_a_prefix_literally(self, cache: Cache, prefix: str) -> None:
+        """No character of a prefix has a special meaning, and a prefix may be as long as a key."""
+        keys = edge_case_keys(prefix)
+        await _fill(cache, dict.fromkeys(keys, FIVE))
+        for start in keys:
+            assert set(await _scan(cache, start)) == {key for key in keys if key.startswith(start)}
+
+    @needs(Capability.ACCEPTED_WRITES)
+    async def test_a_scan_misses_no_entry_while_others_change(self, cache: Cache, prefix: str) -> None:
+        """Reads, removals and new entries between the pages hide no entry that was there throughout."""
+        keys = [f"{prefix}{n}" for n in range(7000)]
+        await _fill(cache, dict.fromkeys(keys, FIVE))
+        page = await require(cache, Capability.ACCEPTED_WRITES).scan(prefix, None)
+        await read_all(cache.read, keys[::-7])
+        await cache.refresh([RefreshRequest(key, version(9), None, LONG_MS) for key in list(page.versions)[:500]])
+        await _fill(cache, {f"{prefix}new {n}": FIVE for n in range(100)})
+        rest = {} if page.cursor is None else await _scan(cache, prefix, page.cursor)
+        assert set(keys) - set(page.versions) - set(rest) == set()
+        await cache.clear()
+
+    @needs(Capability.ACCEPTED_WRITES)
+    async def test_the_floor_stops_older_accepted_entries(self, nodes: Nodes, prefix: str) -> None:
+        """Newer ones and fills from the store pass, and a lower floor changes nothing. All nodes have one floor."""
+        cache, other = nodes
+        cases = {f"{prefix}older": (4, True), f"{prefix}newer": (6, True), f"{prefix}fill": (4, False)}
+        await cache.reserve([ReserveRequest(key, "mine", False, LONG_MS) for key in cases])
+        for number in (5, 3):
+            await require(other, Capability.ACCEPTED_WRITES).raise_cache_floor(version(number))
+
+        installs = [
+            InstallRequest(key, Entry(version(number), b""), "mine", LONG_MS, accepted)
+            for key, (number, accepted) in cases.items()
+        ]
+        assert list(await cache.install(installs)) == [False, True, True]
+        assert [entry is not None for entry in await cache.read(list(cases))] == [False, True, True]
 
     # --- concurrency ---
 
-    async def test_grants_a_lease_to_one_of_many_readers(self, cache: Cache, prefix: str) -> None:
+    async def test_grants_a_lease_to_one_of_many_readers(self, nodes: Nodes, prefix: str) -> None:
         """Of any number of readers who ask at once exactly one gets the lease."""
         for round_ in range(5):
             key = f"{prefix}{round_}"
-            requests = (cache.reserve([ReserveRequest(key, f"lease {n}", True, LONG_MS)]) for n in range(100))
+            requests = (nodes[n % 2].reserve([ReserveRequest(key, f"lease {n}", True, LONG_MS)]) for n in range(100))
             granted = [result.granted for (result,) in await asyncio.gather(*requests)]
             assert granted.count(True) == 1
 
-    async def test_the_newest_of_many_writers_stays(self, cache: Cache, prefix: str) -> None:
-        """Of entries that are installed at once, in any order, the one with the highest version stays."""
-        await _fill(cache, {prefix: Entry(version(1), b"first")})
-        order = [(7 * n) % 101 + 2 for n in range(101)]
-        fills = (cache.install([InstallRequest(prefix, Entry(version(n), b"%d" % n), "", LONG_MS)]) for n in order)
-        await asyncio.gather(*fills)
-        assert list(await cache.read([prefix])) == [Entry(version(102), b"102")]
+    @pytest.mark.parametrize("method", ["install", "refresh"])
+    async def test_the_newest_of_many_writers_stays(self, nodes: Nodes, prefix: str, method: str) -> None:
+        """Of entries that are written at once, in any order, the one with the highest version stays."""
+        await _fill(nodes[0], {prefix: Entry(version(1), b"first")})
+        entries = [Entry(version((7 * n) % 101 + 2), b"%d" % n) for n in range(101)]
+        await asyncio.gather(*(perform(nodes[n % 2], [_replacement(method, prefix, entries[n])]) for n in range(101)))
+        assert list(await nodes[0].read([prefix])) == [max(entries, key=lambda entry: entry.version)]
+
+    async def test_a_fill_that_meets_a_refresh_leaves_no_stale_entry(self, nodes: Nodes, prefix: str) -> None:
+        """The refresh drops either the lease or the entry. A fill checks its lease and writes in one atomic step."""
+        for step in range(40):
+            key = f"{prefix}{step}"
+            await _set_slot(nodes[0], key, Lease("seed"))
+            calls = [
+                nodes[0].install([InstallRequest(key, FIVE, "seed", LONG_MS)]),
+                nodes[1].refresh([RefreshRequest(key, SIX.version, None, LONG_MS)]),
+            ]
+            await asyncio.gather(*(reversed(calls) if step % 2 else calls))
+            assert list(await nodes[0].read([key])) == [None]
 
     async def test_overlapping_calls_get_their_own_results(self, cache: Cache, prefix: str) -> None:
         """Concurrent callers each get their own result."""
@@ -374,11 +426,12 @@ class CacheConformance(BackendConformance):
 
     # --- other methods ---
 
-    async def test_clear_forgets_entries_and_leases(self, cache: Cache, prefix: str) -> None:
-        """Clearing removes all slots and invalidates their leases."""
+    async def test_clear_forgets_entries_and_leases(self, nodes: Nodes, prefix: str) -> None:
+        """Clearing removes all slots and invalidates their leases, for all nodes."""
+        cache, other = nodes
         await _fill(cache, {f"{prefix}entry": FIVE})
         await cache.reserve([ReserveRequest(f"{prefix}lease", "mine", False, LONG_MS)])
-        await cache.clear()
+        await other.clear()
         await cache.install([InstallRequest(f"{prefix}{name}", FIVE, "mine", LONG_MS) for name in ("entry", "lease")])
         assert list(await cache.read([f"{prefix}entry", f"{prefix}lease"])) == [None, None]
 
@@ -400,26 +453,28 @@ class CacheConformance(BackendConformance):
 
     async def test_an_in_process_cache_never_waits(self, cache: Cache, prefix: str) -> None:
         """Its calls have no deadline, so they must return before the event loop runs anything else."""
-        if cache.in_process:
-            await _fill(cache, {f"{prefix}entry": FIVE})
-            turns: list[None] = []
-            asyncio.get_running_loop().call_soon(turns.append, None)
-            await cache.read([f"{prefix}entry", f"{prefix}missing"])
-            assert not turns, "`in_process` is set, yet `read` has waited"
-            await cache.reserve([ReserveRequest(f"{prefix}missing", "lease", False, LONG_MS)])
-            await cache.install([InstallRequest(f"{prefix}missing", FIVE, "lease", LONG_MS)])
-            await cache.refresh([RefreshRequest(f"{prefix}missing", FIVE.version, FIVE, LONG_MS, "lease")])
-            assert not turns, "`in_process` is set, yet `reserve`, `install` or `refresh` has waited"
+        if not cache.in_process:
+            skip_without("`in_process`", "calls without a deadline")
 
-    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Cache | None) -> None:
-        """No exception of the driver escapes."""
-        if unreachable is not None:
-            await self.assert_unavailable(
-                unreachable.read(["a"]),
-                unreachable.reserve([ReserveRequest("a", "mine", True, 1000)]),
-                unreachable.clear(),
-                unreachable.checkpoint(),
-            )
+        await _fill(cache, {f"{prefix}entry": FIVE})
+        turns: list[None] = []
+        asyncio.get_running_loop().call_soon(turns.append, None)
+        await cache.read([f"{prefix}entry", f"{prefix}missing"])
+        assert not turns, "`in_process` is set, yet `read` has waited"
+        await cache.reserve([ReserveRequest(f"{prefix}missing", "lease", False, LONG_MS)])
+        await cache.install([InstallRequest(f"{prefix}missing", FIVE, "lease", LONG_MS)])
+        await cache.refresh([RefreshRequest(f"{prefix}missing", FIVE.version, FIVE, LONG_MS, "lease")])
+        assert not turns, "`in_process` is set, yet `reserve`, `install` or `refresh` has waited"
+
+    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Cache) -> None:
+        """No exception of the driver escapes, and no failure is hidden: a lost refresh would leave a stale entry."""
+        await self.assert_unavailable(
+            unreachable.read(["a"]),
+            *(perform(unreachable, [with_prefix("a", request)]) for request in REQUESTS.values()),
+            unreachable.clear(),
+            unreachable.checkpoint(),
+            unreachable.save_checkpoint("", "a"),
+        )
 
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """A durable cache has its entries after reopening; an in-process one has lost them."""
@@ -442,9 +497,57 @@ class CacheConformance(BackendConformance):
             if Capability.SHARED in self.factory.capabilities:
                 assert list(await second.read([f"{prefix}entry"])) == [FIVE]
                 assert await _inspect_slot(second, f"{prefix}lease") == Lease("theirs")
+                await first.refresh([RefreshRequest(f"{prefix}entry", SIX.version, SIX, LONG_MS)])
+                assert list(await second.read([f"{prefix}entry"])) == [SIX], "a node keeps its own copy of an entry"
             elif second is not None:
                 assert list(await second.read([f"{prefix}entry"])) == [None]
                 assert await _inspect_slot(second, f"{prefix}lease") is None
+
+    # --- lost connections ---
+
+    async def test_works_again_after_its_connections_were_cut(self, open_relayed: OpenRelayed, prefix: str) -> None:
+        """Dead connections are replaced."""
+        await self.assert_recovers(open_relayed, lambda cache, key: _fill(cache, {prefix + key: FIVE}))
+
+    @needs(Capability.SHARED)
+    async def test_a_call_that_is_cut_off_leaves_nothing_stale(
+        self, open_relayed: OpenRelayed, cache: Cache, prefix: str
+    ) -> None:
+        """A read returns no part of a value. A refresh either raises, or has replaced the older entry."""
+
+        async def read_and_refresh(relayed: Cache, key: str) -> None:
+            assert (await relayed.read([key]))[0] in (old, None)
+            await relayed.refresh([RefreshRequest(key, SIX.version, SIX, LONG_MS)])
+
+        async def check(relayed: Cache, relay: FaultyRelay) -> None:
+            key = f"{prefix}{relay.step}"
+            await _fill(cache, {key: old})
+            outcome = await relay.cut_during(read_and_refresh(relayed, key))
+            allowed = {"applied": [SIX], "not-applied": [old], "unknown": [old, SIX]}[outcome]
+            assert (await cache.read([key]))[0] in (*allowed, None), f"the outcome was {outcome!r}"
+
+        old = Entry(version(5), b"old " * 250)
+        await self.at_each_step(open_relayed, check)
+
+    @needs(Capability.SHARED)
+    @pytest.mark.parametrize("method", ["install", "refresh"])
+    @pytest.mark.parametrize("before", [FIVE, Lease("seed")], ids=["entry", "lease"])
+    async def test_a_frozen_call_neither_blocks_nor_undoes_a_refresh(
+        self, open_relayed: OpenRelayed, cache: Cache, prefix: str, method: str, before: Slot
+    ) -> None:
+        """While one node hangs in the middle of writing version 6, another learns of version 7."""
+
+        async def check(relayed: Cache, relay: FaultyRelay) -> None:
+            key = f"{prefix}{relay.step}"
+            await _set_slot(cache, key, before)
+            refresh = partial(cache.refresh, [RefreshRequest(key, version(7), None, LONG_MS)])
+            meanwhile = partial(
+                self.wait_until_applied, refresh, f"a refresh beside a call frozen at step {relay.step}"
+            )
+            await relay.freeze_during(perform(relayed, [_replacement(method, key, SIX)]), meanwhile)
+            assert list(await cache.read([key])) == [None], f"after a pause at step {relay.step}, the entry is stale"
+
+        await self.at_each_step(open_relayed, check)
 
     # --- helpers ---
 
@@ -478,11 +581,18 @@ async def _scan(cache: Cache, prefix: str, cursor: str | None = None) -> dict[st
             return versions
 
 
-async def _set_slot(cache: Cache, key: str, slot: Slot) -> None:
+def _replacement(method: str, key: str, entry: Entry, ttl_ms: int = LONG_MS) -> Request:
+    """Return a request for "install" or "refresh" that replaces an older entry, or the lease of `_fill`."""
+    if method == "install":
+        return InstallRequest(key, entry, "seed", ttl_ms)
+    return RefreshRequest(key, entry.version, entry, ttl_ms, "seed")
+
+
+async def _set_slot(cache: Cache, key: str, slot: Slot, ttl_ms: int = LONG_MS) -> None:
     if isinstance(slot, Lease):
-        await cache.reserve([ReserveRequest(key, slot.id, False, LONG_MS)])
+        await cache.reserve([ReserveRequest(key, slot.id, False, ttl_ms)])
     elif slot is not None:
-        await _fill(cache, {key: slot})
+        await _fill(cache, {key: slot}, ttl_ms=ttl_ms)
 
 
 async def _inspect_slot(cache: Cache, key: str) -> Slot:

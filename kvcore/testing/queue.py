@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, ClassVar, TypeVar, get_args
 
 import msgspec
@@ -18,19 +18,21 @@ from kvcore.backends import (
     Delivery,
     Message,
     Queue,
-    QueueAdministration,
     QueueStats,
     require,
 )
-from kvcore.errors import UnavailableError
+from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor, version_at
-from kvcore.testing.backend import BackendConformance
+from kvcore.testing.backend import BackendConformance, OpenRelayed
+from kvcore.testing.relay import FaultyRelay
+from kvcore.testing.requirements import needs, skip_without
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
 from kvcore.testing.waiting import cancel_midway, eventually
 
 __all__ = ("QueueConformance",)
 
 T = TypeVar("T")
+Nodes = tuple[Queue, Queue]
 CHANNELS: tuple[Channel, ...] = get_args(Channel)
 
 
@@ -38,6 +40,8 @@ class QueueConformance(BackendConformance):
     """Tests for every queue. It must be empty, and used only by the test."""
 
     factory: ClassVar[BackendFactory[Queue]]
+
+    test_keeps_the_last_report_of_each_process_if_declared = None  # type: ignore[assignment]  # only caches and stores
 
     @pytest.fixture
     async def queue(self, settings: msgspec.Struct) -> AsyncIterator[Queue]:
@@ -76,8 +80,11 @@ class QueueConformance(BackendConformance):
         assert message.mutation == large
 
     async def test_deliveries_keep_the_limit(self, queue: Queue, prefix: str) -> None:
-        """A delivery has at least one message and at most as many as asked for, and all of them come."""
+        """A delivery has at least one message and at most as many as asked for, even after a redelivery. All come."""
         await queue.publish("writes", [_mutation(f"{prefix}{n}", n) for n in range(1, 101)])
+        async with queue.consume("writes", 50) as deliveries:
+            await self._next(deliveries)
+
         seen: list[Message] = []
         async with queue.consume("writes", 7) as deliveries:
             while len(seen) < 100:
@@ -86,6 +93,24 @@ class QueueConformance(BackendConformance):
                 seen += delivery.messages
                 await delivery.settle(_results(delivery))
         assert {message.mutation.key for message in seen} == {f"{prefix}{n}" for n in range(1, 101)}
+
+    async def test_a_delivery_begins_with_its_oldest_message(self, queue: Queue, prefix: str) -> None:
+        """The order counts beyond 9 too, where ids that are compared as text go wrong."""
+        for n in range(1, 13):
+            await queue.publish("writes", [_mutation(prefix, n)])
+        async with queue.consume("writes", 20) as deliveries:
+            versions = [message.mutation.version for message in (await self._next(deliveries)).messages]
+        assert versions == sorted(versions)
+
+    async def test_keeps_a_long_backlog_or_refuses_it(self, queue: Queue, prefix: str) -> None:
+        """A full queue raises `OverloadedError`. It never drops confirmed messages to make room."""
+        count = 0
+        with suppress(OverloadedError):
+            while count < 12_000:
+                await queue.publish("writes", [_mutation(f"{prefix}{count + n}", 1) for n in range(200)])
+                count += 200
+        received = await self._drain(queue, count, limit=500)
+        assert len({message.mutation.key for message in received}) == count
 
     async def test_keeps_the_channels_apart(self, queue: Queue, prefix: str) -> None:
         """What was published on one channel comes on that channel alone."""
@@ -145,7 +170,7 @@ class QueueConformance(BackendConformance):
         await self._assert_empty(queue)
 
     async def test_unacked_messages_are_redelivered_when_the_consumer_fails(self, queue: Queue, prefix: str) -> None:
-        """A consumer that ends by an exception loses nothing, and the exception passes."""
+        """A consumer that ends by an exception loses nothing, however often that happens, and the exception passes."""
         await queue.publish("writes", [_mutation(prefix, 1)])
 
         async def consumer() -> None:
@@ -153,8 +178,9 @@ class QueueConformance(BackendConformance):
                 await self._next(deliveries)
                 raise ZeroDivisionError("of the consumer")
 
-        with pytest.raises(ZeroDivisionError, match="of the consumer"):
-            await consumer()
+        for _ in range(5):
+            with pytest.raises(ZeroDivisionError, match="of the consumer"):
+                await consumer()
         (message,) = await self._drain(queue, 1)
         assert message.redelivered
 
@@ -175,12 +201,30 @@ class QueueConformance(BackendConformance):
                 await delivery.settle(_results(delivery))
         assert all(received[message.mutation.key] for message in unacked.messages)
 
-    async def test_consumers_compete(self, queue: Queue, prefix: str) -> None:
+    async def test_settling_acknowledges_no_other_delivery(self, nodes: Nodes, prefix: str) -> None:
+        """A message stays unacked when another consumer settles later ones, and when its own asks for more."""
+        await nodes[0].publish("writes", [_mutation(f"{prefix}held", 1)])
+        async with nodes[0].consume("writes", 1) as holding:
+            await self._next(holding)
+            async with nodes[1].consume("writes", 1) as settling:
+                for n in range(1, 9):  # the first consumer may get some of these ahead of time
+                    await nodes[0].publish("writes", [_mutation(f"{prefix}{n}", n)])
+                delivery = await self._next(settling)
+                await delivery.settle(_results(delivery))
+
+            with suppress(TimeoutError):  # a queue may wait until the first delivery is settled
+                async with asyncio.timeout(0.1):
+                    await anext(holding)
+
+        received = [*delivery.messages, *await self._drain(nodes[1], 8)]
+        assert f"{prefix}held" in {message.mutation.key for message in received}
+
+    async def test_consumers_compete(self, nodes: Nodes, prefix: str) -> None:
         """Several consumers share the messages: each goes to one of them, and all are handled."""
         count, seen = 200, Counter[str]()
         finished = asyncio.Event()
 
-        async def consumer() -> None:
+        async def consumer(queue: Queue) -> None:
             async with queue.consume("writes", 5) as deliveries:
                 async for delivery in deliveries:
                     seen.update(message.mutation.key for message in delivery.messages)
@@ -188,9 +232,9 @@ class QueueConformance(BackendConformance):
                     if seen.total() >= count:
                         finished.set()
 
-        consumers = [asyncio.create_task(consumer()) for _ in range(4)]
+        consumers = [asyncio.create_task(consumer(node)) for node in nodes * 2]
         try:
-            await queue.publish("writes", [_mutation(f"{prefix}{n}", n + 1) for n in range(count)])
+            await nodes[0].publish("writes", [_mutation(f"{prefix}{n}", n + 1) for n in range(count)])
             await self._with_timeout(finished.wait())
         finally:
             for task in consumers:
@@ -201,12 +245,10 @@ class QueueConformance(BackendConformance):
 
     # --- probes ---
 
+    @needs(Capability.ADMINISTRATION)
     @pytest.mark.parametrize("equal", [False, True], ids=["different", "equal"])
     async def test_a_probe_waits_until_it_is_settled(self, queue: Queue, prefix: str, equal: bool) -> None:
         """Each of several probes returns when its own message is settled, even if they are all equal."""
-        if Capability.ADMINISTRATION not in self.factory.capabilities:
-            return
-
         keys = [prefix if equal else f"{prefix}{n}" for n in range(5)]
         probes = {asyncio.ensure_future(_probe(queue, key)): key for key in keys}
 
@@ -219,10 +261,9 @@ class QueueConformance(BackendConformance):
                 await asyncio.gather(*returned)
                 assert [probes.pop(probe) for probe in returned] == [delivery.messages[0].mutation.key]
 
+    @needs(Capability.ADMINISTRATION)
     async def test_a_probe_waits_for_the_next_worker(self, queue: Queue, prefix: str) -> None:
         """If the first worker leaves, a probe returns when the next one has settled it."""
-        if Capability.ADMINISTRATION not in self.factory.capabilities:
-            return
         probe = asyncio.ensure_future(_probe(queue, prefix))
         async with queue.consume("writes", 10) as deliveries:
             await self._next(deliveries)
@@ -230,10 +271,9 @@ class QueueConformance(BackendConformance):
         await self._drain(queue, 1)
         await self._with_timeout(probe)
 
+    @needs(Capability.ADMINISTRATION)
     async def test_a_cancelled_probe_can_be_settled(self, queue: Queue, prefix: str) -> None:
         """A caller that stops waiting disturbs neither the worker nor the next probe."""
-        if Capability.ADMINISTRATION not in self.factory.capabilities:
-            return
         probe = asyncio.ensure_future(_probe(queue, f"{prefix}left"))
         async with queue.consume("writes", 10) as deliveries:
             delivery = await self._next(deliveries)
@@ -259,10 +299,7 @@ class QueueConformance(BackendConformance):
                 await self._with_timeout(_probe(queue, f"{prefix}last"))
                 assert f"{prefix}last" in seen
 
-            async def all_seen() -> bool:
-                return {mutation.key for mutation in confirmed} <= set(seen)
-
-            await eventually(all_seen, timeout_s=self.timeout_s, what="the arrival of all confirmed messages")
+            await self._wait_until_seen(seen, {mutation.key for mutation in confirmed})
 
     async def test_a_cancelled_consumer_loses_nothing(self, queue: Queue, prefix: str) -> None:
         """Messages that were on their way to consumers that are cancelled go to the next one."""
@@ -294,7 +331,9 @@ class QueueConformance(BackendConformance):
 
             async def is_told(oldest_ms: int | None) -> bool:
                 stats = await queue.stats()
-                return stats.oldest_unacked_ms == oldest_ms or (stats.unacked, stats.oldest_unacked_ms) == (None, None)
+                if oldest_ms and (stats.unacked, stats.oldest_unacked_ms) == (None, None):
+                    skip_without("`unacked` in the statistics", "the age of unacked writes")
+                return stats.oldest_unacked_ms == oldest_ms
 
             await eventually(lambda: is_told(2000), timeout_s=self.timeout_s, what="the time of the unacked write")
             await delivery.settle(_results(delivery))
@@ -323,9 +362,11 @@ class QueueConformance(BackendConformance):
 
     # --- dead letters ---
 
-    async def test_dead_letters_rejected_mutations_if_declared(self, queue: Queue, prefix: str) -> None:
-        """Only rejected mutations become dead letters. They are listed with their reason once they are settled."""
-        rejected = [mutation for mutation in _edge_case_mutations(prefix) if len(mutation.key) < 1000][:40]
+    @needs(Capability.ADMINISTRATION)
+    async def test_dead_letters_rejected_mutations_if_declared(self, nodes: Nodes, prefix: str) -> None:
+        """Only rejected mutations become dead letters. Once they are settled, any node lists them with their reason."""
+        queue, other = nodes
+        rejected = list(_edge_case_mutations(prefix))
         results = {
             mutation.key: ApplyResult(ApplyStatus.REJECTED, reason=f"reason {n}") for n, mutation in enumerate(rejected)
         }
@@ -333,32 +374,27 @@ class QueueConformance(BackendConformance):
         await queue.publish("writes", [*rejected[:20], _mutation(f"{prefix}fine", 1), *rejected[20:]])
         await self._drain(queue, len(rejected) + 1, results=results)
 
-        dead_letter_queue = self._dead_letters(queue)
-        if dead_letter_queue is not None:
-            letters = await dead_letter_queue.dead_letters(1000)
-            assert _sorted(letter.mutation for letter in letters) == _sorted(rejected)
-            assert {letter.mutation.key: letter.reason for letter in letters} == {
-                key: result.reason for key, result in results.items()
-            }
-            assert len({letter.id for letter in letters}) == len(rejected)
-
+        letters = await require(other, Capability.ADMINISTRATION).dead_letters(1000)
+        assert _sorted(letter.mutation for letter in letters) == _sorted(rejected)
+        assert {letter.mutation.key: letter.reason for letter in letters} == {
+            key: result.reason for key, result in results.items()
+        }
+        assert len({letter.id for letter in letters}) == len(rejected)
         await self._assert_empty(queue)
 
+    @needs(Capability.ADMINISTRATION)
     async def test_lists_a_rejected_probe_before_it_returns_if_declared(self, queue: Queue, prefix: str) -> None:
         """When a probe returns, the dead letters of its delivery exist."""
-        dead_letter_queue = self._dead_letters(queue)
-        if dead_letter_queue is None:
-            return
+        dead_letter_queue = require(queue, Capability.ADMINISTRATION)
         results = {f"{prefix}{n}": ApplyResult(ApplyStatus.REJECTED, reason="for a test") for n in range(40)}
         async with self._worker(queue, results):
             await self._with_timeout(asyncio.gather(*(_probe(queue, key) for key in results)))
             assert {letter.mutation.key for letter in await dead_letter_queue.dead_letters(1000)} == results.keys()
 
+    @needs(Capability.ADMINISTRATION)
     async def test_lists_dead_letters_oldest_first_if_declared(self, queue: Queue, prefix: str) -> None:
         """Dead letters are counted. A listing begins with the oldest, and has at most as many as asked for."""
-        dead_letter_queue = self._dead_letters(queue)
-        if dead_letter_queue is None:
-            return
+        dead_letter_queue = require(queue, Capability.ADMINISTRATION)
 
         await self._reject(queue, *(f"{prefix}{n}" for n in range(5)))
 
@@ -373,11 +409,10 @@ class QueueConformance(BackendConformance):
             f"{prefix}{n}" for n in range(5)
         ]
 
+    @needs(Capability.ADMINISTRATION)
     async def test_replays_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
         """Replayed dead letters move back to the channel "writes", as restored mutations. Unknown ids are ignored."""
-        dead_letter_queue = self._dead_letters(queue)
-        if dead_letter_queue is None:
-            return
+        dead_letter_queue = require(queue, Capability.ADMINISTRATION)
 
         await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
         letters = await dead_letter_queue.dead_letters(10)
@@ -393,11 +428,10 @@ class QueueConformance(BackendConformance):
         assert await dead_letter_queue.replay([]) == 0
         await self._assert_empty(queue)
 
+    @needs(Capability.ADMINISTRATION)
     async def test_discards_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
         """Discarded dead letters are deleted permanently. Unknown ids are ignored."""
-        dead_letter_queue = self._dead_letters(queue)
-        if dead_letter_queue is None:
-            return
+        dead_letter_queue = require(queue, Capability.ADMINISTRATION)
         await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
         letters = await dead_letter_queue.dead_letters(10)
         assert await dead_letter_queue.discard([letters[1].id, "no-such-letter", letters[1].id]) == 1
@@ -407,10 +441,9 @@ class QueueConformance(BackendConformance):
 
     # --- capabilities ---
 
-    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Queue | None) -> None:
+    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Queue) -> None:
         """No exception of the driver escapes."""
-        if unreachable is not None:
-            await self.assert_unavailable(unreachable.publish("writes", [Mutation("a", Entry(version(1), b"x"))]))
+        await self.assert_unavailable(unreachable.publish("writes", [_mutation("a", 1)]), self._drain(unreachable, 1))
 
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """A durable queue has its confirmed messages after reopening; an in-process one has lost them."""
@@ -419,11 +452,12 @@ class QueueConformance(BackendConformance):
             async with queue.consume("writes", 1) as deliveries:
                 await self._next(deliveries)
         async with self.factory.open(settings) as queue:
-            if Capability.DURABLE in self.factory.capabilities:
-                received = await self._drain(queue, 2)
-                assert {message.mutation.key for message in received} == {f"{prefix}waiting", f"{prefix}unacked"}
-            elif Capability.SHARED not in self.factory.capabilities:
+            if not self.factory.capabilities & {Capability.DURABLE, Capability.SHARED}:
                 await self._assert_empty(queue)
+
+            self.skip_unless(Capability.DURABLE)
+            received = await self._drain(queue, 2)
+            assert {message.mutation.key for message in received} == {f"{prefix}waiting", f"{prefix}unacked"}
 
     async def test_shares_messages_between_nodes_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """Nodes that share a queue publish, probe and work for each other. Other nodes see nothing of it."""
@@ -439,10 +473,9 @@ class QueueConformance(BackendConformance):
             elif second is not None:
                 await self._assert_empty(second)
 
+    @needs(Capability.ADMINISTRATION)
     async def test_closing_fails_waiting_probes(self, settings: msgspec.Struct, prefix: str) -> None:
         """Closing the queue fails waiting probes with the outcome "unknown"."""
-        if Capability.ADMINISTRATION not in self.factory.capabilities:
-            return
         async with self.factory.open(settings) as queue:
             probe = asyncio.ensure_future(_probe(queue, prefix))
             await self._wait_for_stat(queue, "waiting", 1)
@@ -450,7 +483,87 @@ class QueueConformance(BackendConformance):
             await self._with_timeout(probe)
         assert caught.value.outcome == "unknown"
 
+    # --- lost connections ---
+
+    async def test_works_again_after_its_connections_were_cut(self, open_relayed: OpenRelayed, prefix: str) -> None:
+        """Dead connections are replaced."""
+        await self.assert_recovers(
+            open_relayed, lambda queue, key: queue.publish("writes", [_mutation(prefix + key, 1)])
+        )
+
+    @needs(Capability.SHARED)
+    async def test_a_publish_that_is_cut_off_tells_its_outcome(
+        self, open_relayed: OpenRelayed, queue: Queue, prefix: str
+    ) -> None:
+        """The message arrives if `publish` returns, and never if its error says "not-applied"."""
+        keys: defaultdict[str, set[str]] = defaultdict(set)
+
+        async def check(relayed: Queue, relay: FaultyRelay) -> None:
+            key = f"{prefix}{relay.step}"
+            keys[await relay.cut_during(relayed.publish("writes", [_mutation(key, 1)]))].add(key)
+
+        await self.at_each_step(open_relayed, check)
+        async with self._worker(queue, {}) as seen:
+            await self._wait_until_seen(seen, keys["applied"])
+        assert keys["not-applied"].isdisjoint(seen), "a message has arrived although its error said 'not-applied'"
+
+    @needs(Capability.SHARED)
+    async def test_the_messages_of_a_crashed_consumer_are_redelivered(
+        self, open_relayed: OpenRelayed, queue: Queue, prefix: str
+    ) -> None:
+        """A process that is killed cannot put its messages back. Set `timeout_s` above the time that this takes."""
+        await queue.publish("writes", [_mutation(prefix, 1)])
+        async with open_relayed(0) as (relayed, relay):
+            with suppress(UnavailableError):
+                async with relayed.consume("writes", 1) as deliveries:
+                    await self._next(deliveries)
+                    relay.freeze()
+                    relay.cut()
+                    try:
+                        (message,) = await self._drain(queue, 1)
+                    finally:
+                        relay.thaw()
+        assert message.redelivered
+
+    @needs(Capability.SHARED)
+    async def test_a_consumer_that_is_cut_off_loses_nothing(
+        self, open_relayed: OpenRelayed, queue: Queue, prefix: str
+    ) -> None:
+        """It goes on or raises `UnavailableError`. A rejected mutation comes again, unless it is a dead letter."""
+        keeps_dead_letters = Capability.ADMINISTRATION in queue.capabilities
+
+        async def check(relayed: Queue, relay: FaultyRelay) -> None:
+            key = f"{prefix}{relay.step}"
+            results = {key: ApplyResult(ApplyStatus.REJECTED, reason="for a test")}
+            received: list[str] = []
+
+            async def consume() -> None:
+                async with relayed.consume("writes", 10) as deliveries:
+                    while key not in received:
+                        delivery = await self._next(deliveries)
+                        received.extend(message.mutation.key for message in delivery.messages)
+                        await delivery.settle(_results(delivery, results))
+
+            async def is_safe() -> bool:
+                if not keeps_dead_letters:
+                    return key in (*received, *seen)
+                letters = await require(queue, Capability.ADMINISTRATION).dead_letters(1000)
+                return key in {letter.mutation.key for letter in letters}
+
+            await queue.publish("writes", [_mutation(key, 1)])
+            await relay.cut_during(consume())
+            async with self._worker(queue, results) as seen:
+                await eventually(is_safe, timeout_s=self.timeout_s, what=f"a redelivery after step {relay.step}")
+
+        await self.at_each_step(open_relayed, check)
+
     # --- helpers ---
+
+    async def _wait_until_seen(self, seen: list[str], keys: set[str]) -> None:
+        async def has_seen_all() -> bool:
+            return keys <= set(seen)
+
+        await eventually(has_seen_all, timeout_s=self.timeout_s, what="the arrival of all confirmed messages")
 
     async def _with_timeout(self, awaitable: Awaitable[T]) -> T:
         try:
@@ -468,11 +581,17 @@ class QueueConformance(BackendConformance):
             raise AssertionError(f"no delivery within {self.timeout_s:g} s: a message was lost") from None
 
     async def _drain(
-        self, queue: Queue, count: int, *, channel: Channel = "writes", results: Mapping[str, ApplyResult] | None = None
+        self,
+        queue: Queue,
+        count: int,
+        *,
+        channel: Channel = "writes",
+        limit: int = 50,
+        results: Mapping[str, ApplyResult] | None = None,
     ) -> list[Message]:
         """Consume until `count` messages have come. Settle them with the results given by key, or as applied."""
         received: list[Message] = []
-        async with queue.consume(channel, 50) as deliveries:
+        async with queue.consume(channel, limit) as deliveries:
             while len(received) < count:
                 delivery = await self._next(deliveries)
                 received += delivery.messages
@@ -515,10 +634,6 @@ class QueueConformance(BackendConformance):
             yield seen
         finally:
             await _cancel(task)
-
-    def _dead_letters(self, queue: Queue) -> QueueAdministration | None:
-        """Return the queue, or None if it does not have the capability."""
-        return require(queue, Capability.ADMINISTRATION) if Capability.ADMINISTRATION in queue.capabilities else None
 
     async def _reject(self, queue: Queue, *keys: str) -> None:
         """Create dead letters, in order."""

@@ -7,7 +7,7 @@ from typing import Final
 from kvcore.backends import MAX_KEY_BYTES
 from kvcore.model import JSON, Version
 
-__all__ = ("MEDIA_TYPES", "VALUES", "edge_case_keys", "make_key_of_size", "version")
+__all__ = ("MEDIA_TYPES", "VALUES", "edge_case_keys", "longest_keys", "make_key_of_size", "shorten", "version")
 
 _KEY_SUFFIXES: Final = (
     *("", "a", "A", "á", "a\u0301", "ß", "SS", "ss", "i", "I", "İ", "ı"),  # case and normal forms make no keys equal
@@ -48,10 +48,10 @@ VALUES: Final = (
     b"\\x41",
     b"'\"%_",
     "é😀".encode(),
-    b"\0" * 100_000,
+    b"\0" * 65_536,
 )
 
-MEDIA_TYPES: Final = (JSON, "", "text/plain; charset=utf-8", 'x/y; q="\\"\'%"', "application/" + "v" * 200)
+MEDIA_TYPES: Final = (JSON, "", "text/plain; charset=utf-8", 'x/y; q="\\"\'%"', "application/" + "v" * 243)
 
 
 def make_key_of_size(prefix: str, size_bytes: int) -> str:
@@ -60,13 +60,21 @@ def make_key_of_size(prefix: str, size_bytes: int) -> str:
     return prefix + "k" * (remaining % 4) + "\U0001f511" * (remaining // 4)
 
 
+def longest_keys(prefix: str, max_bytes: int) -> list[str]:
+    """Return two keys of the maximum size that differ only in their last byte, so that any cut makes them equal."""
+    return [prefix + "k" * (max_bytes - len(prefix.encode()) - 1) + end for end in "lk"]
+
+
 def edge_case_keys(prefix: str, max_bytes: int = MAX_KEY_BYTES) -> list[str]:
     """Return keys of every kind below a prefix, all different, up to the longest that there may be."""
-    remaining = max_bytes - len(prefix.encode())
-    return [prefix + suffix for suffix in _KEY_SUFFIXES] + [
-        prefix + "k" * remaining,
-        make_key_of_size(prefix, max_bytes),
-    ]
+    max_bytes = min(max_bytes, MAX_KEY_BYTES)
+    keys = [prefix + suffix for suffix in _KEY_SUFFIXES if len((prefix + suffix).encode()) <= max_bytes]
+    return [*keys, *longest_keys(prefix, max_bytes), make_key_of_size(prefix, max_bytes)]
+
+
+def shorten(key: str) -> str:
+    """Return both ends of a long key, for the message of an assertion."""
+    return key if len(key) < 80 else f"{key[:60]}... ({len(key)} characters) ...{key[-4:]}"
 
 
 def version(number: int) -> Version:

@@ -136,6 +136,12 @@ def test_each_name_for_plugins_is_documented() -> None:
     )
 
 
+def test_the_reference_for_plugins_names_no_private_module() -> None:
+    """A plugin may import only `kvcore.plugin` and `kvcore.client`, and its tests `kvcore.testing`."""
+    modules = re.findall(r"`kvcore\.(\w+)", DOCUMENTS["docs/reference/python/plugins.md"])
+    assert set(modules) <= {"plugin", "client", "testing", "plugins"}  # the last is the group of entry points
+
+
 def test_each_plugin_is_listed() -> None:
     """plugins/README.md has a row for each folder."""
     page = (ROOT / "plugins/README.md").read_text(encoding="utf-8")

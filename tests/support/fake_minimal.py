@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from itertools import accumulate
 from typing import ClassVar
 
 from msgspec.structs import replace
 
 from kvcore.backends import (
+    MAX_READ_BYTES,
     BackendFactory,
     Cache,
     CacheStats,
@@ -68,6 +70,11 @@ class SharedMinimalCache(MinimalCache):
     """A shared cache that cannot show accepted writes."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.SHARED})
+
+    async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        entries = await super().read(keys)
+        totals = accumulate(len(entry.value or b"") if entry else 0 for entry in entries)
+        return entries[: 1 + sum(total < MAX_READ_BYTES for total in totals)]
 
 
 class MinimalQueue(Queue):

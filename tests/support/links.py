@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterable
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from enum import Flag, auto
 from functools import partial
 from typing import Self
@@ -17,6 +17,7 @@ from anyio.from_thread import start_blocking_portal
 
 from deploy.servers import Database, RabbitCluster, RedisServers, ServerProcess
 from deploy.servers.ports import HOST, free_port
+from kvcore.testing.relay import Relay
 from tests.support.topology import Topology
 
 __all__ = ("Direction", "Link", "LinkedTopology")
@@ -65,56 +66,38 @@ class Link:
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[None]:
         """Relay connections while the block runs."""
-        relays: set[asyncio.Task[None]] = set()
-
-        def accept(port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            relays.add(relay := asyncio.create_task(self._relay(port, reader, writer)))
-            relay.add_done_callback(relays.discard)
-
-        listeners = [
-            await asyncio.start_server(partial(accept, server_port), HOST, relay_port)
-            for server_port, relay_port in self._ports.items()
-        ]
-        try:
+        async with AsyncExitStack() as stack:
+            for server_port, relay_port in self._ports.items():
+                await stack.enter_async_context(_LinkRelay(self, server_port).serve(relay_port))
             yield
-        finally:
-            for listener in listeners:
-                listener.close()
-            await asyncio.gather(*(relay for relay in relays if relay.cancel()), return_exceptions=True)
 
-    async def _relay(self, port: int, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
-        with ExitStack() as stack, suppress(OSError):
-            stack.callback(client.transport.abort)
-            responses, server = await asyncio.open_connection(HOST, port)
-            stack.callback(server.transport.abort)
-            await asyncio.gather(
-                self._forward(requests, server, Direction.REQUESTS, port),
-                self._forward(responses, client, Direction.RESPONSES, port),
-            )
+    async def pass_on(self, data: bytes, direction: Direction, port: int) -> bytes:
+        """Return a piece of the traffic of a server when it may go on. Raise `ConnectionError` if it was dropped."""
+        drops = self._drops
+        while direction in self._cut and self._cut_port in (None, port):
+            await asyncio.sleep(0.05)
+        if not data or drops != self._drops:
+            raise ConnectionError
 
-    async def _forward(
-        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: Direction, port: int
-    ) -> None:
-        redirect = direction is Direction.RESPONSES and port in self._sentinels
-        with suppress(OSError):
-            while True:
-                data = await source.read(1 << 18)
-                drops = self._drops
-                while direction in self._cut and self._cut_port in (None, port):
-                    await asyncio.sleep(0.05)
-                if not data or drops != self._drops:
-                    break
-                if delay_s := self.delay_s if direction is Direction.REQUESTS else self.response_delay_s:
-                    await asyncio.sleep(delay_s)
-                sink.write(self._rewrite_ports(data) if redirect else data)
-                await sink.drain()
-        sink.close()
+        if delay_s := self.delay_s if direction is Direction.REQUESTS else self.response_delay_s:
+            await asyncio.sleep(delay_s)
+        return self._rewrite_ports(data) if direction is Direction.RESPONSES and port in self._sentinels else data
 
     def _rewrite_ports(self, response: bytes) -> bytes:
         """Make a Sentinel name the relay of the master. All ports have five digits, so lengths stay valid."""
         for server_port, relay_port in self._ports.items():
             response = response.replace(b"\r\n%d\r\n" % server_port, b"\r\n%d\r\n" % relay_port)
         return response
+
+
+class _LinkRelay(Relay):
+    def __init__(self, link: Link, port: int) -> None:
+        super().__init__(f"{HOST}:{port}")
+        self._pass_on = partial(link.pass_on, port=port)
+
+    async def forward(self, data: bytes, sink: asyncio.StreamWriter, *, is_request: bool) -> None:
+        data = await self._pass_on(data, Direction.REQUESTS if is_request else Direction.RESPONSES)
+        await super().forward(data, sink, is_request=is_request)
 
 
 class LinkedTopology(Topology):

@@ -9,11 +9,23 @@ from pathlib import Path
 
 import pytest
 
+from kvcore.testing.pytest_plugin import NOT_TESTED
+
 
 def pytest_configure(config: pytest.Config) -> None:
     """Record the results if the script has named a folder for them."""
     if folder := os.environ.get("TEST_RESULTS"):
         config.pluginmanager.register(_Recorder(Path(folder, os.environ["TOX_ENV_NAME"])))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_report_teststatus(report: pytest.TestReport) -> tuple[str, str, str] | None:
+    """Count a conformance test that does not apply apart, so that a skip for a missing server stands out."""
+    return ("inapplicable", "-", "SKIPPED") if _is_inapplicable(report) else None
+
+
+def _is_inapplicable(report: pytest.TestReport) -> bool:
+    return report.skipped and NOT_TESTED in str(report.longrepr)
 
 
 class _Recorder:
@@ -34,7 +46,9 @@ class _Recorder:
         self._write(started=nodeid)  # a timeout ends pytest without a report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.skipped and isinstance(report.longrepr, tuple):
+        if _is_inapplicable(report):
+            self._write(test=report.nodeid, outcome="inapplicable")
+        elif report.skipped and isinstance(report.longrepr, tuple):
             _, _, reason = report.longrepr
             self._write(test=report.nodeid, outcome="skipped", reason=reason.removeprefix("Skipped: "))
         elif report.failed:

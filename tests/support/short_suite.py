@@ -19,6 +19,8 @@ _SLOW_CONFORMANCE_TESTS: Final = {
     "test_takes_a_value_of_the_limit[apply]",
     "test_takes_a_value_of_the_limit[transact]",
     "test_lists_each_stable_key_once[apply]",
+    "test_the_log_has_no_gap_while_writes_race[apply]",
+    "test_the_log_has_no_gap_while_writes_race[transact]",
     # These are about reading, so one way to write is enough.
     "test_a_get_sees_what_was_written_before_it[transact]",
     "test_lists_each_stable_key_once[transact]",
@@ -37,6 +39,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the slow tests."""
     _mark_unsampled_cases(items)
+    for item in items:
+        if "open_relayed" in getattr(item, "fixturenames", ()):  # the conformance tests of lost connections
+            item.add_marker(pytest.mark.slow)
     if config.getoption("--slow"):
         return
 

@@ -1,4 +1,4 @@
-"""Fixtures that give each test of an application an empty kvcore in memory.
+"""Fixtures that give each test of an application an empty kvcore in memory, and the summary of the conformance suites.
 
 pytest loads this module wherever kvcore is installed, so each fixture imports what it needs when it runs.
 """
@@ -7,8 +7,10 @@ pytest loads this module wherever kvcore is installed, so each fixture imports w
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
@@ -19,6 +21,24 @@ if TYPE_CHECKING:
     from kvcore.testing.pytest_plugin._server import BackgroundServer
 
 __all__ = ("kvcore_async_client", "kvcore_client", "kvcore_config", "kvcore_plugins", "kvcore_url")
+
+NOT_TESTED: Final = "kvcore has not tested "
+"""Begins the reason of a conformance test that is skipped because it does not apply to the backend."""
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say what the conformance suites have left untested, so that a forgotten capability does not look like success."""
+    suites_by_gap: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for report in chain(*terminalreporter.stats.values()):
+        match getattr(report, "longrepr", None):
+            case (_, _, str(reason)) if NOT_TESTED in reason:
+                suite = report.nodeid.split("::")[1]
+                suites_by_gap[reason.partition(NOT_TESTED)[2]][suite] += 1
+
+    if suites_by_gap:
+        terminalreporter.section("not tested by kvcore's conformance suites", yellow=True)
+    for gap, suites in sorted(suites_by_gap.items()):
+        terminalreporter.line(f"{gap}: {suites.total()} skipped in {', '.join(suites)}")
 
 
 @pytest.fixture(scope="session")

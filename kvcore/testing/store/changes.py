@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import itertools
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
+from typing import Final
 
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, RecordId, Store, require
+from kvcore.backends import MAX_KEY_BYTES, Capability, RecordId, Store, require
 from kvcore.model import ZERO, Entry, Mutation, successor, version_at
+from kvcore.testing.requirements import needs
 from kvcore.testing.samples import edge_case_keys, version
-from kvcore.testing.store.fixtures import StoreFixtures, Write, purge_all
+from kvcore.testing.store.fixtures import StoreFixtures, Write, follow_log, purge_all
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS
 from kvcore.testing.waiting import cancel_midway, now_ms
 
 __all__ = ("ChangeLogTests",)
 
+_LARGE_RECORDS: Final = 80
+_LARGE_RECORD_BYTES: Final = 512 << 10
 
+
+@needs(Capability.CHANGES)
 class ChangeLogTests(StoreFixtures):
     """The log has every change, from the moment of its commit, and no gaps."""
 
@@ -39,9 +47,7 @@ class ChangeLogTests(StoreFixtures):
 
     async def test_logs_every_kind_of_write(self, store: Store, prefix: str, write: Write) -> None:
         """Creates, updates and deletes are logged, with or without an expiry. Each has its whole version."""
-        reader = await self.open_reader(store)
-        if reader is None:
-            return
+        reader = await follow_log(store)
 
         steps = [
             (b"a", None),
@@ -64,17 +70,12 @@ class ChangeLogTests(StoreFixtures):
         """A batch can have new and existing keys of every kind, and both puts and deletes."""
         keys = [*edge_case_keys(prefix, store.limits.max_key_bytes), *(f"{prefix}key {n}" for n in range(900))]
         await write(store, dict.fromkeys(keys[::3], Entry(version(1), b"old")))
-        reader = await self.open_reader(store)
-        if reader is None:
-            return
+        reader = await follow_log(store)
         await write(store, {key: Entry(version(n + 2), b"new" if n % 2 else None) for n, key in enumerate(keys)})
         assert await reader.read_new() == {key: version(n + 2) for n, key in enumerate(keys)}
 
     async def test_counts_the_changes_of_each_partition(self, store: Store, prefix: str, write: Write) -> None:
         """The count goes on after older records are trimmed. The core limits the log and the tombstones by it."""
-        if Capability.CHANGES not in store.capabilities:
-            return
-
         log = require(store, Capability.CHANGES)
 
         async def count() -> int:
@@ -91,9 +92,7 @@ class ChangeLogTests(StoreFixtures):
     async def test_does_not_log_what_changes_nothing(self, store: Store, prefix: str) -> None:
         """A repeated write and an older one are not changes."""
         await self.write_entries(store, {prefix: Entry(version(5), b"five")})
-        reader = await self.open_reader(store)
-        if reader is None:
-            return
+        reader = await follow_log(store)
         for number in (5, 4):
             await store.apply([Mutation(prefix, Entry(version(number), b"five"))])
         assert await reader.read_new() == {}
@@ -103,9 +102,7 @@ class ChangeLogTests(StoreFixtures):
         await purge_all(store, version_at(PAST_MS))
         expired = dict.fromkeys(edge_case_keys(prefix, 255)[:40], Entry(version(1), b"x", expires_at_ms=PAST_MS - 1))
         await write(store, expired | {f"{prefix}deleted": Entry(version(2))})
-        reader = await self.open_reader(store)
-        if reader is None:
-            return
+        reader = await follow_log(store)
         await purge_all(store, ZERO)
         assert await reader.read_new() == dict.fromkeys(expired, version(1))
         await purge_all(store, version_at(PAST_MS))
@@ -116,9 +113,7 @@ class ChangeLogTests(StoreFixtures):
     ) -> None:
         """Small batches overtake large ones. The log never has a gap, or a key that `versions` does not find yet."""
         async with self.open_twice(settings) as (store, second):
-            reader = await self.open_reader(store)
-            if reader is None:
-                return
+            reader = await follow_log(store)
 
             stores = [store, second if Capability.SHARED in store.capabilities else store]
             written: set[str] = set()
@@ -143,11 +138,41 @@ class ChangeLogTests(StoreFixtures):
 
             assert seen.union(await reader.read_new()) == written
 
+    async def test_the_log_has_no_gap_while_writes_race(
+        self, nodes: tuple[Store, Store], prefix: str, write: Write
+    ) -> None:
+        """With a sequence, a record can commit before one with a lower number, which leaves a gap for a moment.
+
+        A large record takes long to write after it has got its number, so single keys overtake it. The readers fetch
+        only headers, to be quick enough to see that.
+        """
+        key_bytes = min(nodes[0].limits.max_key_bytes, MAX_KEY_BYTES)
+        readers = [await follow_log(node) for node in nodes]
+        numbers = itertools.count()
+
+        async def write_keys(store: Store, count: int, size_bytes: int = 0) -> None:
+            keys = [f"{prefix}{next(numbers)}".ljust(size_bytes, "k") for _ in range(count)]
+            await write(store, dict.fromkeys(keys, Entry(version(1), b"x")))
+
+        async def write_large_records(store: Store) -> None:
+            for _ in range(_LARGE_RECORDS // 2):
+                await write_keys(store, min(500, _LARGE_RECORD_BYTES // key_bytes), key_bytes)
+                await asyncio.sleep(0)  # let the others run, even if the store never yields
+
+        async def repeat(call: Callable[[], Awaitable[object]]) -> None:
+            while not all(writer.done() for writer in writers):
+                await call()
+                await asyncio.sleep(0)
+
+        async with asyncio.TaskGroup() as tasks:
+            writers = [tasks.create_task(write_large_records(node)) for node in nodes]
+            for node, reader in zip(nodes, readers, strict=True):
+                tasks.create_task(repeat(partial(write_keys, node, 1)))
+                tasks.create_task(repeat(reader.advance))
+
     async def test_logs_a_cancelled_write_that_was_applied(self, store: Store, prefix: str) -> None:
         """The entry and its record are written in one transaction."""
-        reader = await self.open_reader(store)
-        if reader is None:
-            return
+        reader = await follow_log(store)
         keys = [f"{prefix}{n}" for n in range(30)]
         mutations = [Mutation(key, Entry(version(1), b"x")) for key in keys]
         await cancel_midway(store.apply([mutation]) for mutation in mutations)
@@ -156,9 +181,7 @@ class ChangeLogTests(StoreFixtures):
 
     async def test_trims_only_the_given_records(self, store: Store, prefix: str, write: Write) -> None:
         """Trimming can be repeated, and changes neither the high watermarks nor other records."""
-        reader = await self.open_reader(store)
-        if reader is None:
-            return
+        reader = await follow_log(store)
 
         log = reader.log
         for number in range(len(reader.watermarks.numbers) + 1):
@@ -185,9 +208,7 @@ class ChangeLogTests(StoreFixtures):
     ) -> None:
         """A store that keeps its entries keeps its log. If it loses them, old cursors must expire."""
         async with self.factory.open(settings) as store:
-            reader = await self.open_reader(store)
-            if reader is None:
-                return
+            reader = await follow_log(store)
             await write(store, {prefix: Entry(version(1), b"x")})
 
         async with self.factory.open(settings) as store:
@@ -202,9 +223,7 @@ class ChangeLogTests(StoreFixtures):
     ) -> None:
         """An empty store numbers its records from 1 again, so only a new epoch keeps old cursors from skipping them."""
         async with self.factory.open(settings) as store:
-            reader = await self.open_reader(store)
-            if reader is None:
-                return
+            reader = await follow_log(store)
             await self.write_entries(store, {prefix: Entry(version(1), b"x")})
 
         settings = replace_store()
@@ -215,11 +234,11 @@ class ChangeLogTests(StoreFixtures):
             assert list(await store.versions([prefix])) == [ZERO], "not empty: override the fixture `replace_store`"
             assert (await require(store, Capability.CHANGES).log_watermarks()).epoch != reader.watermarks.epoch
 
+    @needs(Capability.SHARED)
     async def test_nodes_share_the_log_if_declared(self, settings: msgspec.Struct, prefix: str, write: Write) -> None:
         """A cursor of one node works on another: they see the same epoch, numbers and records."""
         async with self.open_twice(settings) as (first, second):
-            if Capability.SHARED not in first.capabilities or (reader := await self.open_reader(first)) is None:
-                return
+            reader = await follow_log(first)
             await write(first, {prefix: Entry(version(1), b"x")})
             reader.log = require(second, Capability.CHANGES)
             assert await reader.read_new() == {prefix: version(1)}
@@ -227,9 +246,7 @@ class ChangeLogTests(StoreFixtures):
     async def test_returns_records_in_request_order(self, store: Store, prefix: str, write: Write) -> None:
         """A record that does not exist yet is None, and the others have a size."""
         await write(store, {prefix: Entry(version(1), b"x")})
-        reader = await self.open_reader(store)
-        if reader is None:
-            return
+        reader = await follow_log(store)
         end, partition = max((end, partition) for partition, end in enumerate(reader.watermarks.numbers))
         ids = [RecordId(partition, number) for number in (end + 1, end)]
         assert [record is None for record in await reader.log.log_records(ids)] == [True, False]

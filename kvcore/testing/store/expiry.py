@@ -9,6 +9,7 @@ import pytest
 
 from kvcore.backends import Capability, PurgeResult, Store
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, version_at
+from kvcore.testing.requirements import needs
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import StoreFixtures, Write, commit_entries, purge_all, purge_up_to
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS, SOON_MS
@@ -85,13 +86,11 @@ class ExpiryTests(StoreFixtures):
         await purge_all(store, version_at(PAST_MS))
         assert list(await store.get(list(dead_entries))) == [rewrite, rewrite]
 
+    @needs(Capability.DURABLE)
     async def test_expiries_survive_reopening_if_durable(
         self, settings: msgspec.Struct, prefix: str, write: Write
     ) -> None:
         """In a durable store an entry expires when it should, also if the store was closed in between."""
-        if Capability.DURABLE not in self.factory.capabilities:
-            return
-
         entries = {
             f"{prefix}expired": Entry(version(5), b"five", expires_at_ms=PAST_MS),
             f"{prefix}live": Entry(version(5), b"five", expires_at_ms=FUTURE_MS),

@@ -8,7 +8,7 @@ import itertools
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, PrefixFences, Store, require
+from kvcore.backends import MAX_KEY_BYTES, Capability, Store, require
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -19,8 +19,9 @@ from kvcore.model import (
     successor,
     version_at,
 )
-from kvcore.testing.samples import edge_case_keys, version
-from kvcore.testing.store.fixtures import StoreFixtures, Write, purge_all, purge_up_to, unique_version
+from kvcore.testing.requirements import needs
+from kvcore.testing.samples import edge_case_keys, longest_keys, version
+from kvcore.testing.store.fixtures import StoreFixtures, Write, purge_all, purge_up_to, read_snapshot, unique_version
 from kvcore.testing.store.model import NOW_MS, PAST_MS, SOON_MS, STORED_ENTRIES
 from kvcore.testing.waiting import eventually, now_ms
 
@@ -31,14 +32,13 @@ def _old_write(key: str) -> Mutation:
     return Mutation(key, Entry(version(5), b"queued"))
 
 
+@needs(Capability.FENCES)
 class FenceTests(StoreFixtures):
     """A fence stops older writes from creating keys below its prefix."""
 
     async def test_compares_a_create_by_its_base(self, store: Store, prefix: str) -> None:
         """A key that was created below a fence would let queued writes through."""
-        fences = self.get_fences(store)
-        if fences is None:
-            return
+        fences = require(store, Capability.FENCES)
         await fences.add_prefix_fence(prefix, unique_version(20))
         creates = [Mutation(f"{prefix}{ms}", Entry(successor(version_at(ms), version_at(50)), b"")) for ms in (10, 30)]
         assert [result.status for result in await store.apply(creates)] == [
@@ -48,9 +48,7 @@ class FenceTests(StoreFixtures):
 
     async def test_passes_fences_to_the_pure_function(self, store: Store, prefix: str, write: Write) -> None:
         """Writes of every kind before, between and after two fences give the same result as `evaluate_mutation`."""
-        fences = self.get_fences(store)
-        if fences is None:
-            return
+        fences = require(store, Capability.FENCES)
 
         versions = [unique_version(20), unique_version(40)]
         entries = [
@@ -76,9 +74,7 @@ class FenceTests(StoreFixtures):
 
     async def test_a_fence_covers_a_key_once_it_expires(self, store: Store, prefix: str) -> None:
         """A write that comes after the expiry would create the key. No purge is needed for that."""
-        fences = self.get_fences(store)
-        if fences is None:
-            return
+        fences = require(store, Capability.FENCES)
 
         expires_at_ms, numbers = now_ms() + SOON_MS, itertools.count(2)
         await self.write_entries(store, {prefix: Entry(version(1), b"x", expires_at_ms=expires_at_ms)})
@@ -96,21 +92,26 @@ class FenceTests(StoreFixtures):
     )
     async def test_a_fence_covers_its_prefix_and_nothing_else(self, store: Store, prefix: str, end: str) -> None:
         """A prefix is no pattern, and covers the key that equals it."""
-        fences = self.get_fences(store)
-        if fences is None:
-            return
+        fences = require(store, Capability.FENCES)
         keys = edge_case_keys(prefix, store.limits.max_key_bytes)
         await fences.add_prefix_fence(prefix + end, unique_version(20))
         results = await store.apply([_old_write(key) for key in keys])
         stopped = [result.status is ApplyStatus.SUPERSEDED for result in results]
         assert stopped == [key.startswith(prefix + end) for key in keys]
 
+    async def test_a_fence_keeps_a_prefix_as_long_as_a_key(self, store: Store, prefix: str) -> None:
+        """A prefix that was cut would stop the writes of other keys too."""
+        fenced, other = keys = longest_keys(prefix, min(store.limits.max_key_bytes, MAX_KEY_BYTES))
+        fence = unique_version(20)
+        await require(store, Capability.FENCES).add_prefix_fence(fenced, fence)
+        assert (await read_snapshot(store, keys)).prefix_fences == {fenced: fence}
+        results = await store.apply([_old_write(fenced), _old_write(other)])
+        assert [result.status for result in results] == [ApplyStatus.SUPERSEDED, ApplyStatus.APPLIED]
+
     async def test_no_write_commits_behind_a_fence(self, settings: msgspec.Struct, prefix: str) -> None:
         """A concurrent write is visible when `fence` returns, or never."""
         async with self.open_twice(settings) as (store, second):
-            fences = self.get_fences(second if Capability.SHARED in store.capabilities else store)
-            if fences is None:
-                return
+            fences = require(second if Capability.SHARED in store.capabilities else store, Capability.FENCES)
             for iteration in range(10):
                 keys = [f"{prefix}{iteration}/{n}" for n in range(300)]
                 async with asyncio.TaskGroup() as tasks:
@@ -122,9 +123,7 @@ class FenceTests(StoreFixtures):
 
     async def test_a_purge_removes_fences_by_age(self, store: Store, prefix: str) -> None:
         """A fence that is older than the bound is removed, and counts once. The horizon then stops what it stopped."""
-        fences = self.get_fences(store)
-        if fences is None:
-            return
+        fences = require(store, Capability.FENCES)
         await purge_all(store, version_at(PAST_MS))
         versions = {f"{prefix}early": unique_version(PAST_MS - 1), f"{prefix}at the bound": unique_version(PAST_MS)}
         for key in 2 * list(versions):
@@ -133,18 +132,13 @@ class FenceTests(StoreFixtures):
         results = await store.apply([_old_write(key) for key in versions])
         assert [result.stopped_by for result in results] == ["purge_horizon", "prefix_fence"]
 
+    @needs(Capability.DURABLE)
     async def test_fences_survive_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
         """A queued write may arrive after a restart."""
         fence = unique_version(20)
         async with self.factory.open(settings) as store:
-            if (fences := self.get_fences(store)) is None or Capability.DURABLE not in store.capabilities:
-                return
-            await fences.add_prefix_fence(prefix, fence)
+            await require(store, Capability.FENCES).add_prefix_fence(prefix, fence)
         async with self.factory.open(settings) as store:
             assert list(await store.apply([_old_write(prefix)])) == [
                 ApplyResult(ApplyStatus.SUPERSEDED, fence, stopped_by="prefix_fence")
             ]
-
-    def get_fences(self, store: Store) -> PrefixFences | None:
-        """Return the store, or None if it does not have the capability."""
-        return require(store, Capability.FENCES) if Capability.FENCES in store.capabilities else None

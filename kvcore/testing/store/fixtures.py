@@ -30,6 +30,7 @@ __all__ = (
     "StoreFixtures",
     "Write",
     "commit_entries",
+    "follow_log",
     "purge_all",
     "purge_up_to",
     "read_snapshot",
@@ -70,20 +71,23 @@ class StoreFixtures(BackendConformance):
 
     async def open_reader(self, store: Store) -> _Reader | None:
         """Return a reader at the end of the log, or None if the store does not have the capability."""
-        if Capability.CHANGES not in self.factory.capabilities:
-            return None
-        log = require(store, Capability.CHANGES)
-        watermarks = await log.log_watermarks()
-        assert 1 <= len(watermarks.numbers) <= 64
-        return _Reader(log, watermarks)
+        return await follow_log(store) if Capability.CHANGES in self.factory.capabilities else None
+
+
+async def follow_log(store: Store) -> _Reader:
+    """Return a reader at the end of the log."""
+    log = require(store, Capability.CHANGES)
+    watermarks = await log.log_watermarks()
+    assert 1 <= len(watermarks.numbers) <= 64
+    return _Reader(log, watermarks)
 
 
 class _Reader(msgspec.Struct):
     log: ChangeLog
     watermarks: HighWatermarks
 
-    async def read_new(self) -> dict[str, Version]:
-        """Return the keys of all records since the last call."""
+    async def advance(self) -> list[RecordId]:
+        """Return the ids of all records since the last call, and check that each has a header."""
         before, self.watermarks = self.watermarks, await self.log.log_watermarks()
         assert self.watermarks.epoch == before.epoch
 
@@ -92,13 +96,17 @@ class _Reader(msgspec.Struct):
             assert end >= read
             ids += [RecordId(partition, number + 1) for number in range(read, end)]
 
+        gaps = [id_ for id_, header in zip(ids, await self.log.log_headers(ids), strict=True) if header is None]
+        assert not gaps, "the log has a gap: number the records in the order of their commits, not with a sequence"
+        return ids
+
+    async def read_new(self) -> dict[str, Version]:
+        """Return the keys of all records since the last call."""
+        ids = await self.advance()
         keys: dict[str, Version] = {}
         for id_, record in zip(ids, await self.log.log_records(ids), strict=True):
-            assert record, (
-                f"{id_} is missing or empty, although its partition ends at {self.watermarks.numbers[id_.partition]}"
-            )
+            assert record, f"{id_} has a header, but is missing or empty"
             keys |= record
-        assert None not in await self.log.log_headers(ids)
         return keys
 
 

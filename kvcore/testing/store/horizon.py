@@ -9,6 +9,7 @@ import pytest
 
 from kvcore.backends import Capability, Store, require
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, successor, version_at
+from kvcore.testing.requirements import needs
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import StoreFixtures, Write, commit_entries, purge_all, read_snapshot
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS
@@ -94,10 +95,9 @@ class HorizonTests(StoreFixtures):
                 results = await store.apply([Mutation(key, late) for key in keys])
             assert {result.status for result in results} == {ApplyStatus.SUPERSEDED}
 
+    @needs(Capability.DURABLE)
     async def test_the_horizon_survives_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
         """A queued write may arrive after a restart."""
-        if Capability.DURABLE not in self.factory.capabilities:
-            return
         async with self.factory.open(settings) as store:
             await self.write_entries(store, {prefix: Entry(_STAMP)})
             await purge_all(store, _BOUND)

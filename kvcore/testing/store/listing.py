@@ -10,9 +10,10 @@ from typing import Final
 
 import pytest
 
-from kvcore.backends import MAX_KEY_BYTES, Capability, KeyMetadata, KeyRange, Listing, Store, require
+from kvcore.backends import Capability, KeyMetadata, KeyRange, Listing, Store, require
 from kvcore.model import Entry, Mutation, version_at
-from kvcore.testing.samples import VALUES, edge_case_keys, version
+from kvcore.testing.requirements import needs
+from kvcore.testing.samples import VALUES, edge_case_keys, shorten, version
 from kvcore.testing.store.fixtures import StoreFixtures, Write
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS, SOON_MS, StoreModel, histories, with_prefix
 from kvcore.testing.waiting import eventually, for_all, now_ms
@@ -23,18 +24,22 @@ DELETED_KEY_COUNT: Final = 12_000
 """Deleted keys: more than a store should look at in one call."""
 
 
+@needs(Capability.LISTING)
 class ListingTests(StoreFixtures):
     """A listing has the keys that exist, in order, and comes to its end, in pages of any size."""
 
-    async def test_lists_live_keys_with_their_metadata(self, store: Store, prefix: str, write: Write) -> None:
+    @pytest.fixture
+    def listing(self, store: Store) -> Listing:
+        """Return the store as a `Listing`."""
+        return require(store, Capability.LISTING)
+
+    async def test_lists_live_keys_with_their_metadata(
+        self, store: Store, listing: Listing, prefix: str, write: Write
+    ) -> None:
         """A listing has the version, size, media type and expiry of each key.
 
         It omits tombstones and expired entries.
         """
-        listing = self.get_listing(store)
-        if listing is None:
-            return
-
         live = Entry(version(1), b"12345", "text/plain", FUTURE_MS)
         dead_entries = {f"{prefix}b": Entry(version(2)), f"{prefix}c": Entry(version(3), b"old", expires_at_ms=PAST_MS)}
         await write(store, {f"{prefix}a": live, **dead_entries})
@@ -45,20 +50,17 @@ class ListingTests(StoreFixtures):
         assert await scan_all(listing, prefix) == [KeyMetadata(key, version(4), 3, "a/b", None) for key in dead_entries]
 
     @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
-    async def test_lists_the_size_of_any_value(self, store: Store, prefix: str, write: Write, value: bytes) -> None:
+    async def test_lists_the_size_of_any_value(
+        self, store: Store, listing: Listing, prefix: str, write: Write, value: bytes
+    ) -> None:
         """A listing has the size of each value. An empty value is not a tombstone."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
         await write(store, {prefix: Entry(version(1), value)})
         assert [item.size_bytes for item in await scan_all(listing, prefix)] == [len(value)]
 
-    async def test_lists_as_a_dictionary_would_after_any_history(self, store: Store, prefix: str) -> None:
+    async def test_lists_as_a_dictionary_would_after_any_history(
+        self, store: Store, listing: Listing, prefix: str
+    ) -> None:
         """Any sequence of mutations gives the same listing as the model, even with the smallest pages."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
-
         numbers = itertools.count()
 
         async def check(history: list[list[Mutation]]) -> None:
@@ -75,17 +77,15 @@ class ListingTests(StoreFixtures):
         await for_all(histories(), check, examples=50)
 
     @pytest.mark.parametrize("limit", [1, 7, 1000])
-    async def test_lists_keys_of_every_kind_in_order(self, store: Store, prefix: str, write: Write, limit: int) -> None:
+    async def test_lists_keys_of_every_kind_in_order(
+        self, store: Store, listing: Listing, prefix: str, write: Write, limit: int
+    ) -> None:
         """Keys of any characters, up to the longest, come in the byte order of UTF-8, whatever the size of a page."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
-        keys = edge_case_keys(prefix, min(store.limits.max_key_bytes, MAX_KEY_BYTES))
+        keys = edge_case_keys(prefix, store.limits.max_key_bytes)
         await write(store, {key: Entry(version(1), b"") for key in keys})
-        listed_keys = [item.key for item in await scan_all(listing, prefix, limit)]
-        assert [key[:80] for key in listed_keys] == [key[:80] for key in sorted(keys, key=str.encode)]
-        descending = await scan_all(listing, prefix, limit, reverse=True)
-        assert [item.key[:80] for item in descending] == [key[:80] for key in reversed(listed_keys)]
+        for reverse in (False, True):
+            listed_keys = [item.key for item in await scan_all(listing, prefix, limit, reverse=reverse)]
+            assert list(map(shorten, listed_keys)) == list(map(shorten, sorted(keys, key=str.encode, reverse=reverse)))
 
     @pytest.mark.parametrize(
         "inner",
@@ -109,12 +109,11 @@ class ListingTests(StoreFixtures):
             "\U0010ffff",
         ],
     )
-    async def test_a_prefix_means_its_characters_and_nothing_else(self, store: Store, prefix: str, inner: str) -> None:
+    async def test_a_prefix_means_its_characters_and_nothing_else(
+        self, store: Store, listing: Listing, prefix: str, inner: str
+    ) -> None:
         """A prefix has no wildcards, and may end with the highest code point."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
-        keys = [key for key in edge_case_keys(prefix) if len(key) < 1000]
+        keys = edge_case_keys(prefix, 250)  # with a suffix, these keys still fit into every store
         keys += [key + suffix for key in keys if key != prefix for suffix in ("x", "\U0010ffff")]
         keys = sorted(set(keys), key=str.encode)
         await self.write_entries(store, {key: Entry(version(1), b"") for key in keys})
@@ -122,11 +121,8 @@ class ListingTests(StoreFixtures):
             listed_keys = [item.key for item in await scan_all(listing, prefix + inner, limit)]
             assert listed_keys == [key for key in keys if key.startswith(prefix + inner)]
 
-    async def test_lists_a_thousand_keys_in_one_call(self, store: Store, prefix: str) -> None:
+    async def test_lists_a_thousand_keys_in_one_call(self, store: Store, listing: Listing, prefix: str) -> None:
         """Where nothing was deleted a call returns as many keys as it was asked for, and then that there is no more."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
         keys = [f"{prefix}{n:04}" for n in range(1000)]
         await self.write_entries(store, {key: Entry(version(1), b"value") for key in keys})
         assert [item.key for item in (await listing.scan(KeyRange().with_prefix(prefix), 1000)).items] == keys
@@ -137,15 +133,13 @@ class ListingTests(StoreFixtures):
         assert rest.after is None
 
     @pytest.mark.parametrize("reverse", [False, True])
-    async def test_a_range_includes_its_start_but_not_its_end(self, store: Store, prefix: str, reverse: bool) -> None:
+    async def test_a_range_includes_its_start_but_not_its_end(
+        self, store: Store, listing: Listing, prefix: str, reverse: bool
+    ) -> None:
         """The bounds mean the same in both directions.
 
         They need not exist, and the range may be empty or have no end.
         """
-        listing = self.get_listing(store)
-        if listing is None:
-            return
-
         keys = [prefix + name for name in ("b", "b\x01", "d")]
         await self.write_entries(store, {key: Entry(version(1), b"") for key in keys})
 
@@ -159,12 +153,8 @@ class ListingTests(StoreFixtures):
         first_key = page.items[0].key if page.items else page.after or ""
         assert first_key >= keys[-1] if reverse else first_key == keys[0]  # other tests may have left higher keys
 
-    async def test_begins_after_any_text(self, store: Store, prefix: str) -> None:
+    async def test_begins_after_any_text(self, store: Store, listing: Listing, prefix: str) -> None:
         """`after` need not be a key that exists, nor begin with the prefix."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
-
         keys = [f"{prefix}in/{name}" for name in "ace"]
         await self.write_entries(store, {key: Entry(version(1), b"") for key in (*keys, f"{prefix}im", f"{prefix}io")})
 
@@ -181,11 +171,10 @@ class ListingTests(StoreFixtures):
 
         assert [item.key for item in (await listing.scan(KeyRange().after(f"{prefix}im"), 3)).items] == keys
 
-    async def test_continues_after_a_deleted_key(self, store: Store, prefix: str, write: Write) -> None:
+    async def test_continues_after_a_deleted_key(
+        self, store: Store, listing: Listing, prefix: str, write: Write
+    ) -> None:
         """A listing continues even if its last key was deleted or purged."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
         keys = [f"{prefix}{n}" for n in range(6)]
         await write(store, {key: Entry(version(1), b"") for key in keys})
         first = await listing.scan(KeyRange().with_prefix(prefix), 2)
@@ -194,12 +183,8 @@ class ListingTests(StoreFixtures):
         await store.purge(version_at(PAST_MS), 1000)
         assert [item.key for item in await scan_all(listing, prefix, 2, first.after)] == keys[3:]
 
-    async def test_skips_many_deleted_keys(self, store: Store, prefix: str) -> None:
+    async def test_skips_many_deleted_keys(self, store: Store, listing: Listing, prefix: str) -> None:
         """Each call makes progress through deleted and expired keys, and all existing keys are found."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
-
         keys = [f"{prefix}{n:06}" for n in range(DELETED_KEY_COUNT)]
         dead_entries = [Entry(version(1)), Entry(version(1), b"x", expires_at_ms=PAST_MS)]
         for start in range(0, DELETED_KEY_COUNT, 1000):
@@ -212,12 +197,8 @@ class ListingTests(StoreFixtures):
             assert [item.key for item in await scan_all(listing, prefix, limit)] == live
         assert [item.key for item in await scan_all(listing, prefix, reverse=True)] == live[::-1]
 
-    async def test_lists_each_stable_key_once(self, store: Store, prefix: str, write: Write) -> None:
+    async def test_lists_each_stable_key_once(self, store: Store, listing: Listing, prefix: str, write: Write) -> None:
         """During writes, deletes and purges, a listing has each key that always existed, and none twice."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
-
         stable_keys = [f"{prefix}{n:03}" for n in range(100)]
         rng = random.Random(1)
         numbers = itertools.count(2)
@@ -238,11 +219,10 @@ class ListingTests(StoreFixtures):
             assert sorted(set(seen)) == seen
             assert set(stable_keys) <= set(seen)
 
-    async def test_lists_what_was_written_before_it(self, store: Store, prefix: str, write: Write) -> None:
+    async def test_lists_what_was_written_before_it(
+        self, store: Store, listing: Listing, prefix: str, write: Write
+    ) -> None:
         """A write is visible to listings as soon as it returns, even under concurrency."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
 
         async def use(key: str) -> None:
             for n in range(1, 6):
@@ -253,11 +233,10 @@ class ListingTests(StoreFixtures):
 
         await asyncio.gather(*(use(f"{prefix}{n:03}") for n in range(50)))
 
-    async def test_lists_an_entry_until_it_expires(self, store: Store, prefix: str, write: Write) -> None:
+    async def test_lists_an_entry_until_it_expires(
+        self, store: Store, listing: Listing, prefix: str, write: Write
+    ) -> None:
         """An expired key disappears from listings without being accessed."""
-        listing = self.get_listing(store)
-        if listing is None:
-            return
         soon_ms = now_ms() + SOON_MS
         await write(store, {prefix: Entry(version(1), b"value", expires_at_ms=soon_ms)})
 
@@ -265,10 +244,6 @@ class ListingTests(StoreFixtures):
             return await scan_all(listing, prefix) == []
 
         await eventually(has_expired, timeout_s=self.timeout_s + SOON_MS / 1000, what="the expiry of an entry")
-
-    def get_listing(self, store: Store) -> Listing | None:
-        """Return the store, or None if it does not have the capability."""
-        return require(store, Capability.LISTING) if Capability.LISTING in store.capabilities else None
 
 
 async def _noop() -> None:

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 import pytest
 
-from kvcore.backends import MAX_KEY_BYTES, Capability, Store
+from kvcore.backends import MAX_READ_BYTES, Capability, Store
 from kvcore.errors import RejectedByStoreError
 from kvcore.model import (
     ZERO,
@@ -23,11 +23,13 @@ from kvcore.model import (
     successor,
     version_at,
 )
-from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, make_key_of_size, version
+from kvcore.testing.requirements import needs
+from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, make_key_of_size, shorten, version
 from kvcore.testing.store.changes import ChangeLogTests
+from kvcore.testing.store.connections import ConnectionTests
 from kvcore.testing.store.expiry import ExpiryTests
 from kvcore.testing.store.fences import FenceTests
-from kvcore.testing.store.fixtures import Write, purge_all, purge_up_to
+from kvcore.testing.store.fixtures import StoreFixtures, Write, purge_all, purge_up_to
 from kvcore.testing.store.horizon import HorizonTests
 from kvcore.testing.store.listing import ListingTests
 from kvcore.testing.store.model import (
@@ -56,11 +58,84 @@ WRITES: Final[dict[str, Entry]] = {
 }
 
 
-class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, TransactionTests, ChangeLogTests):
-    """Tests for every store.
+class EntryTests(StoreFixtures):
+    """Entries are written and read, and the newest version wins."""
 
-    Each test needs an empty store, because a purge raises the horizon above the versions that the tests write.
-    """
+    # --- round trips ---
+
+    async def test_the_limits_meet_the_minimum(self, store: Store) -> None:
+        """Every store takes keys of 255 bytes, and values of 64 KiB."""
+        assert store.limits.max_key_bytes >= 255
+        assert store.limits.max_value_bytes >= 65_536
+
+    @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
+    async def test_returns_any_bytes_unchanged(self, store: Store, prefix: str, write: Write, value: bytes) -> None:
+        """A value is bytes; an empty one is a value, and no tombstone."""
+        await write(store, {prefix: Entry(version(1), value)})
+        assert list(await store.get([prefix])) == [Entry(version(1), value)]
+
+    @pytest.mark.parametrize("media_type", MEDIA_TYPES, ids=lambda media_type: media_type[:20])
+    @pytest.mark.parametrize("expires_at_ms", [None, 0, PAST_MS, FUTURE_MS, 2**48 - 1])
+    async def test_returns_media_type_and_expiry(
+        self, store: Store, prefix: str, write: Write, media_type: str, expires_at_ms: int | None
+    ) -> None:
+        """All fields come back, expired or not."""
+        entry = Entry(version(1), b"value", media_type, expires_at_ms)
+        await write(store, {prefix: entry})
+        assert list(await store.get([prefix])) == [entry]
+
+    async def test_keeps_keys_of_every_kind_apart(self, store: Store, prefix: str, write: Write) -> None:
+        """Keys are equal only if all their bytes are, up to the longest."""
+        keys = edge_case_keys(prefix, store.limits.max_key_bytes)
+        entries = {key: Entry(version(n + 1), b"%d" % n) for n, key in enumerate(keys)}
+        await write(store, entries)
+        actual = dict(zip(keys, await read_all(store.get, keys), strict=True))
+        assert {shorten(key): entry for key, entry in actual.items() if entry != entries[key]} == {}
+
+    async def test_takes_a_value_of_the_limit(self, store: Store, prefix: str, write: Write) -> None:
+        """A value of the maximum size, capped at 16 MiB here, is returned intact."""
+        size_bytes = min(store.limits.max_value_bytes, MAX_TESTED_VALUE_BYTES)
+        entry = Entry(version(1), (bytes(range(256)) * (size_bytes // 256 + 1))[:size_bytes])
+        await write(store, {prefix: entry})
+        (actual,) = await store.get([prefix])
+        assert actual is not None
+        assert actual.value == entry.value, "the value came back changed"
+
+    async def test_reads_many_large_values(self, store: Store, prefix: str, write: Write) -> None:
+        """However large values are together, all can be read, mixed with small ones. Versions come without them."""
+        size_bytes = min(1 << 20, store.limits.max_value_bytes)
+        entries = {f"{prefix}{n}": Entry(version(n + 1), bytes(size_bytes if n % 3 else n)) for n in range(40)}
+        for key, entry in entries.items():
+            await write(store, {key: entry})
+        keys = [*entries, f"{prefix}missing", f"{prefix}1"]
+        assert await read_all(store.get, keys) == [entries.get(key) for key in keys]
+        assert list(await store.versions(keys)) == [*(e.version for e in entries.values()), ZERO, version(2)]
+
+    @needs(Capability.SHARED)
+    async def test_a_get_of_large_values_keeps_max_read_bytes(self, store: Store, prefix: str) -> None:
+        """The values of a shared store are not in the node's memory, so one `get` returns only the first of them."""
+        value = bytes(min(1 << 20, store.limits.max_value_bytes))
+        keys = [f"{prefix}{n}" for n in range(8 * MAX_READ_BYTES // len(value))]
+        for key in keys:
+            await self.write_entries(store, {key: Entry(version(1), value)})
+        count = len(await store.get(keys))
+        assert 0 < count < len(keys), "`get` has returned 8 times MAX_READ_BYTES at once"
+
+    # --- the shape of calls ---
+
+    async def test_accepts_empty_calls(self, store: Store) -> None:
+        """An empty call returns an empty result."""
+        assert list(await store.get([])) == []
+        assert list(await store.versions([])) == []
+        assert list(await store.apply([])) == []
+
+    async def test_returns_results_in_request_order(self, store: Store, prefix: str) -> None:
+        """Results are in the order of the request, including missing and repeated keys."""
+        entries = {f"{prefix}{n}": Entry(version(n + 1), b"%d" % n) for n in range(0, 2000, 2)}
+        results = await store.apply([Mutation(key, entry) for key, entry in reversed(entries.items())])
+        assert [result.version for result in results] == [entry.version for entry in reversed(entries.values())]
+        keys = [f"{prefix}{n}" for n in (*range(1999, -1, -1), 4, 4, 5)]
+        assert await read_all(store.get, keys) == [entries.get(key) for key in keys]
 
     # --- the newest version wins ---
 
@@ -173,67 +248,6 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
         keys = [f"{prefix}{name}" for name in ("before", "large", "after")]
         assert list(await store.get(keys)) == [valid, None, valid]
 
-    # --- the shape of calls ---
-
-    async def test_accepts_empty_calls(self, store: Store) -> None:
-        """An empty call returns an empty result."""
-        assert list(await store.get([])) == []
-        assert list(await store.versions([])) == []
-        assert list(await store.apply([])) == []
-
-    async def test_returns_results_in_request_order(self, store: Store, prefix: str) -> None:
-        """Results are in the order of the request, including missing and repeated keys."""
-        entries = {f"{prefix}{n}": Entry(version(n + 1), b"%d" % n) for n in range(0, 2000, 2)}
-        results = await store.apply([Mutation(key, entry) for key, entry in reversed(entries.items())])
-        assert [result.version for result in results] == [entry.version for entry in reversed(entries.values())]
-        keys = [f"{prefix}{n}" for n in (*range(1999, -1, -1), 4, 4, 5)]
-        assert await read_all(store.get, keys) == [entries.get(key) for key in keys]
-
-    # --- round trips ---
-
-    async def test_reads_many_large_values(self, store: Store, prefix: str, write: Write) -> None:
-        """However large values are together, all can be read, mixed with small ones. Versions come without them."""
-        size_bytes = min(1 << 20, store.limits.max_value_bytes)
-        entries = {f"{prefix}{n}": Entry(version(n + 1), bytes(size_bytes if n % 3 else n)) for n in range(40)}
-        for key, entry in entries.items():
-            await write(store, {key: entry})
-        keys = [*entries, f"{prefix}missing", f"{prefix}1"]
-        assert await read_all(store.get, keys) == [entries.get(key) for key in keys]
-        assert list(await store.versions(keys)) == [*(e.version for e in entries.values()), ZERO, version(2)]
-
-    async def test_keeps_keys_of_every_kind_apart(self, store: Store, prefix: str, write: Write) -> None:
-        """Keys are equal only if all their bytes are, up to the longest."""
-        keys = edge_case_keys(prefix, min(store.limits.max_key_bytes, MAX_KEY_BYTES))
-        entries = {key: Entry(version(n + 1), b"%d" % n) for n, key in enumerate(keys)}
-        await write(store, entries)
-        actual = dict(zip(keys, await read_all(store.get, keys), strict=True))
-        assert {key[:80]: entry for key, entry in actual.items() if entry != entries[key]} == {}
-
-    @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
-    async def test_returns_any_bytes_unchanged(self, store: Store, prefix: str, write: Write, value: bytes) -> None:
-        """A value is bytes; an empty one is a value, and no tombstone."""
-        await write(store, {prefix: Entry(version(1), value)})
-        assert list(await store.get([prefix])) == [Entry(version(1), value)]
-
-    async def test_takes_a_value_of_the_limit(self, store: Store, prefix: str, write: Write) -> None:
-        """A value of the maximum size, capped at 16 MiB here, is returned intact."""
-        size_bytes = min(store.limits.max_value_bytes, MAX_TESTED_VALUE_BYTES)
-        entry = Entry(version(1), (bytes(range(256)) * (size_bytes // 256 + 1))[:size_bytes])
-        await write(store, {prefix: entry})
-        (actual,) = await store.get([prefix])
-        assert actual is not None
-        assert actual.value == entry.value, "the value came back changed"
-
-    @pytest.mark.parametrize("media_type", MEDIA_TYPES, ids=lambda media_type: media_type[:20])
-    @pytest.mark.parametrize("expires_at_ms", [None, 0, PAST_MS, FUTURE_MS, 2**48 - 1])
-    async def test_returns_media_type_and_expiry(
-        self, store: Store, prefix: str, write: Write, media_type: str, expires_at_ms: int | None
-    ) -> None:
-        """All fields come back, expired or not."""
-        entry = Entry(version(1), b"value", media_type, expires_at_ms)
-        await write(store, {prefix: entry})
-        assert list(await store.get([prefix])) == [entry]
-
     # --- concurrency ---
 
     async def test_the_highest_version_of_many_overlapping_writes_stays(self, store: Store, prefix: str) -> None:
@@ -305,26 +319,20 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
 
     # --- other methods ---
 
-    async def test_the_limits_meet_the_minimum(self, store: Store) -> None:
-        """Every store takes keys of 255 bytes, and values of 64 KiB."""
-        assert store.limits.max_key_bytes >= 255
-        assert store.limits.max_value_bytes >= 65_536
-
     async def test_takes_a_version_of_the_present(self, store: Store, prefix: str, write: Write) -> None:
         """A store that checks versions against its server's clock takes the one that a node would make now."""
         entry = Entry(version(int(version_at(now_ms()), 16) + 0xFFFF_FFFF), b"value")  # with the tag of a node
         await write(store, {prefix: entry})
         assert list(await store.get([prefix])) == [entry]
 
-    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Store | None) -> None:
+    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Store) -> None:
         """No exception of the driver escapes."""
-        if unreachable is not None:
-            await self.assert_unavailable(
-                unreachable.get(["a"]),
-                unreachable.versions(["a"]),
-                unreachable.apply([Mutation("a", Entry(version(1), b"x"))]),
-                unreachable.purge(version(1), 1),
-            )
+        await self.assert_unavailable(
+            unreachable.get(["a"]),
+            unreachable.versions(["a"]),
+            unreachable.apply([Mutation("a", Entry(version(1), b"x"))]),
+            unreachable.purge(version(1), 1),
+        )
 
     # --- capabilities ---
 
@@ -335,10 +343,11 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
             await write(store, entries)
         async with self.factory.open(settings) as store:
             actual = list(await store.get(list(entries)))
-        if Capability.DURABLE in self.factory.capabilities:
-            assert actual == list(entries.values())
-        elif Capability.SHARED not in self.factory.capabilities:
-            assert actual == [None, None]
+        if not self.factory.capabilities & {Capability.DURABLE, Capability.SHARED}:
+            assert actual == [None, None], "declare DURABLE"
+
+        self.skip_unless(Capability.DURABLE)
+        assert actual == list(entries.values())
 
     async def test_shares_entries_between_nodes_if_declared(
         self, settings: msgspec.Struct, prefix: str, write: Write
@@ -352,6 +361,15 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, Tran
                 assert result.status is ApplyStatus.SUPERSEDED
             elif second is not None:
                 assert list(await second.get([prefix])) == [None], "declare SHARED, or refuse a second `open`"
+
+
+class StoreConformance(
+    ConnectionTests, ChangeLogTests, FenceTests, ListingTests, HorizonTests, ExpiryTests, TransactionTests, EntryTests
+):
+    """Tests for every store. The base classes run from the last to the first.
+
+    Each test needs an empty store, because a purge raises the horizon above the versions that the tests write.
+    """
 
 
 async def _apply_what_is_valid(store: Store, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
@@ -16,10 +16,12 @@ import pytest
 from kvcore.backends import Capability, Commit, Snapshot, Store, require
 from kvcore.errors import RejectedByStoreError, ResponseTooLargeError
 from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, successor, version_at
+from kvcore.testing.requirements import needs
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, make_key_of_size, version
 from kvcore.testing.store.fixtures import (
     StoreFixtures,
     commit_entries,
+    follow_log,
     purge_all,
     purge_up_to,
     read_snapshot,
@@ -80,15 +82,6 @@ async def _pause(step: int) -> None:
 
 class TransactionTests(StoreFixtures):
     """Transactions are atomic and serializable, together with their results and the change log."""
-
-    @pytest.fixture
-    async def nodes(self, settings: msgspec.Struct) -> AsyncIterator[_Nodes]:
-        """Yield the store as two nodes see it, or the same one twice if it is not shared."""
-        async with self.open_twice(settings) as (first, second):
-            nodes = first, second if Capability.SHARED in first.capabilities else first
-            for node in nodes:
-                await node.ping()
-            yield nodes
 
     async def run_concurrently(self, calls: Iterable[Awaitable[T]]) -> list[T]:
         """Return the results of concurrent calls. A deadlock raises `TimeoutError`."""
@@ -255,11 +248,10 @@ class TransactionTests(StoreFixtures):
                 assert versions == {version(len(snapshot.results))}
                 await asyncio.sleep(0)  # let the writer run, even if the store never yields
 
+    @needs(Capability.CHANGES)
     async def test_the_log_shows_all_of_a_commit_at_once(self, nodes: _Nodes, prefix: str) -> None:
         """No high watermark lies inside a transaction."""
-        reader = await self.open_reader(nodes[1])
-        if reader is None:
-            return
+        reader = await follow_log(nodes[1])
         entries = {f"{prefix}{n}": _NEW for n in range(1000)}
         async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
             tasks.create_task(commit_entries(nodes[0], entries))
@@ -420,11 +412,9 @@ class TransactionTests(StoreFixtures):
 
     # --- fences ---
 
+    @needs(Capability.FENCES)
     async def test_a_snapshot_has_the_highest_fence_of_each_key(self, nodes: _Nodes, prefix: str) -> None:
         """Fences nest and repeat, and concern every key that is missing, is deleted or has an expiry."""
-        if Capability.FENCES not in self.factory.capabilities:
-            return
-
         ends = ("a/b", "a", "a/a", "a/b/c", "%", "_", "\U0010ffff", "a/a", "stored/")
         fences = {unique_version(20 + n): prefix + end for n, end in enumerate(ends)}
         entries = {
@@ -443,10 +433,9 @@ class TransactionTests(StoreFixtures):
         highest = {key: fence for fence, start in fences.items() for key in keys if key.startswith(start)}
         assert (await read_snapshot(nodes[1], keys)).prefix_fences == highest
 
+    @needs(Capability.FENCES)
     async def test_no_transaction_commits_behind_a_fence(self, nodes: _Nodes, prefix: str) -> None:
         """When `fence` returns, a concurrent transaction has either committed or will see the fence."""
-        if Capability.FENCES not in self.factory.capabilities:
-            return
         for step in _STEPS:
             key = f"{prefix}{step}/"
             async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
@@ -458,21 +447,18 @@ class TransactionTests(StoreFixtures):
 
     # --- restarts and outages ---
 
+    @needs(Capability.DURABLE)
     async def test_a_transaction_survives_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
-        """A retry may arrive after a restart. An in-process store has lost the result together with the write."""
+        """A retry may arrive after a restart."""
         results = {secrets.token_bytes(16): b"result"}
         async with self.factory.open(settings) as store:
             await commit_entries(store, {prefix: _NEW}, results)
         async with self.factory.open(settings) as store:
             snapshot = await read_snapshot(store, [prefix], list(results))
-        if Capability.DURABLE in self.factory.capabilities:
-            assert snapshot == Snapshot({prefix: _NEW}, results)
-        elif Capability.SHARED not in self.factory.capabilities:
-            assert snapshot == Snapshot({})
+        assert snapshot == Snapshot({prefix: _NEW}, results)
 
-    async def test_transact_raises_unavailable_while_the_server_is_down(self, unreachable: Store | None) -> None:
+    async def test_transact_raises_unavailable_while_the_server_is_down(self, unreachable: Store) -> None:
         """No exception of the driver escapes."""
-        if unreachable is not None:
-            await self.assert_unavailable(
-                commit_entries(unreachable, {"a": _NEW}), read_snapshot(unreachable, ["a"], read_only=True)
-            )
+        await self.assert_unavailable(
+            commit_entries(unreachable, {"a": _NEW}), read_snapshot(unreachable, ["a"], read_only=True)
+        )

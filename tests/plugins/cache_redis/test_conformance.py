@@ -12,6 +12,7 @@ from deploy.servers import ServerProcess
 from kvcore.backends import BackendFactory, Cache
 from kvcore.system.secret import Secret
 from kvcore.testing import CacheConformance
+from kvcore.testing.backend import RelayTarget
 from kvcore_cache_redis import RedisSettings, kvcore_caches
 
 
@@ -42,3 +43,8 @@ class TestOneServer(CacheConformance):
     def unreachable_settings(self) -> msgspec.Struct:
         """Return settings with a closed port."""
         return RedisSettings(url=Secret("redis://127.0.0.1:1"))
+
+    @pytest.fixture
+    def relay_target(self, server: ServerProcess, settings: RedisSettings) -> RelayTarget:
+        """Let the suite cut and freeze connections."""
+        return server.address, lambda address: msgspec.structs.replace(settings, url=Secret(f"redis://{address}"))

@@ -10,6 +10,7 @@ import pytest
 from kvcore.backends import BackendFactory, Queue
 from kvcore.system.secret import Secret
 from kvcore.testing import QueueConformance
+from kvcore.testing.backend import RelayTarget
 from kvcore_queue_rabbitmq import FACTORY
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
@@ -28,3 +29,8 @@ class TestRabbitQueue(QueueConformance):
     def unreachable_settings(self) -> msgspec.Struct:
         """Return settings with a closed port."""
         return RabbitSettings(url=Secret("amqp://127.0.0.1:1"))
+
+    @pytest.fixture
+    def relay_target(self, settings: RabbitSettings) -> RelayTarget:
+        """Let the suite cut and freeze connections."""
+        return settings.hosts[0], lambda address: msgspec.structs.replace(settings, hosts=(address,))

@@ -10,6 +10,7 @@ import pytest
 
 from kvcore.backends import BackendFactory, Store
 from kvcore.testing import StoreConformance
+from kvcore.testing.backend import RelayTarget
 from kvcore_store_cockroach import CockroachSettings, kvcore_stores
 from tests.plugins.store_cockroach.calls import empty_the_store
 
@@ -35,3 +36,8 @@ class TestPgwireStore(StoreConformance):
     def unreachable_settings(self) -> msgspec.Struct:
         """Return settings with a closed port."""
         return CockroachSettings(hosts=("127.0.0.1:1",))
+
+    @pytest.fixture
+    def relay_target(self, settings: CockroachSettings) -> RelayTarget:
+        """Let the suite cut and freeze connections."""
+        return settings.hosts[0], lambda address: msgspec.structs.replace(settings, hosts=(address,))

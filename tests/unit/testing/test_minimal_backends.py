@@ -87,10 +87,12 @@ async def test_the_other_plugins_of_the_guide_work(guide_plugins: PluginRegistry
 
 @pytest.mark.slow
 def test_the_store_of_the_guide_passes_the_test_of_the_guide(project: Path) -> None:
-    """It needs no configuration of pytest, and nothing is skipped."""
+    """It needs no configuration of pytest, and the summary says what it lacks."""
     command = [sys.executable, "-m", "pytest", "-qx", "-W", "error", "-p", "no:schemathesis", "-p", "no:asyncio"]
     done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
-    assert re.search(r"^\d{3} passed in ", done.stdout, re.MULTILINE), done.stdout + done.stderr
+    assert re.search(r"^\d{3} passed, \d+ skipped in ", done.stdout, re.MULTILINE), done.stdout + done.stderr
+    (example,) = re.findall(r"```text\n(.*?)\n```", (GUIDES / "backends.md").read_text("utf-8"), re.DOTALL)
+    assert all(line.partition(":")[0] in done.stdout for line in example.splitlines())
 
 
 async def test_the_store_of_the_guide_serves_every_kind_of_write(guide_plugins: PluginRegistry) -> None:

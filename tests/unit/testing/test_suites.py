@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+import re
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, TypeVar
 
 import pytest
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+import kvcore.testing
 from kvcore.backends import (
     BackendFactory,
     Cache,
@@ -37,14 +40,16 @@ from kvcore.backends import (
     Store,
     Transaction,
     build_change_record,
+    slots,
 )
-from kvcore.backends.slots import Reservation
+from kvcore.backends.slots import Reservation, Slot
 from kvcore.errors import RejectedByStoreError
 from kvcore.model import (
     ZERO,
     ApplyResult,
     ApplyStatus,
     Entry,
+    Limits,
     Mutation,
     Version,
     version_base,
@@ -218,6 +223,58 @@ class _KeepsExpiries(MemoryCache):
         )
 
 
+@breaks("test_keeps_keys_of_every_kind_apart")
+class _CutsKeys(MemoryCache):
+    async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        return await super().read([key[:1000] for key in keys])
+
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
+        return await super().reserve([replace(request, key=request.key[:1000]) for request in requests])
+
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        return await super().install([replace(request, key=request.key[:1000]) for request in installs])
+
+
+@breaks("test_compares_lease_ids_in_all_their_characters")
+class _CutsLeaseIds(MemoryCache):
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
+        return await super().reserve([replace(request, lease_id=request.lease_id[:16]) for request in requests])
+
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        return await super().install([replace(request, lease_id=request.lease_id[:16]) for request in installs])
+
+
+@breaks("test_takes_a_ttl_of_months")
+class _TakesALongTtlForADate(MemoryCache):
+    def _put(self, key: str, slot: Slot, now_s: float, ttl_ms: int) -> None:
+        super()._put(key, slot, now_s, ttl_ms if ttl_ms <= 30 * 86_400_000 else 0)
+
+
+@breaks("test_a_new_entry_sets_its_ttl")
+class _KeepsTheTtlOfALease(MemoryCache):
+    def _put(self, key: str, slot: Slot, now_s: float, ttl_ms: int) -> None:
+        old = self._items.get(key)
+        has_lease = old is not None and not isinstance(old.slot, Entry)
+        super()._put(key, slot, now_s, int(1000 * (old.expires_at - now_s)) if old and has_lease else ttl_ms)
+
+
+@breaks("test_returns_a_large_value_whole_or_not_at_all")
+class _IgnoresALargeRefresh(MemoryCache):
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        is_large = any(len(request.entry.value or b"") > 1 << 20 for request in refreshes if request.entry)
+        return [True] * len(refreshes) if is_large else await super().refresh(refreshes)
+
+
+@breaks("test_a_fill_that_meets_a_refresh_leaves_no_stale_entry")
+class _ChecksTheLeaseBeforeItWrites(MemoryCache):
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        (request,) = installs
+        slot = slots.install(self._slot(request.key, self._clock_s()), request.entry, request.lease_id)
+        await asyncio.sleep(0)
+        self._put(request.key, slot, self._clock_s(), request.ttl_ms)
+        return [slots.has_at_least(slot, request.entry.version)]
+
+
 def _inherit_expiry(entry: Entry, before: Entry | None) -> int | None:
     return before.expires_at_ms if before is not None and entry.expires_at_ms is None else entry.expires_at_ms
 
@@ -283,6 +340,48 @@ class _KeepsReplayedLetters(MemoryQueue):
         count = await super().replay(ids)
         self._dead_letters = letters
         return count
+
+
+@breaks("test_keeps_a_long_backlog_or_refuses_it")
+class _TrimsItsBacklog(MemoryQueue):
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        await super().publish(channel, mutations)
+        self._channels[channel].waiting = deque(self._channels[channel].waiting, maxlen=10_000)
+
+
+@breaks("test_settling_acknowledges_no_other_delivery")
+class _AcknowledgesCumulatively(MemoryQueue):
+    @asynccontextmanager
+    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[Any]:
+        async with super().consume(channel, limit) as consumer:
+            yield consumer
+        for other in self._channels[channel].consumers:
+            other.unacked.clear()
+
+
+@breaks("test_unacked_messages_are_redelivered_when_the_consumer_fails")
+class _RedeliversOnlyOnce(MemoryQueue):
+    @asynccontextmanager
+    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[Any]:
+        async with super().consume(channel, limit) as consumer:
+            assert isinstance(consumer, MemoryConsumer)
+            try:
+                yield consumer
+            finally:
+                consumer.unacked = [delivery for delivery in consumer.unacked if not delivery.messages[0].redelivered]
+
+
+@breaks("test_a_delivery_begins_with_its_oldest_message")
+class _DeliversTheNewestFirst(MemoryQueue):
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        await super().publish(channel, mutations)
+        self._channels[channel].waiting.rotate(len(mutations))
+
+
+@breaks("test_dead_letters_rejected_mutations_if_declared")
+class _CutsTheKeysOfDeadLetters(MemoryQueue):
+    def _dead_letter(self, mutation: Mutation, reason: str) -> None:
+        super()._dead_letter(replace(mutation, key=mutation.key[:1000]), reason)
 
 
 @breaks("test_survives_reopening_if_declared")
@@ -375,6 +474,19 @@ class _CountsRecordsInsteadOfKeys(MemoryStore):
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         headers = zip(ids, await super().log_headers(ids), strict=True)
         return [header and replace(header, total_changes=id_.number) for id_, header in headers]
+
+
+@breaks("test_keeps_keys_of_every_kind_apart", "test_a_transaction_writes_entries_as_they_are")
+class _IndexesTheBeginningOfKeys(MemoryStore):
+    def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
+        row = next((other for other in self._entries if other[:767] == key[:767]), key)
+        super()._set_entry(row, entry, self._entries.get(row))
+
+
+@breaks("test_returns_media_type_and_expiry")
+class _CutsMediaTypes(_ChangesEntries):
+    def change(self, entry: Entry, stored: Entry | None) -> Entry:
+        return replace(entry, media_type=entry.media_type[:250])
 
 
 @breaks("test_returns_any_bytes_unchanged")
@@ -494,6 +606,12 @@ class _FencesAllKeys(MemoryStore):
         await super().add_prefix_fence("", version)
 
 
+@breaks("test_a_fence_keeps_a_prefix_as_long_as_a_key")
+class _CutsThePrefixOfAFence(MemoryStore):
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
+        await super().add_prefix_fence(prefix[:255], version)
+
+
 @breaks("test_no_write_commits_behind_a_fence")
 class _ReadsFencesBeforeTheTransaction(MemoryStore):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
@@ -510,6 +628,15 @@ class _ListsInTheOrderOfUtf16(MemoryStore):
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         page = await super().scan(key_range, limit)
         return replace(page, items=sorted(page.items, key=lambda item: item.key.encode("utf-16-be")))
+
+
+@breaks("test_lists_keys_of_every_kind_in_order")
+class _SortsByTheBeginningOfKeys(MemoryStore):
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        page = await super().scan(key_range, limit)
+        items = list(reversed(page.items))  # equal beginnings come in any order
+        items.sort(key=lambda item: item.key[:1024], reverse=key_range.reverse)
+        return replace(page, items=items)
 
 
 @breaks("test_lists_a_thousand_keys_in_one_call", "test_begins_after_any_text")
@@ -694,7 +821,7 @@ async def _apply_without_logging(store: MemoryStore, mutations: Sequence[Mutatio
         return await MemoryStore.apply(store, mutations)
 
 
-@breaks("test_a_reader_misses_no_concurrent_write")
+@breaks("test_a_reader_misses_no_concurrent_write", "test_the_log_has_no_gap_while_writes_race")
 class _NumbersRecordsWithASequence(MemoryStore):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         self._sequence: int = getattr(self, "_sequence", 0) + 1
@@ -1055,6 +1182,10 @@ class _UsesTheDefaults(MemoryStore, Status):
     apply = Store.apply
 
 
+class _HasTheLowestLimits(MemoryStore):
+    limits = Limits(max_key_bytes=255, max_value_bytes=65_536)
+
+
 # --- the tests --------------------------------------------------------------------------------------------------------
 
 FACTORIES: dict[type[Any], BackendFactory[Any]] = {Cache: CACHE, Queue: QUEUE, Store: STORE}
@@ -1140,9 +1271,38 @@ def test_each_broken_backend_fails_the_tests_about_its_promise(
 
 @pytest.mark.slow
 def test_correct_backends_pass(pytester: pytest.Pytester) -> None:
-    """The suites need no pytest configuration, and skip no test that they could run."""
-    results = run_suites(pytester, [_RefusesAWholeCall, _UsesTheDefaults], "-W", "error").parseoutcomes()
-    assert set(results) == {"passed"}
+    """The suites need no pytest configuration and no optional fixture."""
+    results = run_suites(pytester, [_RefusesAWholeCall, _UsesTheDefaults, _HasTheLowestLimits], "-W", "error")
+    assert set(results.parseoutcomes()) == {"passed", "skipped"}
+
+
+class _ForgetsItsCapabilities(MemoryStore):
+    capabilities: ClassVar[frozenset[Capability]] = frozenset()
+
+
+def test_the_summary_names_what_was_not_tested(pytester: pytest.Pytester) -> None:
+    """A test that does not apply is skipped. The tests of one entry run before those of capabilities."""
+    names = "returns_any_bytes or lists_live_keys or behind_a_fence or logs_every_kind or server_is_down or were_cut"
+    result = run_suites(pytester, [_ForgetsItsCapabilities], "-v", "-k", names)
+    assert all("returns_any_bytes" in line for line in result.outlines if " PASSED" in line)
+    result.stdout.fnmatch_lines(
+        [
+            "*returns_any_bytes* PASSED*",
+            "*logs_every_kind* SKIPPED*",
+            "*= not tested by kvcore's conformance suites =*",
+            "a server that is down, for lack of the fixture `unreachable_settings`: 3 skipped in Test_Forgets*",
+            "listings of keys, for lack of the capability 'listing': 2 skipped in *",
+            "lost and frozen connections, for lack of the fixture `relay_target`: 1 skipped in *",
+            "prefix fences, for lack of the capability 'fences': 2 skipped in *",
+            "the change log, for lack of the capability 'changes': 2 skipped in *",
+        ]
+    )
+
+
+def test_no_test_of_a_suite_returns_early() -> None:
+    """It would pass without having tested anything. `needs` and `skip_without` report it instead."""
+    for path in Path(kvcore.testing.__file__).parent.rglob("*.py"):
+        assert not re.search(r"^ +return$", path.read_text("utf-8"), re.MULTILINE), path
 
 
 @pytest.mark.slow
