@@ -133,5 +133,5 @@ def require(backend: Cache | Queue | Store, capability: Capability) -> object:
         UnsupportedError: the backend does not have the capability.
     """
     if capability not in backend.capabilities:
-        raise UnsupportedError(f"{type(backend).__name__} does not support {capability}: choose another backend")
+        raise UnsupportedError(f"the configured backend lacks the capability '{capability}': choose another backend")
     return backend

@@ -84,6 +84,11 @@ def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iter
             ),
             ("cache.backend", "store.backend"),
         )
+    if settings.history.prefixes and Capability.LISTING not in store_capabilities:
+        yield (
+            f"versions need a store with the capability '{Capability.LISTING}': choose another store, or keep none",
+            ("history.prefixes", "store.backend"),
+        )
 
     common_capabilities = cache_capabilities & store_capabilities
     if settings.queue.backend != NO_QUEUE:

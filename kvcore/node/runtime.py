@@ -378,6 +378,7 @@ async def run_plugins(
             service=instance.service,
             feed=instance.feed,
             store=own_store,
+            store_name=instance.tiers["store"].name,
             gateway=gateway,
             metrics=instance.metrics,
         )

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from kvcore.backends import Capability, KeyRange, Listing, ScanPage, Store, require
+from kvcore.backends import Capability, KeyRange, Listing, ScanPage, Store
 from kvcore.errors import outcome_not_applied
 from kvcore.node.memory import CURRENT_CLAIM, take_memory
 from kvcore.node.tiers.tier import Tier
@@ -27,12 +27,12 @@ class Scanner:
     """
 
     def __init__(self, store: Tier[Store], *, deadline_s: float = 0) -> None:
-        self._backend = store.backend
+        self._store = store
         self._scan = store.without_breaker().guarded("scan", _scan, deadline_s=deadline_s)
 
     async def page(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return the first keys of a range, and count them in the memory of the current request."""
-        listing = require(self._backend, Capability.LISTING)  # inside the guarded call, this error would count as a bug
+        listing = self._store.require(Capability.LISTING)  # inside the guarded call, this error would count as a bug
         with outcome_not_applied():
             page = await self._scan(listing, key_range, limit)
         take_memory(_page_bytes(page))

@@ -16,7 +16,6 @@ from kvcore.backends import (
     Queue,
     QueueAdministration,
     QueueStats,
-    require,
 )
 from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied
@@ -170,7 +169,7 @@ class Administration:
 
     def _require_administration(self) -> tuple[Tier[Queue], QueueAdministration]:
         queue = self._require_queue()
-        return queue, require(queue.backend, Capability.ADMINISTRATION)
+        return queue, queue.require(Capability.ADMINISTRATION)
 
     def _require_queue(self) -> Tier[Queue]:
         if self._queue is None:

@@ -236,7 +236,7 @@ class Deletions:
 
     def _count_fitting(self, sizes: Iterable[int]) -> int:
         """Return how many of the first keys fit into a page, given their sizes. The first key always fits."""
-        max_bytes = min(_MAX_PAGE_BYTES, self._store.backend.limits.max_value_bytes)
+        max_bytes = min(_MAX_PAGE_BYTES, self._store.tier.backend.limits.max_value_bytes)
         return max(1, bisect_right([*accumulate(sizes)], max_bytes))
 
     def _version_bytes(self, items: Sequence[KeyMetadata]) -> int:

@@ -16,7 +16,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
-from kvcore.backends import Capability, KeyRange, require
+from kvcore.backends import Capability, KeyRange
 from kvcore.errors import UnreadableValueError, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.commits.builder import CommitBuilder
@@ -69,7 +69,7 @@ class Eraser:
         # The empty prefix is not a valid key, but is allowed: it erases the whole history.
         if text or not is_prefix:
             self._validator.check_key(text)
-        require(self._store.backend, Capability.LISTING)
+        self._store.tier.require(Capability.LISTING)
 
         loop = asyncio.get_running_loop()
         deadline_at = loop.time() + _REQUEST_S

@@ -26,7 +26,7 @@ class HistoryStore:
 
     def __init__(self, settings: Settings, store: Tier[Store], committer: Committer) -> None:
         self.settings = settings.history
-        self.backend = store.backend
+        self.tier = store
         self.committer = committer
         self.scanner = Scanner(store, deadline_s=settings.limits.write_deadline_s)
         self._deadline_s = settings.store.deadline_s
@@ -34,7 +34,8 @@ class HistoryStore:
     @property
     def is_supported(self) -> bool:
         """Whether the store can hold a history."""
-        return Capability.LISTING in self.backend.capabilities and self.backend.limits.max_key_bytes >= MAX_NAME_BYTES
+        backend = self.tier.backend
+        return Capability.LISTING in backend.capabilities and backend.limits.max_key_bytes >= MAX_NAME_BYTES
 
     async def read(self, names: Collection[str], *, without_values: Iterable[str] = ()) -> SnapshotReader:
         """Return a snapshot of rows or keys. May raise `UnavailableError`."""

@@ -51,6 +51,7 @@ class _Context(PluginContext):
         service: Service,
         feed: Feed | None,
         store: Store | None,
+        store_name: str,
         gateway: Gateway | None,
     ) -> None:
         self.role = role
@@ -63,13 +64,14 @@ class _Context(PluginContext):
         self.gateway = gateway
         self._lifespan = lifespan
         self._feed = feed
+        self._store_name = store_name
 
     def start_task(self, job: Callable[[], Awaitable[None]]) -> None:
         self._lifespan.start_task(job)
 
     async def follow(self, prefix: str, handle: Callable[[Mapping[str, Entry]], Awaitable[None]]) -> None:
         if self._feed is None:
-            raise UnsupportedError("the store has no change feed: choose another backend")
+            raise UnsupportedError(f"{self._store_name} has no change feed: choose another backend")
         if any(follower.prefix == prefix for follower in self._lifespan.followers):  # they would share one cursor
             raise RequestError(f"the plugin already follows {prefix!r}: call both handlers from one function")
 
@@ -101,11 +103,12 @@ class Lifespan(Collector):
         service: Service,
         feed: Feed | None,
         store: Store | None,
+        store_name: str,
         gateway: Gateway | None,
         metrics: Metrics,
     ) -> None:
         self.plugin = plugin
-        self.context = _Context(self, role, service, feed, store, gateway)
+        self.context = _Context(self, role, service, feed, store, store_name, gateway)
         self.started: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self.followers: list[Follower] = []
         self._metrics = metrics

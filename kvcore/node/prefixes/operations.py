@@ -108,7 +108,7 @@ class PrefixOperations:
         return await scan_folder(self._scan, request)
 
     def _check_prefix(self, prefix: str) -> None:
-        require(self._store.backend, Capability.LISTING)
+        self._store.require(Capability.LISTING)
         if prefix:
             self._validator.check_key(prefix)
 

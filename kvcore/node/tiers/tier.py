@@ -36,6 +36,7 @@ from kvcore.errors import (
     ReadOnlyError,
     RequestError,
     UnavailableError,
+    UnsupportedError,
 )
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.bisection import BulkCall
@@ -114,6 +115,13 @@ class Tier(Generic[B]):
 
         self.tracer = tracer
         self.call_observer = call_observer
+
+    def require(self, capability: Capability) -> Any:
+        """Return the backend as the protocol of a capability, or raise an `UnsupportedError` that names the backend."""
+        backend: Any = self.backend
+        if capability not in backend.capabilities:
+            raise UnsupportedError(f"{self.name} lacks the capability '{capability}': choose another backend")
+        return backend
 
     def guarded(
         self,

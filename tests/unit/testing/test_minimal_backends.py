@@ -117,17 +117,33 @@ async def test_the_store_of_the_guide_serves_every_kind_of_write(guide_plugins: 
 
         assert (await client.delete("/kv?key=count")).is_success
         assert (await client.get("/kv/count")).status_code == 404
-        assert [(await client.get(path)).status_code for path in ("/keys", "/changes")] == [501, 501]
+
+
+async def test_a_refusal_names_the_configured_store(guide_plugins: PluginRegistry) -> None:
+    """An operator knows the name in the settings, not the class."""
+    async with serve(guide_plugins, store="example", queue="none") as client:
+        for method, path, reason in (
+            ("GET", "/keys", "lacks the capability 'listing'"),
+            ("DELETE", "/keys?prefix=a", "lacks the capability 'listing'"),
+            ("GET", "/changes", "has no change feed"),
+        ):
+            response = await client.request(method, path)
+            assert response.status_code == 501
+            assert f"the store (example) {reason}" in response.text
 
 
 @pytest.mark.parametrize(
     ("flags", "capability"),
-    [({"cache.backend": "redis", "cache.redis.url": "redis://cache"}, "changes"), ({"profile": "memory"}, "fences")],
+    [
+        ({"cache.backend": "redis", "cache.redis.url": "redis://cache"}, "changes"),
+        ({"profile": "memory"}, "fences"),
+        ({"history.prefixes": '["config/"]'}, "listing"),
+    ],
 )
-def test_the_store_of_the_guide_is_refused_with_a_shared_cache_or_a_queue(
+def test_the_store_of_the_guide_is_refused_with_settings_that_need_more(
     guide_plugins: PluginRegistry, flags: dict[str, str], capability: str
 ) -> None:
-    """The message names the capability that the store lacks."""
+    """The message names the capability that the store lacks. `kvctl config check` resolves the settings too."""
     with pytest.raises(SettingsError, match=f"store.backend = 'example'.*the capability '{capability}'"):
         resolve(guide_plugins, environment={}, flags=flags | {"store.backend": "example"})
 
@@ -241,6 +257,7 @@ async def test_what_the_queue_cannot_do_is_unsupported(plugin: MinimalPlugin, pa
         response = await client.get(path)
         assert response.status_code == 501
         assert response.json()["type"].endswith("unsupported")
+        assert "the queue (minimal) lacks the capability 'administration'" in response.text
         assert (await client.get("/admin/queue")).is_success
 
 
