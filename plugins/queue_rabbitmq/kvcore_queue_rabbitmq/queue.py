@@ -334,5 +334,6 @@ async def open_rabbitmq(
                 await queue.opened.wait()
         yield queue
     finally:
-        connect_task.cancel()
-        await asyncio.wait({connect_task})
+        # A cancellation can get lost while a dead connection is being closed. The task then connects again.
+        while connect_task.cancel():
+            await asyncio.wait({connect_task}, timeout=settings.connect_timeout_s)
