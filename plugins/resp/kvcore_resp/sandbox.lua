@@ -120,9 +120,11 @@ local function bounded(action)
   end
 end
 
--- Lua 5.2 would format the `false` of a missing key as a word.
+-- Lua 5.2 would format the `false` of a missing key as a word. Its `%q` is slow, and quotes in another way.
 local function format(...)
   local values = { ... }
+  if type(values[1]) == "string" and string.find(values[1], "%q", 1, true) then stop("%q in string.format") end
+
   for index = 2, select("#", ...) do
     local kind = type(values[index])
     if kind ~= "string" and kind ~= "number" then

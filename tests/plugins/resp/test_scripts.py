@@ -36,6 +36,7 @@ STOPPED = {
     LARGE + "redis.pcall('SET', KEYS[1], s .. 'x')": "REFUSED the value has",
     "cjson.encode(1)": "UNSUPPORTED the scripts of kvcore do not have cjson",
     "('a'):rep(2)": "UNSUPPORTED the scripts of kvcore do not have string.rep",
+    "string.format('%q', 1)": "UNSUPPORTED the scripts of kvcore do not have %q",
     "table.sort({})": "UNSUPPORTED the scripts of kvcore do not have table.sort",
     LOOP: "REFUSED a script, or all scripts",
     f"while true do pcall(function() {LOOP} end) end": "REFUSED a script, or all scripts",
