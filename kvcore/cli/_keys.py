@@ -164,6 +164,9 @@ def put(
     json_value: Annotated[
         bool, typer.Option("--json-value", help="VALUE is JSON. By default it is text, stored as a JSON string.")
     ] = False,
+    text_value: Annotated[
+        bool, typer.Option("--text-value", help="VALUE is text, even if it is true, false or null.")
+    ] = False,
     file: Annotated[
         str | None,
         typer.Option("--file", metavar="FILE", help="Store the bytes of this file, or of stdin if it is '-'."),
@@ -188,8 +191,8 @@ def put(
 ) -> None:
     """Write a key, and print its new version.
 
-    VALUE may be a negative number. Put -- before other text that begins with a hyphen. If a condition is not
-    met, nothing is written and the exit code is 4.
+    VALUE may be a negative number. Put -- before other text that begins with a hyphen. The words true, false and null
+    need --json-value or --text-value. If a condition is not met, nothing is written and the exit code is 4.
 
     \b
     kvctl put greeting hello
@@ -204,9 +207,14 @@ def put(
         raise typer.BadParameter("it needs --file", param_hint="--media-type")
     if file is not None and json_value:
         raise typer.BadParameter("use --media-type application/json with --file", param_hint="--json-value")
+    if text_value:
+        refuse_options("it cannot be used with --text-value", json_value=json_value, file=file)
     check_conditions(if_match, if_none_match)
 
     data = _read_file(file) if file is not None else _parse_value(value or "", json_value=json_value)
+    is_text_by_default = isinstance(data, str) and not text_value
+    if is_text_by_default:
+        _refuse_json_literal(data)
     if file is not None and media_type is None:
         media_type = _guess_media_type(file, data)
 
@@ -226,7 +234,7 @@ def put(
         )
 
     show(*describe_write(result, "stored"), as_json=as_json)
-    if isinstance(data, str):
+    if is_text_by_default:
         _hint_at_json_value(data)
 
 
@@ -472,13 +480,24 @@ def _parse_value(text: str, *, json_value: bool) -> Any:
         raise typer.BadParameter(message, param_hint="VALUE") from None
 
 
+def _refuse_json_literal(text: str) -> None:
+    """Refuse true, false and null in any case, because a program that reads the string "false" takes it for true."""
+    word = text.strip()
+    if word.lower() in ("true", "false", "null"):
+        raise typer.BadParameter(
+            f'to store the JSON value, write `{word.lower()} --json-value`. To store the string "{word}", which'
+            " programs take for true, add --text-value",
+            param_hint="VALUE",
+        )
+
+
 def _hint_at_json_value(text: str) -> None:
-    """Print a hint if text looks like JSON, because a program that reads the string "false" takes it for true."""
+    """Print a hint if text looks like JSON."""
     import msgspec
 
     with suppress(msgspec.DecodeError, RecursionError):
         json_decoder().decode(text.encode())
-        print_message("the value was stored as a string. To store a boolean, a number or other JSON, add --json-value")
+        print_message("the value was stored as a string. To store a number or other JSON, add --json-value")
         return
 
     if looks_like_literal(text):

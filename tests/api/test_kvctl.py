@@ -285,7 +285,7 @@ def test_the_extension_of_a_file_sets_the_media_type(embedded: NodeProcess, key:
 
 def test_text_that_is_also_json_gets_a_hint(embedded: NodeProcess, key: str) -> None:
     """Other text gets none."""
-    hints = {"false": True, "1.5": True, "{}": True, "tea": False, "007": False, "1 --json-value": False}
+    hints = {"1 --text-value": False, "1.5": True, "{}": True, "tea": False, "007": False, "1 --json-value": False}
     for line, has_hint in hints.items():
         result = kvctl("put", key, *line.split(), "--url", embedded.url)
         assert result.exit_code == 0, result.output

@@ -142,6 +142,8 @@ def test_two_forms_send_the_same_requests(node: FakeNode, line: str, meaning: st
         "get k --head --output file",
         "get k --wait 11",
         "put k --file - --json-value",
+        "put k --file - --text-value",
+        "put k 1 --json-value --text-value",
         "del a b --idempotency-key i",
         *(f"expire k {duration}" for duration in ("0", "1.5h", "5ms", "1w", "1h30", "30m1h", "1h1h", "0h0m")),
         f"revert k {VERSION} --if-match * --if-none-match",

@@ -127,6 +127,8 @@ def test_an_error_is_one_line_that_says_what_to_do(node: FakeNode, response: Any
         (["42"], None, b'"42"'),
         (['{"a": 1}'], None, b'"{\\"a\\": 1}"'),
         (['{"a": [1.10, null]}', "--json-value"], None, b'{"a": [1.10, null]}'),
+        (["false", "--json-value"], None, b"false"),
+        (["false", "--text-value"], None, b'"false"'),
         (["--", "-5"], None, b'"-5"'),
         (["-5", "--ack", "stored"], None, b'"-5"'),
         (["--", "-hello"], None, b'"-hello"'),
@@ -675,7 +677,7 @@ def test_import_keeps_failed_entries_in_the_chosen_file(node: FakeNode, tmp_path
 
 @pytest.mark.parametrize("options", [[], ["--json"]])
 @pytest.mark.parametrize(
-    ("text", "is_warned"), [("false", True), ("[1]", True), ("False", True), ("{a: 1}", True), ("tea", False)]
+    ("text", "is_warned"), [("0", True), ("[1]", True), ("None", True), ("{a: 1}", True), ("tea", False)]
 )
 def test_put_warns_of_json_in_every_format(node: FakeNode, options: list[str], text: str, is_warned: bool) -> None:
     """People take --json for --json-value, so --json must not hide the warning."""
@@ -683,3 +685,13 @@ def test_put_warns_of_json_in_every_format(node: FakeNode, options: list[str], t
     result = kvctl("put", "k", text, *options)
     assert result.exit_code == 0
     assert ("--json-value" in result.stderr) == is_warned
+
+
+@pytest.mark.parametrize("line", ["put k true", "put k false --json", "set k null", "put k False", "put k -"])
+def test_put_refuses_a_bare_boolean_or_null(node: FakeNode, line: str) -> None:
+    """Programs take the string "false" for true, so the user must say whether it is JSON or text."""
+    result = kvctl(*line.split(), stdin=b"false\n")
+    assert result.exit_code == 2
+    assert "--json-value" in result.stderr
+    assert "--text-value" in result.stderr
+    assert not node.requests
