@@ -288,6 +288,8 @@ def test_a_cluster_is_refused_but_its_rdb_file_works(target: Target, tmp_path: P
 
     with running_redis(tmp_path, "--replicaof", HOST, 1) as replica:
         assert "no link to its master" in target.run(replica).stderr
+        replica.execute_command("ACL", "SETUSER", "default", "-info")
+        assert "cannot tell whether this replica is current" in target.run(replica).stderr
     assert list(target.read()) == ["a"]
 
 

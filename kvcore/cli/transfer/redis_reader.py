@@ -33,6 +33,8 @@ _MAX_READS: Final = 3
 _READ_COMMANDS: Final = {b"string": "GET", b"hash": "HGETALL"}
 _NO_EXPIRY: Final = -1
 _NO_KEY: Final = -2
+_MAX_MASTER_SILENCE_S: Final = 15
+"""By default a master pings every 10 s, but a replica calls a silent link "up" for 60 s (redis.conf, `repl-timeout`)."""
 
 
 class RedisReader:
@@ -83,8 +85,8 @@ class RedisReader:
             warnings.append(
                 f"this reads database {self._redis.database}, but not the keys in {', '.join(other_databases)}"
             )
-        if info_fields.get("master_link_status") == "down":
-            warnings.append("this replica has no link to its master, so keys may be old or missing")
+        if hello_fields.get(b"role") == b"replica" or info_fields.get("role") == "slave":
+            warnings += _check_replica(info_fields)
         if not self._raw and re.search(
             r"(subexpiry|keys_with_volatile_items)=[1-9]", info_fields.get(database, "")
         ):  # Redis 7.4, Valkey 9
@@ -252,6 +254,22 @@ class RedisReader:
         if len(quoted) > self._max_value_bytes:  # escapes can make text six times as long
             return value, "text/plain; charset=utf-8"
         return quoted, JSON
+
+
+def _check_replica(info_fields: dict[str, str]) -> list[str]:
+    """Return a warning unless INFO shows that a replica follows its master."""
+    link = info_fields.get("master_link_status")
+    silence_s = int(info_fields.get("master_last_io_seconds_ago", 0))
+
+    if link is None:
+        problem = "cannot tell whether this replica is current, because it refuses INFO (allow it with +info)"
+    elif link != "up":
+        problem = "this replica has no link to its master"
+    elif silence_s > _MAX_MASTER_SILENCE_S:
+        problem = f"this replica has not heard from its master for {silence_s} s"
+    else:
+        return []
+    return [f"{problem}, so keys may be old or missing"]
 
 
 def _convert_hash(reply: list[bytes]) -> bytes:
