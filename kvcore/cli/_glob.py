@@ -12,18 +12,31 @@ __all__ = ("compile_glob",)
 
 _TOKEN: Final = re.compile(r"\[(?P<negation>[!^]?)(?P<members>(?:\\.|[^\\\]])+)\]|\\?.", re.DOTALL)
 _CHARACTER_OR_RANGE: Final = re.compile(r"\\?(.)(?:-\\?(.))?", re.DOTALL)
-_WILDCARDS: Final = {"*": ".*", "?": "."}
 
 
 def compile_glob(glob: str) -> re.Pattern[str]:
     """Return a regular expression for `fullmatch`. Any text is a valid glob."""
-    return re.compile(_TOKEN.sub(_translate_token, glob), re.DOTALL)
+    sections = [""]  # the expressions between the stars
+    for token in _TOKEN.finditer(glob):
+        if token[0] == "*":
+            sections.append("")
+        else:
+            sections[-1] += _translate_token(token)
+
+    if len(sections) == 1:
+        return re.compile(sections[0], re.DOTALL)
+
+    # The earliest match of a section is always the best, so an atomic group never tries another. With plain `.*`, the
+    # pattern `*/*/*/*.png` would try every choice of three slashes in a key.
+    first, *middle, last = sections
+    atomic_groups = "".join(f"(?>.*?{section})" for section in middle)
+    return re.compile(f"{first}{atomic_groups}.*{last}", re.DOTALL)
 
 
 def _translate_token(token: re.Match[str]) -> str:
     if token["members"] is None:
         character = token[0][-1]  # without the backslash that may escape it
-        return _WILDCARDS.get(token[0]) or re.escape(character)
+        return "." if token[0] == "?" else re.escape(character)
 
     ranges = ""
     for first, last in _CHARACTER_OR_RANGE.findall(token["members"]):

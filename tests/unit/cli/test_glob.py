@@ -15,6 +15,8 @@ from kvcore.cli._list import _narrow_prefix
         ("[!a-c]", "d", "b"),
         ("[c-a]", "b", "-"),
         ("*.?", "a/\n.b", "a/bc"),
+        ("*ab*ab**b", "aababab", "abab"),
+        pytest.param("site/*/*/*/*.png", "site/a/b/c/d/e.png", "site/" + "page/" * 10_000, id="many slashes"),
         (r"a\*", "a*", "ab"),
         (r"\[a\]", "[a]", "a"),
         (r"a\\*", r"a\b", "a*"),
