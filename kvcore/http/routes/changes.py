@@ -303,8 +303,10 @@ class _WatchResponse:
         """
         prefix = self._query.prefix
         # Get a position, or check that ours has not expired.
-        position = (await self._feed.read(self._position, prefix, limit=1)).position
-        self._position = self._position or position
+        log_page = await self._feed.read(self._position, prefix, limit=1)
+        self._position = self._position or log_page.position
+        log_has_more = bool(log_page.changes) or log_page.more
+        del log_page  # its value is not counted in the memory budget, and the wait for a listing may be long
 
         # Watchers that need the same page share one listing: the first to get the lock reads the page for all. The
         # identity includes the prefix, so a watcher never gets keys that only the token of another watcher may read.
@@ -328,10 +330,10 @@ class _WatchResponse:
         if isinstance(shared.page, KvcoreError):
             raise copy_error(shared.page)
         self._seek(shared.page.cursor)
-        return shared.page
+        return shared.page._replace(more=shared.page.more or log_has_more)
 
     async def _list_page(self) -> _Page:
-        """Read and encode the next page of existing keys. It always has `more`, because the change log follows."""
+        """Read and encode the next page of existing keys. Its `more` says only whether the listing goes on."""
         prefix = self._query.prefix
         start = f"{self._position}{_LISTING_SEPARATOR}"
         scan_page, entries = await self._read_listing()
@@ -346,7 +348,7 @@ class _WatchResponse:
         # `last_key` is None, and the cursor is only the position in the change log.
         last_key = scan_page.after if len(entries) == len(keys) else keys[len(entries) - 1]
         cursor = str(self._position) if last_key is None else start + encode_cursor(prefix, last_key)
-        return _Page(self._join_into_blocks(changes), cursor, more=True)
+        return _Page(self._join_into_blocks(changes), cursor, more=last_key is not None)
 
     async def _read_listing(self) -> tuple[ScanPage, list[Entry | None]]:
         """Return the next keys, and the entries of as many of them as a page has space for."""

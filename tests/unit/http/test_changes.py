@@ -154,6 +154,21 @@ async def test_large_values_end_a_page_early(harness: FeedHarness, start: str) -
     assert await harness.keys(start, values=True) == list("abcde")
 
 
+@pytest.mark.parametrize("has_changed", [False, True])
+async def test_the_last_page_of_the_listing_has_more_only_after_a_change(
+    harness: FeedHarness, has_changed: bool
+) -> None:
+    """The change is to a key that the listing has passed, so only the log has it."""
+    await harness.write(*"abc")
+    assert not (await harness.page(after="beginning"))["more"]
+
+    first = await harness.page(after="beginning", limit=2)
+    assert first["more"]
+    if has_changed:
+        await harness.write("a")
+    assert (await harness.page(after=first["cursor"]))["more"] == has_changed
+
+
 async def test_a_full_page_does_not_defer_a_key_that_changes_again(harness: FeedHarness) -> None:
     """Otherwise a watcher that stays behind would never get a hot key."""
     start = await harness.current_cursor()
