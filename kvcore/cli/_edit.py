@@ -231,7 +231,9 @@ def _to_new_value(text: bytes) -> bytes:
     except RequestError as error:
         begins_like_json = text.lstrip().startswith((b"{", b"[")) and not _SECTION_HEADER.match(text)
         if begins_like_json or looks_like_literal(text.decode()):
-            raise error.with_message(f"{error}. To store it as text, use `kvctl put KEY - --text-value < FILE`") from None
+            raise error.with_message(
+                f"{error}. To store it as text, use `kvctl put KEY - --text-value < FILE`"
+            ) from None
         return msgspec.json.encode(text.decode())
     return text
 

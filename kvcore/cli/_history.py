@@ -190,14 +190,15 @@ def _find_last(client: Client) -> Deletion:
 
 def _describe_deletion(deletion: Deletion) -> str:
     keys = f"{deletion.keys:,} {'key' if deletion.keys == 1 else 'keys'} with the prefix {deletion.prefix!r}"
-    text = f"deletion {deletion.id}: {escape_line(deletion.author)} deleted {keys} at {_format_time(deletion.time)}"
+    action = f"{escape_line(deletion.author)} deleted {keys}".lstrip()
+    text = f"deletion {deletion.id}: {action} at {_format_time(deletion.time)}"
     state = _format_state(deletion)
     return f"{text} ({state})" if state else text
 
 
 def _format_deletions(deletions: list[Deletion]) -> str:
     rows = [
-        (item.id, _format_time(item.time), item.author, f"{item.keys:,}", repr(item.prefix), _format_state(item))
+        (item.id, _format_time(item.time), item.author or "-", f"{item.keys:,}", repr(item.prefix), _format_state(item))
         for item in deletions
     ]
     return format_table([("ID", "TIME", "AUTHOR", "KEYS", "PREFIX", ""), *rows]) if rows else "no deletions to undo"
@@ -222,7 +223,7 @@ def _format_counts(counts: UndoCounts, *, dry_run: bool) -> str:
 
 
 def _format_version(item: KeptVersion) -> tuple[str, ...]:
-    start = (item.version, _format_time(item.time), item.author or "(unknown)")
+    start = (item.version, _format_time(item.time), "(unknown)" if item.author is None else item.author or "-")
     if item.deleted:
         return (*start, "", "", "deleted")
     expiry = f"until {_format_time(item.expires_at)}" if item.expires_at else ""

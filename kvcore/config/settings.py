@@ -307,6 +307,11 @@ class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     open_docs: Annotated[bool, Meta(description="Show /docs without a token.")] = True
     open_console: Annotated[bool, Meta(description="Show the web console without a token. Its data needs one.")] = True
 
+    @property
+    def asks_for_tokens(self) -> bool:
+        """Whether requests need a token."""
+        return bool(self.tokens or self.file) if self.mode is None else self.mode != AUTH_NONE
+
 
 class TierSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Settings that the cache, the queue and the store have in common."""

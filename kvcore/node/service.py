@@ -173,6 +173,7 @@ class KeyValueService:
             backlog=backlog,
             committer=committer,
             deletions=self.deletions,
+            has_tokens=settings.auth.asks_for_tokens,
         )
 
     async def aclose(self) -> None:

@@ -56,7 +56,10 @@ class KeptVersion(msgspec.Struct, frozen=True, kw_only=True):
     version: KeyVersion
     time: Timestamp
     author: Annotated[
-        str | None, Meta(description="The name of the token. null: the key had no history when this was written.")
+        str | None,
+        Meta(
+            description="The name of the token, or empty without one. null: the key had no history when this was written."
+        ),
     ]
     deleted: bool
     size_bytes: int = field(name="size")
@@ -92,7 +95,7 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True):
 
     id: _DeletionId
     prefix: str
-    author: Annotated[str, Meta(description="The name of the token.")]
+    author: Annotated[str, Meta(description="The name of the token, or empty without one.")]
     own: Annotated[bool, Meta(description="Whether the token of this request is the author.")]
     time: Timestamp
     expires_at: Timestamp

@@ -12,6 +12,7 @@ import apsw
 import httpx
 import pytest
 
+from deploy.servers import wait_until
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import AsyncClient, Client
 from kvcore.errors import RequestError
@@ -117,6 +118,19 @@ def test_the_log_and_the_status_name_a_busy_token(guarded: NodeProcess) -> None:
     assert sum(line["level"] == "warning" for line in lines) == 2
     assert "'operator' has asked to create the token 'importer': done" in "".join(guarded.lines)
     assert token not in "".join(guarded.lines)
+
+
+def test_a_token_named_anybody_is_named_like_any_other(guarded: NodeProcess) -> None:
+    """A node without tokens uses the same name for its callers, and names no author."""
+    token = run(guarded, "token create anybody --scope read --scope write")
+    with Client(guarded.url, token=token) as client:
+        client.put("named/a", 1)
+        client.delete_prefix("named/")
+        assert next(iter(client.deletions())).author == "anybody"
+
+    wait_until(
+        lambda: "'anybody' has asked to delete the keys" in "".join(guarded.lines), timeout_s=5, what="a log line"
+    )
 
 
 def test_tokens_survive_a_new_encryption_key_and_can_be_reset_after_damage(tmp_path: Path) -> None:

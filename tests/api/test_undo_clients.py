@@ -101,11 +101,12 @@ def test_a_deletion_is_confirmed_and_undone(client: Client) -> None:
     deletion_id = json.loads(deleted.stdout)["deletion_id"]
     assert f"kvctl undo {deletion_id}" in deleted.stderr
     assert "'shopping/'" in deleted.stderr
-    assert kvctl("undo").stdout.splitlines()[1].split()[::2] == [deletion_id, "anybody", "'shop'"]
+    assert kvctl("undo").stdout.splitlines()[1].split()[::2] == [deletion_id, "-", "'shop'"]
     client.put("shop/c", "new")
     declined = kvctl("undo", "--last", stdin=b"n\n")
     assert declined.exit_code == 1, declined.output
     assert deletion_id in declined.stderr
+    assert "anybody" not in declined.stderr
     assert kvctl("undo", "--last", "--dry-run").stdout.endswith("would restore 3, would skip 1\n")
     assert read(client, "shop") == {"/c": "new"}
     assert kvctl("undo", "--last", stdin=b"y\n").stdout.count("skipped shop/c") == 1

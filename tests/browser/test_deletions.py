@@ -28,9 +28,7 @@ def test_a_deletion_by_another_client_is_listed_and_undone(
     client.put(f"{key}/b/0", 2)
     console = open_console(node.url, "deletions")
     first, second = get_row(console, f"{key}/a/"), get_row(console, f"{key}/b/")
-    expect(first.get_by_role("cell")).to_contain_text(
-        ["3 keys", "anybody", re.compile("now|ago"), "in 23 hours", "Undo"]
-    )
+    expect(first.get_by_role("cell")).to_contain_text(["3 keys", re.compile("now|ago"), "in 23 hours", "Undo"])
     first.get_by_role("button", name="Undo").click()
     console.confirm("Restore")
     expect(first).to_contain_text("Restored")

@@ -16,7 +16,7 @@ from litestar.handlers import BaseRouteHandler
 from msgspec import Raw
 
 from kvcore.backends import Channel, DeadLetter, QueueStats
-from kvcore.backends.authenticator import Grant
+from kvcore.backends.authenticator import UNRESTRICTED, Grant
 from kvcore.config import describe
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError
@@ -258,7 +258,10 @@ def audit_log(grant: Grant, action: str) -> Iterator[_AuditRecord]:
         audit.result = f"{name}: {error}" if isinstance(error, KvcoreError) else name
         raise
     finally:
-        logger.info("%r has asked to %s: %s", grant.name, action, audit.result, extra=log_fields(token=grant.name))
+        if grant is UNRESTRICTED:
+            logger.info("a client has asked to %s: %s", action, audit.result)
+        else:
+            logger.info("%r has asked to %s: %s", grant.name, action, audit.result, extra=log_fields(token=grant.name))
 
 
 # --- converting responses ---------------------------------------------------------------------------------------------

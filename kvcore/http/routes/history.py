@@ -7,7 +7,7 @@ from typing import Final
 
 from litestar import Controller
 
-from kvcore.backends.authenticator import Grant
+from kvcore.backends.authenticator import UNRESTRICTED, Grant
 from kvcore.errors import NotInHistoryError, outcome_unknown_if
 from kvcore.http.auth import set_request_key
 from kvcore.http.bodies import Body
@@ -46,7 +46,8 @@ class HistoryController(Controller):
         _check_read(request, grant, query.key)
         async with turns.listing(keys=1):
             records = await service.versions.list(query.key)
-        return wire.KeyHistory(list(map(_build_version, records)), service.versions.are_kept(query.key))
+        versions = [_build_version(record, grant) for record in records]
+        return wire.KeyHistory(versions, service.versions.are_kept(query.key))
 
     @endpoint("GET", "/history/value", operation_id="getVersion", access="token", responses={200: bytes})
     async def get_version(
@@ -187,11 +188,16 @@ def _check_deletion_id(text: str) -> None:
         raise NotInHistoryError("the id of a deletion has 24 hex digits")
 
 
-def _build_version(record: VersionRecord) -> wire.KeptVersion:
+def _name_author(author: str, grant: Grant) -> str:
+    """Return "" for a client of a node without tokens. On a node with tokens, "anybody" may be the name of a token."""
+    return "" if grant is UNRESTRICTED and author == grant.name else author
+
+
+def _build_version(record: VersionRecord, grant: Grant) -> wire.KeptVersion:
     return wire.KeptVersion(
         version=record.version,
         time=to_datetime(record.at_ms),
-        author=record.author,
+        author=record.author and _name_author(record.author, grant),
         deleted=record.is_delete,
         size_bytes=record.size_bytes,
         media_type=record.media_type,
@@ -203,7 +209,7 @@ def _build_deletion(deletion_id: Version, record: DeletionRecord, grant: Grant) 
     return wire.Deletion(
         id=deletion_id,
         prefix=record.prefix,
-        author=record.author,
+        author=_name_author(record.author, grant),
         own=record.author == grant.name,
         time=to_datetime(version_ms(deletion_id)),
         expires_at=to_datetime(record.expires_at_ms),

@@ -27,7 +27,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
-from kvcore.backends.authenticator import UNRESTRICTED
 from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.backends.operations import DeletionPosition, DeletionResult, Write, WriteResult
 from kvcore.errors import KvcoreError, RequestError, UnavailableError, outcome_not_applied, outcome_unknown_if
@@ -60,12 +59,6 @@ _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
 _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
 
 
-def _log_request(caller: str, action: str, prefix: str = "") -> None:
-    """Log who has asked for an action. A node without tokens has nobody to name."""
-    if caller != UNRESTRICTED.name:
-        logger.info("%r has asked to %s", caller, action, extra=log_fields(key=prefix, token=caller))
-
-
 class PrefixOperations:
     """Lists keys, deletes them and undoes their deletion, page by page."""
 
@@ -80,6 +73,7 @@ class PrefixOperations:
         backlog: Backlog,
         committer: Committer,
         deletions: Deletions,
+        has_tokens: bool,
     ) -> None:
         self._cache_writer = cache.writer
         self._store = store
@@ -89,11 +83,17 @@ class PrefixOperations:
         self._backlog = backlog
         self._committer = committer
         self._deletions = deletions
+        self._has_tokens = has_tokens
 
         self._scanner = Scanner(store)
         # A deletion gets more time than a listing, so that it can remove the keys that make listings too slow.
         self._deletion_scanner = Scanner(store, deadline_s=_PREFIX_TIMEOUT_S)
         self._guarded_fence = store.without_breaker().guarded("fence", self._fence_store, deadline_s=_PREFIX_TIMEOUT_S)
+
+    def _log_request(self, caller: str, action: str, prefix: str = "") -> None:
+        """Log who has asked for an action. A node without tokens has nobody to name."""
+        if self._has_tokens:
+            logger.info("%r has asked to %s", caller, action, extra=log_fields(key=prefix, token=caller))
 
     # --- listing ------------------------------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class PrefixOperations:
                 self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
 
             if after is None:
-                _log_request(caller, "delete the keys with a prefix" if prefix else "delete all keys", prefix)
+                self._log_request(caller, "delete the keys with a prefix" if prefix else "delete all keys", prefix)
                 deletion_id, may_have_deleted = await self._begin(
                     prefix, caller, idempotency_key, keeps_values=keeps_values
                 )
@@ -250,7 +250,7 @@ class PrefixOperations:
     async def undo(self, deletion_id: str, *, after: str | None, dry_run: bool, caller: str) -> UndoResult:
         """Bring back the keys of one page of a deletion. See `KeyValueService.undo`."""
         if after is None and not dry_run:
-            _log_request(caller, f"undo the deletion {deletion_id}")
+            self._log_request(caller, f"undo the deletion {deletion_id}")
 
         with outcome_unknown_if(after is not None and not dry_run):
             page = await self._deletions.find_page(deletion_id, after)

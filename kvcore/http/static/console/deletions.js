@@ -95,7 +95,7 @@ function createRow(deletion) {
     {},
     element("th", { scope: "row", class: "key" }, element("a", { href: buildKeysUrl(prefix) }, ...label)),
     element("td", {}, formatCount(keys, "key"), element("span", { class: "note" }, remarks.map((text) => `, ${text}`).join(""))),
-    element("td", { "data-label": "by" }, ...renderKey(author, AUTHOR_CHARACTERS)),
+    element("td", { class: "author", "data-label": "by" }, ...renderKey(author, AUTHOR_CHARACTERS)),
     element("td", {}, relativeTime(new Date(time))),
     element("td", { class: "wide" }, relativeTime(new Date(expiresAt), { pastText: "expired" })),
     element(

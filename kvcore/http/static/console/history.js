@@ -90,7 +90,7 @@ function renderVersion({ time, author, deleted, size }, index) {
     "label",
     {},
     element("input", { type: "radio", name: "version", change: () => void showVersion(index) }),
-    element("strong", {}, ...renderKey(author ?? "unknown author", AUTHOR_CHARACTERS)),
+    element("strong", {}, ...(author === "" ? [formatDateTime(new Date(time))] : renderKey(author ?? "unknown author", AUTHOR_CHARACTERS))),
     element("span", { class: deleted ? "down" : state === "current" ? "up" : "note" }, state),
     relativeTime(new Date(time)),
   );
