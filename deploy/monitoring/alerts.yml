@@ -194,9 +194,9 @@ groups:
 
       - alert: KvcoreHitRatioCollapsed
         expr: >-
-          sum(rate(kvcore_cache_reads_total{result=~"hit|negative"}[10m])) / sum(rate(kvcore_cache_reads_total{result=~"hit|negative|miss|stale"}[10m]))
-          < 0.5 * sum(rate(kvcore_cache_reads_total{result=~"hit|negative"}[1d])) / sum(rate(kvcore_cache_reads_total{result=~"hit|negative|miss|stale"}[1d]))
-          and sum(rate(kvcore_cache_reads_total{result=~"hit|negative|miss|stale"}[10m])) > 10
+          sum(rate(kvcore_cache_reads_total{result=~"hit|negative|unconfirmed"}[10m])) / sum(rate(kvcore_cache_reads_total{result=~"hit|negative|unconfirmed|miss|stale"}[10m]))
+          < 0.5 * sum(rate(kvcore_cache_reads_total{result=~"hit|negative|unconfirmed"}[1d])) / sum(rate(kvcore_cache_reads_total{result=~"hit|negative|unconfirmed|miss|stale"}[1d]))
+          and sum(rate(kvcore_cache_reads_total{result=~"hit|negative|unconfirmed|miss|stale"}[10m])) > 10
         for: 15m
         labels: {severity: warning}
         annotations:

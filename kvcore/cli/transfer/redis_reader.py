@@ -34,7 +34,7 @@ _READ_COMMANDS: Final = {b"string": "GET", b"hash": "HGETALL"}
 _NO_EXPIRY: Final = -1
 _NO_KEY: Final = -2
 _MAX_MASTER_SILENCE_S: Final = 15
-"""By default a master pings every 10 s, but a replica calls a silent link "up" for 60 s (redis.conf, `repl-timeout`)."""
+"""By default a master pings every 10 s. A replica calls a silent link "up" for 60 s (redis.conf, `repl-timeout`)."""
 
 
 class RedisReader:

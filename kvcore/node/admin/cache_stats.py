@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvcore.backends import Cache, CacheStats, Capability
 from kvcore.errors import UnavailableError
-from kvcore.node.metrics.families import Metrics
+from kvcore.node.metrics.families import CACHE_HITS, Metrics
 from kvcore.node.tiers.tier import Tier
 
 __all__ = ("CacheStatistics", "get_read_counts")
@@ -22,7 +22,7 @@ _TIMEOUT_S: Final = 2.0
 def get_read_counts(metrics: Metrics) -> tuple[int, int]:
     """Return the hits and misses of this node."""
     results = metrics.reads.results
-    hits = results["hit"].value + results["negative"].value
+    hits = sum(results[result].value for result in CACHE_HITS)
     misses = results["miss"].value + results["stale"].value
     return int(hits), int(misses)
 

@@ -218,7 +218,8 @@ class Invalidator:
             return ""
 
         reason = self._error or "the invalidator is behind"
-        return f"the cache was not confirmed for {lag_s:.0f} s, so reads need the store: {reason}"
+        consequence = "cached values may be outdated" if self.store_is_down else "reads need the store"
+        return f"the cache was not confirmed for {lag_s:.0f} s, so {consequence}: {reason}"
 
     @property
     def limitation(self) -> str:

@@ -17,6 +17,7 @@ from kvcore.backends import Capability, Kind, QueueStats, SavedReport, ServerSta
 from kvcore.errors import UnavailableError
 from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up
 from kvcore.node.cluster.reporter import FORGET_AFTER_S, GONE_AFTER_S, Reporter, background_call
+from kvcore.node.metrics.families import CACHE_HITS
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.system.secret import redact
@@ -271,7 +272,7 @@ def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
         errors_per_s={status: round(rate, 3) for status, rate in add_rates(lambda metrics: metrics.errors).items()},
         latency_p50_s=quantile(latency, 0.5),
         latency_p99_s=quantile(latency, 0.99),
-        hit_ratio=round((reads.get("hit", 0) + reads.get("negative", 0)) / read_count, 4) if read_count else None,
+        hit_ratio=round(sum(reads.get(result, 0) for result in CACHE_HITS) / read_count, 4) if read_count else None,
         queue_lag_s=max(filter(None, lags), default=None),
         cache_staleness_s=max(
             (report.cache_staleness_s for report in reports if report.cache_staleness_s is not None), default=None

@@ -7,7 +7,7 @@ import math
 import platform
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Literal, get_args
+from typing import Any, Final, Literal, get_args
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.gc_collector import GCCollector
@@ -24,7 +24,7 @@ from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import CallOutcome, Tier
 from kvcore.system.reloading import count_broken_files
 
-__all__ = ("CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
+__all__ = ("CACHE_HITS", "CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
 
 logger = logging.getLogger(__name__)
 
@@ -154,6 +154,8 @@ class HttpMetrics:
 # --- reads and writes -------------------------------------------------------------------------------------------------
 
 CacheReadResult = Literal["hit", "negative", "miss", "stale", "bypass", "error", "unconfirmed"]
+CACHE_HITS: Final[tuple[CacheReadResult, ...]] = ("hit", "negative", "unconfirmed")
+"""The reads that the cache has served without the store."""
 WriteDestination = Literal["queue", "store"]
 
 
@@ -166,7 +168,7 @@ class ReadMetrics:
             "Reads by the result of the cache lookup. hit: the value; negative: the key does not exist; miss: unknown; stale: older than"
             " min_version, or checked with the store because the cache was not confirmed; bypass: not asked, because of the request"
             " or an open circuit breaker; error: the cache failed; unconfirmed: served without that check, because the store is"
-            " down. Only hit and negative need no store.",
+            " down. The hit rate counts hit, negative and unconfirmed.",
             result=get_args(CacheReadResult),
         )
         self.results = {result: results.labels(result) for result in get_args(CacheReadResult)}

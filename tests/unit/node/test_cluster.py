@@ -160,7 +160,8 @@ async def test_the_metrics_of_a_node_show_the_work_of_the_others() -> None:
 async def test_the_figures_are_those_of_all_nodes() -> None:
     """Errors that clients expect do not count."""
     async with running({"cache": Server(), "store": Server()}, "abc") as (first, second, third):
-        first.metrics.reads.results["hit"].inc(90)
+        first.metrics.reads.results["hit"].inc(50)
+        first.metrics.reads.results["unconfirmed"].inc(40)
         second.metrics.reads.results["miss"].inc(10)
         third.metrics.invalidation.lag.set(7)
         third.metrics.worker.lag.observe(0.09)
