@@ -12,8 +12,8 @@ import apsw
 import httpx
 import pytest
 
-from deploy.servers import wait_until
 from deploy.servers.nodes import NodeProcess, running_node
+from deploy.servers.process import wait_until
 from kvcore.client import AsyncClient, Client
 from kvcore.errors import RequestError
 from kvcore.model import version_at
