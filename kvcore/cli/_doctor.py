@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from kvcore.cli._connection import Connection, connected, format_error
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
+from kvcore.cli._status import format_summary
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError
 from kvcore.system.environment import LOCAL_URL, URL_VARIABLE, complete_url
@@ -20,12 +22,15 @@ from kvcore.system.signals import signal_handler
 if TYPE_CHECKING:
     from kvcore.backends import Finding
     from kvcore.cli._findings import NodeFindings
+    from kvcore.cli._snapshots import NodeSnapshot
     from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding
     from kvcore.node.admin.doctor import TierFindings
 
 __all__ = ("doctor",)
 
 _EXERCISE_PREFIX: Final = "kvctl-doctor/"
+_RANKS: Final = {"error": 0, "warning": 1}
+_LAST_RANK: Final = 2
 
 
 @connected
@@ -81,6 +86,7 @@ def doctor(
         url = [LOCAL_URL]
 
     sections: list[TierFindings | NodeFindings | ExerciseFindings] = []
+    summary = ""
     has_server_options = profile or config or overrides or store or cache or queue
     if not url or has_server_options:
         from kvcore.node.admin.doctor import examine
@@ -96,10 +102,13 @@ def doctor(
         from kvcore.cli._snapshots import take_snapshots
 
         print_message("checking nodes and workers")
-        sections += diagnose(asyncio.run(take_snapshots(url, connection)))
+        snapshots = asyncio.run(take_snapshots(url, connection))
+        summary = _summarize(snapshots)
+        sections += diagnose(snapshots)
 
     if sections and not as_json:
-        _print("\n".join(map(_format_section, redact_all(sections))))
+        worst_first = sorted(sections, key=lambda section: min(map(_rank, section.findings), default=_LAST_RANK))
+        _print(summary + "\n".join(map(_format_section, redact_all(worst_first))))
 
     if url and exercise:
         parent = _EXERCISE_PREFIX if prefix is None else prefix
@@ -112,6 +121,21 @@ def doctor(
     if errors:
         print_message(f"{errors} {'error' if errors == 1 else 'errors'} found")
         raise typer.Exit(ExitCode.FAILED)
+
+
+def _summarize(snapshots: Sequence[NodeSnapshot]) -> str:
+    """Return the summary of `kvctl status`, or of the first process that has problems, or "" if none has any."""
+    from kvcore.client import Cluster, Health
+
+    states = [("the cluster", snapshot.cluster) for snapshot in snapshots]
+    for name, state in [*states, *((snapshot.url, snapshot.health) for snapshot in snapshots)]:
+        if isinstance(state, Cluster | Health) and state.problems:
+            return redact_all(format_summary(f"{name} is {state.status}", state.problems, state.impact)) + "\n\n"
+    return ""
+
+
+def _rank(finding: Finding | StepFinding) -> int:
+    return _RANKS.get(finding.level, _LAST_RANK)
 
 
 def _exercise_node(connection: Connection, url: str, parent: str, *, as_json: bool) -> ExerciseFindings:
@@ -158,7 +182,7 @@ def _format_section(section: TierFindings | NodeFindings | ExerciseFindings) -> 
     else:
         lines = [section.url or "all nodes and workers"]
 
-    lines += [_format_finding(finding) for finding in section.findings]
+    lines += [_format_finding(finding) for finding in sorted(section.findings, key=_rank)]
     return "\n".join(lines)
 
 

@@ -175,12 +175,14 @@ def _check_lag(snapshot: NodeSnapshot) -> Iterator[Finding]:
         summary = f"a write takes {format_duration(snapshot.lag_s)} through the queue to the store"
         yield Finding(level="ok", subject="lag", summary=summary)
     elif isinstance(snapshot.lag_s, UnavailableError):
+        tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
+        down = next((kind for kind in ("store", "queue") if kind in tiers and tiers[kind].status == "down"), None)
         yield Finding(
             level="error",
             subject="lag",
             summary="writes in the queue do not reach the store or the change feed",
-            evidence=str(snapshot.lag_s),
-            remedy="check that workers are running (kvctl worker), and that the queue and the store are up",
+            evidence=f"the {down} is down" if down else str(snapshot.lag_s),
+            remedy=f"check the servers of the {down}" if down else "check that workers are running (kvctl worker)",
         )
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+import textwrap
 import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -26,10 +28,11 @@ from kvcore.errors import UnavailableError
 if TYPE_CHECKING:
     from kvcore.client import Client, Cluster, ClusterProcess
 
-__all__ = ("status",)
+__all__ = ("format_summary", "status")
 
 
 _REFRESH_S: Final = 2.0
+_SUMMARY_COLUMNS: Final = 100
 
 
 @connected
@@ -70,10 +73,15 @@ def _wait_for_view(client: Client) -> Cluster:
             print_message(f"reconnecting: {error}")
 
 
+def format_summary(headline: str, problems: Sequence[str], impact: str) -> str:
+    """Return a headline, a line for each cause, and then what still works."""
+    lines = [headline, *(f"* {problem}" for problem in problems), *textwrap.wrap(impact, _SUMMARY_COLUMNS)]
+    return "\n".join(map(escape_line, lines))
+
+
 def _format_cluster(cluster: Cluster) -> str:
-    remarks = dict.fromkeys(filter(None, [*cluster.problems, cluster.metrics.detail]))
-    heading = "\n".join(map(escape_line, [f"the cluster is {cluster.status}", *(f"* {text}" for text in remarks)]))
-    sections = [heading, _format_figures(cluster), _format_members(cluster)]
+    summary = format_summary(f"the cluster is {cluster.status}", cluster.problems, cluster.impact)
+    sections = [summary, _format_figures(cluster), _format_members(cluster)]
     if cluster.tokens:
         sections.append(_format_tokens(cluster))
     return "\n\n".join(sections)
@@ -119,7 +127,12 @@ def _format_members(cluster: Cluster) -> str:
         for server in tier.servers
     ]
 
-    remarks = [escape_line(f"{kind}: {tier.detail}") for kind, tier in cluster.tiers.items() if tier.detail]
+    shown = {"", *(row[-1] for row in rows)}
+    remarks = [
+        escape_line(f"{kind}: {tier.detail}") for kind, tier in cluster.tiers.items() if tier.detail not in shown
+    ]
+    if cluster.metrics.detail:
+        remarks.append(escape_line(cluster.metrics.detail))
     return "\n".join([format_table(rows), *remarks])
 
 

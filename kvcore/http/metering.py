@@ -11,8 +11,10 @@ from kvcore.http.responses import asgi_headers
 from kvcore.http.scope import ABORT
 from kvcore.node.memory import SMALL_BYTES, MemoryClaim, NoMemoryError
 
-__all__ = ("meter_receive", "meter_send")
+__all__ = ("STATUS_PATHS", "meter_receive", "meter_send")
 
+STATUS_PATHS: Final = ("/metrics", "/admin/cluster", "/console/")
+"""Prefixes of the paths that operators need most while the budget is exhausted. Their responses always fit."""
 _BODY_COPIES: Final = 2
 """A body is in memory twice: as it has arrived, and as the values that are taken from it."""
 _MIN_GROWTH_BYTES: Final = 2 << 20
@@ -56,6 +58,9 @@ def meter_send(claim: MemoryClaim, scope: Any, send: Send) -> Send:
     If the response does not fit when it begins, the client gets 503 instead. If a later part does not fit, the
     connection is closed.
     """
+    if scope["path"].startswith(STATUS_PATHS):
+        return send
+
     # `is_dropped`: the response did not fit, so all that the handler still sends is discarded.
     is_stream = is_dropped = False
 

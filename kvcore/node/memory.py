@@ -27,6 +27,8 @@ Memory is never taken away from a request. If a slow client holds some, the time
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from contextvars import ContextVar, Token
@@ -57,6 +59,7 @@ _BUDGET_PER_WAITER: Final = 1 << 20
 The connection of a waiting upload has already received up to 320 KiB of the body. In a longer queue, these bytes alone
 could fill half of the budget, and then no upload would ever start.
 """
+_RECENT_REFUSAL_S: Final = 10.0
 
 CURRENT_CLAIM: Final[ContextVar[MemoryClaim | None]] = ContextVar("memory_claim", default=None)
 """The claim of the request that the current task serves. If it is None, the task's memory is not counted."""
@@ -132,6 +135,7 @@ class MemoryBudget:
         self._reserve_bytes = self.max_bytes // 8
         self._medium_bytes = {False: 0, True: 0}  # what the medium requests hold, by `MemoryClaim.is_batch`
         self.count_limit_hit = partial(metrics.http.count_limit_hit, "buffered-bytes")
+        self._refused_at = -math.inf
 
         self._queue: deque[_Waiter] = deque()
         # A waiting request may count as in progress, so the queue must leave a part of that limit to small requests.
@@ -140,6 +144,17 @@ class MemoryBudget:
 
         self._sharers: Counter[int] = Counter()  # the number of claims that hold a shared object, by the object's id
         metrics.http.buffered.set_function(lambda: self.used_bytes)
+
+    @property
+    def problem(self) -> str:
+        """A warning while the budget is exhausted, or an empty string.
+
+        Above the first level, uploads wait. That is normal in a burst, so it counts only if a request was refused.
+        """
+        has_refused = time.monotonic() - self._refused_at < _RECENT_REFUSAL_S
+        if self.used_bytes < (self.half_bytes if has_refused else self.full_bytes):
+            return ""
+        return "the memory budget (limits.buffered_bytes) is exhausted, so large requests fail, but small ones work"
 
     def add(self, size_bytes: int) -> None:
         """Change the counter. A negative size frees memory, which goes to the requests in the queue."""
@@ -169,6 +184,7 @@ class MemoryBudget:
     def refuse(self) -> NoMemoryError:
         """Count a refusal in the metrics, and return its error."""
         self.count_limit_hit()
+        self._refused_at = time.monotonic()
         return NoMemoryError()
 
     async def wait(self, claim: MemoryClaim, size_bytes: int) -> None:

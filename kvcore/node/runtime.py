@@ -32,6 +32,7 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.no_cache import NoCache
 from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
+from kvcore.node.cluster.causes import describe_impact, find_tier_problems
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
 from kvcore.node.lifespans.runner import Lifespan, run_lifespans
@@ -127,6 +128,7 @@ class Instance:
             token_usage=self.token_usage,
             check_health=self.health,
             get_phase=lambda: self.phase,
+            lacks_memory=lambda: bool(self.memory.problem),
         )
 
     async def health(self) -> Health:
@@ -204,8 +206,18 @@ class Instance:
             if self.token_store is not None and self.token_store.awaits_first_read:
                 self.start_problem = self.start_problem or redact(token_problem)
 
-        problems = [self.detail, store_problem, token_problem, self.tasks.problem, self.invalidator.problem]
-        detail = "; ".join(filter(None, problems + [lifespan.problem for lifespan in self.lifespans]))
+        own_problems = [self.detail, self.memory.problem, self.tasks.problem]
+        own_problems += [lifespan.problem for lifespan in self.lifespans]
+        detail = "; ".join(filter(None, [store_problem, token_problem, self.invalidator.problem, *own_problems]))
+
+        # The stored tokens need the store, and the invalidator also needs the cache. So if a tier fails, they fail too.
+        failing = {kind for kind, each in components.items() if kind not in up or each.breaker != BreakerState.CLOSED}
+        problems = [*find_tier_problems(components), *own_problems]
+        if "store" not in failing:
+            problems.append(token_problem)
+        if self.invalidator.problem and not failing & {"store", "cache"}:
+            problems.append("the cache cannot be confirmed, so reads need the store")
+
         is_operational = self.is_operational(up) and not self.tasks.is_crash_looping
         is_healthy = not detail and all(
             component.status == "up" and component.breaker == BreakerState.CLOSED and not component.warnings
@@ -215,6 +227,7 @@ class Instance:
 
         return Health(
             status="healthy" if is_healthy else status_with_problems,
+            problems=tuple(redact(problem) for problem in problems if problem),
             components=redact_all(components),
             version=__version__,
             node=self.tag,
@@ -270,10 +283,11 @@ class Node(Instance):
         return self.service.validator.limits
 
     async def health(self) -> Health:
-        """Return the health, and how the node acknowledges writes."""
-        return msgspec.structs.replace(
+        """Return the health, how the node acknowledges writes, and what still works."""
+        health = msgspec.structs.replace(
             await super().health(), default_ack=self.service.default_ack, can_queue_writes=self.service.can_queue_writes
         )
+        return msgspec.structs.replace(health, impact=describe_impact(health, health.problems))
 
 
 class WorkerInstance(Instance):

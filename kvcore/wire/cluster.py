@@ -189,13 +189,15 @@ class TokenTraffic(msgspec.Struct, frozen=True, kw_only=True):
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """All nodes and workers, and the servers of `cache`, `queue` and `store`.
 
-    `degraded`: there are `problems`. `unhealthy`: no node can write. `node` is the id of the node that responds.
-    `queue_waiting` is the number of messages with writes that wait for a worker, or null if it is unknown or there is
-    no queue. `tokens` has the 20 busiest tokens, the busiest first.
+    `degraded`: there are `problems`, one for each cause. `unhealthy`: no node can write. `impact` says what still
+    works, if that is known. `node` is the id of the node that responds. `queue_waiting` is the number of messages with
+    writes that wait for a worker, or null if it is unknown or there is no queue. `tokens` has the 20 busiest tokens,
+    the busiest first.
     """
 
     status: Annotated[str, _enum("healthy", "degraded", "unhealthy")]
     problems: list[str]
+    impact: str = ""
     node: str
     metrics: ClusterMetrics
     queue_waiting: int | None

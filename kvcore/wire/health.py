@@ -33,12 +33,15 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The health of a node or worker, and of its cache, queue and store, by name.
 
     `healthy`: everything works. `degraded`: a component is down, is recovering or has warnings, but the process can do
-    its work. `unhealthy`: it cannot; a node still serves reads from its cache. `detail` says what is wrong with the
-    process itself. A node also has `limits`, `default_ack` for writes without `ack`, and `can_queue_writes` if
+    its work. `unhealthy`: it cannot; a node still serves reads from its cache. `problems` has one line for each cause,
+    and during an outage, `impact` says what still works. `detail` has the errors of the process itself, including
+    consequences. A node also has `limits`, `default_ack` for writes without `ack`, and `can_queue_writes` if
     `ack=accepted` uses its queue. `info` has numbers from plugins, such as the age of the last backup.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["healthy", "degraded", "unhealthy"]})]
+    problems: tuple[str, ...] = ()
+    impact: str = ""
     components: dict[str, ComponentHealth]
     version: str
     node: str

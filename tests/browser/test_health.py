@@ -43,8 +43,8 @@ def test_an_outage_is_shown_without_a_reload(
             expect(console.get_property("From this node", parent=store)).to_have_text("down")
             expect(store).to_contain_text("another program holds a lock on the database")
             expect(console.get_property("From this node", parent=cache)).to_have_text("up")
-            expect(store).to_contain_text("Writes fail.")  # a queue in memory takes no writes for a durable store
-            expect(console.verdict.get_by_text("The store is down.")).to_contain_text("Writes fail.")
+            expect(console.verdict.get_by_role("listitem")).to_have_text(["The store is down."])
+            expect(console.verdict).to_contain_text("Writes fail.")  # a queue in memory is not used for a durable store
         expect(console.status).to_have_text("Healthy")
         expect(console.get_property("From this node", parent=store)).to_have_text("up")
     expect(console.status).to_have_text("Unreachable")
@@ -84,18 +84,19 @@ def report_store(console: Console, store: dict[str, Any], **fields: object) -> N
     console.page.route("**/health", change)
 
 
-@pytest.mark.parametrize(
-    ("fields", "text"),
-    [({}, "Writes fail, unless they have ack=accepted"), ({"default_ack": "accepted"}, "Writes wait in the queue")],
-)
 @pytest.mark.slow
-def test_writes_wait_in_the_queue_only_if_that_is_the_default(
-    open_console: ConsoleFactory, node: PoisonNode, fields: dict[str, str], text: str
+def test_without_the_cluster_the_summary_has_the_causes_of_the_node(
+    open_console: ConsoleFactory, node: PoisonNode
 ) -> None:
-    """The default of this node is `stored`."""
+    """The errors are only in the details."""
     console = open_console(node.url, "status", polls_fast=True)
+    console.page.route("**/admin/cluster", lambda route: route.fulfill(status=403))
+    fields = {"problems": ["the store is down"], "impact": "Reads fail.", "detail": "error 111"}
     report_store(console, {"status": "down"}, **fields)
-    expect(console.page.get_by_role("region", name="Store")).to_contain_text(text)
+
+    expect(console.verdict).to_contain_text("The store is down. Reads fail.")
+    expect(console.page.get_by_role("main")).to_contain_text("Error 111")
+    expect(console.verdict).not_to_contain_text("Error 111")
 
 
 @pytest.mark.slow
@@ -103,7 +104,7 @@ def test_an_address_does_not_break_in_its_port(open_console: ConsoleFactory, nod
     """That holds at any width, also for a host that is longer than a line."""
     console = open_console(node.url, "status", polls_fast=True)
     text = f"Server 15.8 at 127.0.0.1:54321, [::1]:54321 or {'database.' * 8}example:54321"
-    report_store(console, {"server": text, "detail": text, "warnings": [text]}, detail=text)
+    report_store(console, {"server": text, "detail": text, "warnings": [text]}, detail=text, problems=[text])
     expect(console.page.get_by_role("region", name="Store")).to_contain_text(text)
     count_lines = """main => {
         const [walker, lines] = [document.createTreeWalker(main, NodeFilter.SHOW_TEXT), []];

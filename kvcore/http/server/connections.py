@@ -37,6 +37,7 @@ _TIMEOUT_LABELS: Final[dict[WaitState, Limit]] = {
 }
 _EVICTION_GRACE_S: Final = 1.0
 """For this time after a response, a connection is not evicted, because the next request may be on its way."""
+_MAX_STATUS_READERS: Final = 16
 
 
 class LimitedConnection(UvicornProtocol):
@@ -96,6 +97,7 @@ class LimitedConnection(UvicornProtocol):
         """Free all that the connection holds."""
         super().connection_lost(exc)
         self.manager.by_activity.pop(self, None)
+        self.manager.status_readers.pop(self, None)
         self.requester.is_gone = True
         self._disconnect_requests()
         if self._responses is not None:
@@ -175,11 +177,24 @@ class LimitedConnection(UvicornProtocol):
             return
 
         responses.add(missing_bytes)
+        if self not in self.manager.status_readers:
+            self._abort_if_over_budget()
+
+    def _abort_if_over_budget(self) -> None:
         memory = self.manager.memory
         # `others_bytes` includes the input of this connection, which must not count as the memory of others.
-        if responses.others_bytes - self.input_bytes >= memory.max_bytes:
+        if self._unread_bytes and self._get_responses().others_bytes - self.input_bytes >= memory.max_bytes:
             memory.count_limit_hit()
             self.abort()
+
+    def begin_status_response(self) -> None:
+        """Let the client read its response even if the budget is used up. Only the latest such clients may do so."""
+        readers = self.manager.status_readers
+        readers[self] = None
+        readers.move_to_end(self)
+        if len(readers) > _MAX_STATUS_READERS:
+            oldest, _ = readers.popitem(last=False)
+            oldest._abort_if_over_budget()  # noqa: SLF001 - an object of the same class
 
     def _get_responses(self) -> MemoryClaim:
         if self._responses is None:
@@ -252,6 +267,7 @@ class ConnectionManager(ServerState):
         fast_path: If it is None, the application gets all requests.
         by_activity: The connections, beginning with the one whose last request began the longest ago.
         handshakes: The connections whose TLS handshake is in progress, oldest first.
+        status_readers: The last connections that have asked for one of the `STATUS_PATHS`, oldest first.
     """
 
     def __init__(self, settings: Settings, metrics: Metrics, memory: MemoryBudget) -> None:
@@ -275,6 +291,7 @@ class ConnectionManager(ServerState):
         self._max_connections = raise_file_limit(settings.limits.connections)
         self.by_activity: OrderedDict[LimitedConnection, None] = OrderedDict()
         self.handshakes: OrderedDict[LimitedConnection, None] = OrderedDict()
+        self.status_readers: OrderedDict[LimitedConnection, None] = OrderedDict()
         self.metrics.connections.set_function(lambda: len(self.connections))
 
     def admit_connection(self, now: float) -> bool:

@@ -22,6 +22,8 @@ from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 from uvicorn.protocols.utils import get_local_addr, get_remote_addr
 from uvicorn.server import ServerState
 
+from kvcore.http.metering import STATUS_PATHS
+
 __all__ = ("AsgiRequest", "ServerState", "UvicornProtocol", "UvicornServer")
 
 _UVICORN_LOG: Final = logging.getLogger("uvicorn.error")
@@ -162,6 +164,10 @@ class UvicornProtocol(asyncio.Protocol, ABC):
         """Write to the transport, and count what the client does not take."""
 
     @abstractmethod
+    def begin_status_response(self) -> None:
+        """Let the client read its response even if the memory budget is used up."""
+
+    @abstractmethod
     def close(self) -> None:
         """Close the connection when the client has read its last response."""
 
@@ -273,7 +279,8 @@ class _ResponseTransport:
     def __init__(self, connection: UvicornProtocol, scope: dict[str, Any]) -> None:
         self.close = connection.close
         self.is_closing = connection.is_closing
-        self._write_counted = connection.write_counted
+        self._connection = connection
+        self._is_status = scope["path"].startswith(STATUS_PATHS)
         self._transport = connection.transport
         self._has_body = scope["method"] != "HEAD"
         self._is_http_10 = scope["http_version"] == "1.0"
@@ -293,7 +300,9 @@ class _ResponseTransport:
             data = rest[:chunk_bytes]
 
         if self._head or data:
-            self._write_counted(self._head, data)
+            if self._is_status:
+                self._connection.begin_status_response()
+            self._connection.write_counted(self._head, data)
         self._head = b""
 
     def _write_head(self, head: bytes) -> None:

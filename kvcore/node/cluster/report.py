@@ -55,6 +55,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     status: str
     uptime_s: float
     detail: str = ""
+    problems: tuple[str, ...] = ()
     metrics: ProcessMetrics = ProcessMetrics(duration_s=0.0)
     cache_staleness_s: float | None = None
     has_queue: bool = False

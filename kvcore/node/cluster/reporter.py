@@ -67,6 +67,7 @@ class Reporter:
         token_usage: The source of the rates of each token.
         check_health: Pings all tiers.
         get_phase: Returns "starting", "ready" or "draining".
+        lacks_memory: Returns True while the memory budget is exhausted.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Reporter:
         token_usage: TokenUsage,
         check_health: Callable[[], Awaitable[Health]],
         get_phase: Callable[[], str],
+        lacks_memory: Callable[[], bool] = lambda: False,
     ) -> None:
         self.process_id = process_id
         self.health = SharedCall(check_health)
@@ -90,6 +92,7 @@ class Reporter:
         self._metrics = metrics
         self._token_usage = token_usage
         self._get_phase = get_phase
+        self._lacks_memory = lacks_memory
 
         self._host = self._address = socket.gethostname()
         self._scheme = "http"
@@ -119,10 +122,10 @@ class Reporter:
 
         phase = self._get_phase()
         if phase != "ready":
-            return self._build_report(phase)
+            return self._build_report(phase, problems=health.problems if isinstance(health, Health) else ())
         if isinstance(health, UnavailableError):
             return self._build_report("degraded", f"its health check got {health}")
-        return self._build_report(health.status, _describe_problems(health))
+        return self._build_report(health.status, _describe_problems(health), health.problems)
 
     async def run(self) -> None:
         """Sample the metrics and save reports, until cancelled."""
@@ -179,12 +182,13 @@ class Reporter:
         return (
             math.inf in self._saving_since.values()
             or bool(last and last.detail)
+            or self._lacks_memory()
             or any(component.status != "up" or component.breaker != BreakerState.CLOSED for component in components)
             or any(tier.breaker_state is not BreakerState.CLOSED for tier in self._tiers.values())
             or self._metrics.tiers.has_disconnected_backend()
         )
 
-    def _build_report(self, status: str, detail: str = "") -> Report:
+    def _build_report(self, status: str, detail: str = "", problems: tuple[str, ...] = ()) -> Report:
         """Return a report with this status. Its counts cover the time since the oldest sample of the metrics."""
         recent = self._read_metrics().since(self._samples[0])
         serves_cache = self._role == "node" and "cache" in self._tiers
@@ -197,6 +201,7 @@ class Reporter:
             version=__version__,
             status=status,
             detail=detail,
+            problems=problems,
             uptime_s=self._now_s() - self._started_at,
             # Just after the start, a few events would make a very high rate.
             metrics=msgspec.structs.replace(recent, duration_s=max(_INTERVAL_S, recent.duration_s)),

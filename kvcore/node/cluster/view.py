@@ -15,6 +15,7 @@ import msgspec
 
 from kvcore.backends import Capability, Kind, QueueStats, SavedReport, ServerState
 from kvcore.errors import UnavailableError
+from kvcore.node.cluster.causes import describe_cluster_impact, find_cluster_problems
 from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up
 from kvcore.node.cluster.reporter import FORGET_AFTER_S, GONE_AFTER_S, Reporter, background_call
 from kvcore.node.metrics.families import CACHE_HITS
@@ -110,14 +111,14 @@ class ClusterView:
             for kind, states in zip(self._tiers, servers_by_tier, strict=True)
         }
 
-        problems = list(_find_problems(processes, tiers))
-        if why_incomplete and self._reports:  # backends that cannot keep reports are not a fault
+        reports = [msgspec.structs.replace(report, status=status) for report, _, status in processes]
+        has_no_consumer = queue_stats is not None and queue_stats.consumers.get("writes") == 0
+        problems = find_cluster_problems(reports, tiers, has_no_consumer=has_no_consumer)
+        if why_incomplete and self._reports and not problems:  # backends that cannot keep reports are not a fault
             problems.append(why_incomplete)
-        if queue_stats is not None and queue_stats.consumers.get("writes") == 0:
-            problems.append("no worker takes the writes from the queue: start one with `kvctl worker`")
 
         can_write = any(
-            report.role == "node" and status not in ("unhealthy", *_NOT_RUNNING) for report, _, status in processes
+            report.role == "node" and report.status not in ("unhealthy", *_NOT_RUNNING) for report in reports
         )
         cluster_status = "degraded" if problems else "healthy"
         if not can_write:
@@ -126,6 +127,7 @@ class ClusterView:
         return Cluster(
             status=cluster_status,
             problems=problems,
+            impact=describe_cluster_impact(health, problems, reports) if isinstance(health, Health) else "",
             node=self._reporter.process_id,
             metrics=_add_up(processes, why_incomplete),
             queue_waiting=None if queue_stats is None else queue_stats.waiting.get("writes"),
@@ -324,20 +326,3 @@ def _describe_process(process: _Process) -> ClusterProcess:
         metrics=metrics if is_running else None,
         store_wrappers=report.store_wrappers,
     )
-
-
-def _find_problems(processes: Sequence[_Process], tiers: Mapping[str, ClusterTier]) -> Iterator[str]:
-    """Yield what is wrong, the causes first."""
-    for kind, tier in tiers.items():
-        for server in tier.servers:
-            if server.address and server.status != "up":
-                yield f"the {kind}'s {server.role} {server.address} is {server.status}"
-        if tier.status == "down" or tier.detail:
-            yield f"the {kind} is {tier.status}"
-
-    for status in ("unhealthy", "gone", "unknown", "degraded"):
-        reports = [process.report for process in processes if process.status == status]
-        if len(reports) == 1:
-            yield f"the {reports[0].role} {reports[0].address} is {status}"
-        elif reports:
-            yield f"{len(reports)} processes are {status}"

@@ -212,3 +212,19 @@ def test_the_detail_of_a_working_cache_is_no_problem(breaker: str, is_problem: b
     finding = diagnose([make_snapshot(health=degraded)])[0].findings[0]
 
     assert ("the detail" in finding.evidence) is is_problem
+
+
+def test_doctor_and_status_begin_with_the_cause(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What still works comes next, and then the consequences, the worst first."""
+    view = make_view(make_process("a1", "a:8000"), make_process("d1", "d:8001", status="unhealthy"))
+    view = msgspec.structs.replace(view, status="degraded", problems=["the store is down"], impact="Reads fail.")
+    summary = "the cluster is degraded\n* the store is down\nReads fail.\n\n"
+
+    async def take_snapshots(*_: object) -> list[NodeSnapshot]:
+        return [make_snapshot(cluster=view)]
+
+    monkeypatch.setattr("kvcore.cli._snapshots.take_snapshots", take_snapshots)
+    assert kvctl("doctor", "--url", A).stdout.startswith(f"{summary}http://d:8001\n")
+
+    node.respond_with(httpx.Response(200, json={"data": msgspec.to_builtins(view)}))
+    assert kvctl("status").stdout.startswith(summary)

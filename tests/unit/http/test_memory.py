@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from contextlib import ExitStack
 from typing import Any
 
@@ -224,3 +225,25 @@ async def test_a_few_large_transfers_leave_memory_for_ordinary_requests(name: st
         holder.close()
         await waiting
         upload.close()
+
+
+async def test_the_status_names_an_exhausted_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The metrics and the console work meanwhile, although they are too large for a small request."""
+    monkeypatch.setattr("kvcore.http.routes.health.generate_latest", lambda _: b"#" * 300_000)
+    async with serve_node() as (node, client):
+        node.become_ready()
+        holder = MemoryClaim(node.memory, is_group=True)
+        holder.add(node.memory.half_bytes)
+        assert not (await node.health()).problems
+        node.memory.refuse()
+        assert (await node.health()).status == "degraded"
+
+        holder.add(node.memory.max_bytes)
+        assert (await client.get("/metrics")).status_code == 200
+        script = re.findall(r"console/\w+/", (await client.get("/")).text)[0] + "codemirror.js"
+        assert (await client.get(f"/{script}")).status_code == 200
+        (problem,) = (await client.get("/admin/cluster")).json()["data"]["problems"]
+        assert "limits.buffered_bytes" in problem
+
+        holder.close()
+        assert (await node.health()).status == "healthy"

@@ -267,6 +267,20 @@ async def test_unread_responses_cannot_exceed_the_budget() -> None:
     assert harness.memory.used_bytes == MEMORY_BYTES
 
 
+async def test_the_latest_readers_of_the_metrics_may_exceed_the_budget() -> None:
+    """A scraper gets its response, but clients that never read cannot add up."""
+    harness = ProtocolHarness(memory=MEMORY_BYTES, connections=20)
+    harness.memory.add(MEMORY_BYTES)
+    transports = []
+    for _ in range(18):
+        protocol, transport = harness.connect(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n")
+        await harness.finish_requests()
+        transport.unread_bytes = 100_000
+        protocol.pause_writing()
+        transports.append(transport)
+    assert [transport.close_state for transport in transports] == ["aborted"] * 2 + [""] * 16
+
+
 async def test_an_incomplete_head_counts_as_buffered() -> None:
     """A head takes memory like a body, also behind a completed request, until it is complete, refused or lost."""
     harness = ProtocolHarness(memory=MEMORY_BYTES)

@@ -42,7 +42,7 @@ def make_request(
     transport = FakeTransport()
     connection = Mock(transport=transport, flow=FlowControl(transport), is_closing=transport.is_closing)
     connection.write_counted = lambda *parts: transport.writelines(parts)
-    scope = {"method": method, "http_version": version}
+    scope = {"path": "/", "method": method, "http_version": version}
     return AsgiRequest(connection, scope, keep_alive=True, expects_continue=expects_continue), connection
 
 

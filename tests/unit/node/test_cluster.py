@@ -12,6 +12,7 @@ import pytest
 
 from kvcore.backends import Capability, Kind, SavedReport, ServerState, Status
 from kvcore.node.auth.usage import TokenUsage
+from kvcore.node.cluster.causes import find_tier_problems
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
 from kvcore.node.metrics.families import Metrics
@@ -99,7 +100,16 @@ class Process:
         components = {str(kind): await ping(tier) for kind, tier in self.tiers.items()}
         is_healthy = not self.problem and all(component.status == "up" for component in components.values())
         status = "healthy" if is_healthy else "degraded"
-        return Health(status=status, components=components, version="", node="", profile="", detail=self.problem)
+        problems = (*find_tier_problems(components), *filter(None, [self.problem]))
+        return Health(
+            status=status,
+            problems=problems,
+            components=components,
+            version="",
+            node="",
+            profile="",
+            detail=self.problem,
+        )
 
 
 @asynccontextmanager
@@ -199,6 +209,8 @@ async def test_a_process_that_ends_is_shown_and_then_forgotten() -> None:
         assert await first.statuses() == {"a": "healthy", "b": "stopped", "c": "gone"}
         view = await first.view.read()
         assert view.status == "degraded"
+        assert view.problems == ["the node 10.0.0.1:2 is gone"]
+        assert view.impact == "Reads and writes still work."
         assert view.metrics.nodes == 1
         await asyncio.sleep(360)
         assert await first.statuses() == {"a": "healthy"}
@@ -241,6 +253,7 @@ async def test_the_view_is_complete_while_one_tier_is_down(kind: Kind, fault: An
         view = await first.view.read()
         assert view.tiers[kind].status == "down"
         assert view.status == "degraded"
+        assert view.problems == [f"the {kind} is down"]
         assert first.tiers[kind].breaker.state == "closed"
 
 

@@ -35,6 +35,7 @@ import { logChange } from "./statuslog.js";
  * @typedef {object} Cluster
  * @property {string} status
  * @property {string[]} problems
+ * @property {string} [impact]
  * @property {Metrics} metrics
  * @property {number | null} queue_waiting
  * @property {Process[]} processes

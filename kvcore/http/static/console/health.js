@@ -5,7 +5,7 @@
 import { Problem, hasSucceededSince, requestJson } from "./api.js";
 import { pollCluster } from "./cluster.js";
 import { byId, createProperties, setText, updateChildren } from "./elements.js";
-import { capitalize, formatBytes, formatSentence } from "./format.js";
+import { capitalize, formatBytes, formatSentence, renderAddresses } from "./format.js";
 import { startPolling } from "./polling.js";
 import { logChange } from "./statuslog.js";
 
@@ -25,6 +25,8 @@ import { logChange } from "./statuslog.js";
 /**
  * @typedef {object} Health the response of `GET /health`
  * @property {"healthy" | "degraded" | "unhealthy"} status
+ * @property {string[]} [problems]
+ * @property {string} [impact]
  * @property {Tiers} components
  * @property {string} version
  * @property {string} node
@@ -118,7 +120,7 @@ async function read() {
 function show(latest) {
   health = latest;
   firstLoad.resolve();
-  const { status, components, version, node, profile, limits } = latest;
+  const { status, components, version, node, profile, limits, detail } = latest;
   const tiers = /** @type {[Kind, Tier][]} */ (Object.entries(components));
   for (const [kind, tier] of tiers) {
     const state = tier.breaker === "closed" ? tier.status : `${tier.status}, circuit breaker ${tier.breaker}`;
@@ -131,6 +133,7 @@ function show(latest) {
     ["Profile", profile],
     ["Largest key", formatBytes(limits.max_key_bytes)],
     ["Largest value", formatBytes(limits.max_value_bytes)],
+    ...(detail ? [["Errors of this node", ...renderAddresses(formatSentence(detail))]] : []),
   ]);
   updateChildren(byId("node-properties"), properties);
   setText(byId("node-name"), `kvcore ${version}, node ${node}, profile ${profile}`);
@@ -159,49 +162,21 @@ function recordState(name, state) {
   states.set(name, state);
 }
 
-// --- what the state of a tier means for reads and writes; the source is docs/understand/guarantees.md -----------------
-
-/** @param {Kind} kind a tier that the node has */
+/**
+ * Return what a tier does, or "" while it is down. The summary then says what still works.
+ *
+ * @param {Kind} kind a tier that the node has
+ */
 export function describeTier(kind) {
-  const tiers = health.components;
-  const descriptions = tiers[kind].status === "up" ? UP_DESCRIPTIONS : DOWN_DESCRIPTIONS;
-  return descriptions[kind](tiers);
-}
-
-/** @type {Record<Kind, (tiers: Tiers) => string>} */
-const UP_DESCRIPTIONS = {
-  cache: () => "Serves reads of cached keys, even while the store is down.",
-  queue: ({ store }) => {
-    if (!health?.can_queue_writes) return "Takes no writes, because it is less durable than the store.";
-    const writes = health.default_ack === "stored" ? "writes with ack=accepted" : "writes";
-    return store?.status === "up"
-      ? `Accepts ${writes}, which workers then bring to the store.`
-      : `Accepts ${writes}, and keeps them until the store is back.`;
-  },
-  store: ({ cache }) =>
-    cache
+  const { components, can_queue_writes: canQueue, default_ack: defaultAck } = health;
+  if (components[kind].status !== "up") return "";
+  if (kind === "cache") return "Serves reads of cached keys, even while the store is down.";
+  if (kind === "store")
+    return components.cache
       ? "Has all keys. Serves listings, conditional writes, and reads of keys that are not cached."
-      : "Has all keys. Serves all reads, because this node has no cache.",
-};
+      : "Has all keys. Serves all reads, because this node has no cache.";
 
-/** @type {Record<Kind, (tiers: Tiers) => string>} */
-const DOWN_DESCRIPTIONS = {
-  cache: ({ store }) =>
-    store?.status === "up"
-      ? "Reads go to the store, which is slower. Writes still work."
-      : "Reads fail, because the store is down too.",
-  queue: ({ store }) =>
-    store?.status === "up"
-      ? `Writes go directly to the store${health?.default_ack === "stored" ? "" : ", which is slower"}. The queue keeps the writes that it has accepted.`
-      : "Writes fail, because the store is down too.",
-  store: ({ cache, queue }) => {
-    const reads =
-      cache?.status === "up"
-        ? "Cached keys can still be read. Other reads and listings fail."
-        : `Reads fail, because ${cache ? "the cache is down too" : "this node has no cache"}.`;
-    if (queue?.status !== "up" || !health?.can_queue_writes) return `${reads} Writes fail.`;
-    return health.default_ack === "stored"
-      ? `${reads} Writes fail, unless they have ack=accepted and no condition.`
-      : `${reads} Writes wait in the queue. Those with a condition or ack=stored fail.`;
-  },
-};
+  if (!canQueue) return "Takes no writes, because it is less durable than the store.";
+  const writes = defaultAck === "stored" ? "writes with ack=accepted" : "writes over HTTP";
+  return `Accepts ${writes}, and keeps them until a worker has stored them.`;
+}

@@ -114,7 +114,7 @@ async function pollQueue() {
 
   // While the store is down, the probes of every open console would pile up in the queue.
   const isStoreDown = currentHealth()?.components.store?.status === "down";
-  if (isStoreDown) charts.lag.showMessage("The store is down, so writes stay in the queue.");
+  if (isStoreDown) charts.lag.showMessage("The store is down, so accepted writes stay in the queue.");
 
   // Probes would also pile up behind a backlog. So after a failure, probe only while somebody looks at the chart.
   const isShown = !byId("view-status").hidden && !document.hidden;

@@ -7,8 +7,8 @@
 
 import { currentCluster, getClusterFailure, lastKnownCluster, pollCluster } from "./cluster.js";
 import { byId, createProperties, element, setText, updateChildren } from "./elements.js";
-import { capitalize, formatBytes, formatCount, formatDuration, formatNumber, formatPercent, formatRate, formatSentence, renderAddresses, renderCode } from "./format.js";
-import { currentHealth, describeTier, getHealthFailure, getNodeStatus, pollHealth } from "./health.js";
+import { formatBytes, formatCount, formatDuration, formatNumber, formatPercent, formatRate, formatSentence, renderAddresses, renderCode } from "./format.js";
+import { currentHealth, getHealthFailure, getNodeStatus, pollHealth } from "./health.js";
 import { countDeadLetters, currentMetrics, pollLive } from "./live.js";
 import { findRefusedTokens, showBusiestTokens, startTokenTraffic } from "./tokentraffic.js";
 import { showTopology } from "./topology.js";
@@ -98,6 +98,7 @@ function showVerdict({ status, headline }, findings) {
   byId("verdict").className = `panel ${needsAttention ? "degraded" : status}`;
   setText(byId("headline"), needsAttention ? `${headline}, but needs attention` : headline);
   updateChildren(byId("findings"), findings.map(createFinding));
+  setText(byId("impact"), status === "unreachable" ? "" : getSummary().impact);
 
   const allClear = status === "healthy" && !needsAttention ? "All tiers are up." : "";
   const limits = status === "unreachable" || hasLostCluster() ? "" : explainLimitedView();
@@ -110,24 +111,19 @@ function createFinding({ text, link }) {
   return element("li", {}, ...parts, " ", link && element("a", { href: link.href }, link.label));
 }
 
-/** Return a sentence for each fault of a server or a process. */
-function findFaults() {
-  const ofNode = getHealthFailure() ? [getHealthFailure()] : [...findFaultsOfNode()];
-  const ofCluster = (lastKnownCluster()?.problems ?? []).map(formatSentence);
-  if (hasLostCluster() && getNodeStatus() !== "Unreachable") ofCluster.unshift(getClusterFailure());
-
-  // Both may say "The store is down." The node goes on to say what that means for reads and writes.
-  return [...ofNode, ...ofCluster.filter((fault) => !ofNode.some((other) => other.startsWith(fault)))];
+/** Return what the summary is about: the cluster, or this node if the console knows of no problem of the cluster. */
+function getSummary() {
+  const [cluster, health] = [lastKnownCluster(), currentHealth()];
+  const isNodeNewer = hasLostCluster() && health?.problems && !getHealthFailure();
+  const { problems = [], impact = "" } = (cluster?.problems.length && !isNodeNewer ? cluster : health) ?? {};
+  return { problems, impact };
 }
 
-function* findFaultsOfNode() {
-  const { components = {}, detail } = currentHealth() ?? {};
-  for (const [kind, { status, breaker, warnings = [] }] of Object.entries(components)) {
-    if (status === "down") yield `The ${kind} is down. ${describeTier(kind)}`;
-    else if (breaker !== "closed") yield `The ${kind} is up again, but a circuit breaker still limits the calls to it.`;
-    for (const warning of warnings) yield formatSentence(`${capitalize(kind)}: ${warning}`);
-  }
-  if (detail) yield formatSentence(`This node says: ${detail}`);
+/** Return a sentence for each cause. */
+function findFaults() {
+  const hasOwnFailure = hasLostCluster() && getNodeStatus() !== "Unreachable";
+  const failures = [getHealthFailure(), hasOwnFailure && getClusterFailure()].filter(Boolean);
+  return [...failures, ...getSummary().problems.map(formatSentence)];
 }
 
 /**
@@ -137,7 +133,8 @@ function* findFaultsOfNode() {
  */
 function* findTrafficProblems() {
   const errors = sum((currentCluster()?.metrics ?? currentMetrics())?.errors_per_s ?? {});
-  if (errors > 0) yield { text: `Requests fail at a rate of ${formatRate(errors)}.` };
+  const isExplained = getSummary().problems.length > 0;
+  if (errors > 0 && !isExplained) yield { text: `Requests fail at a rate of ${formatRate(errors)}.` };
 
   yield* findRefusedTokens();
 

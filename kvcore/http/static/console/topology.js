@@ -79,7 +79,7 @@ function createTier(kind) {
     ofNode && element("p", { class: "note" }, describeTier(kind)),
     ofCluster && element("ul", {}, ...servers.map((server) => createCard(server))),
     detail && detail !== ofNode?.detail ? element("p", { class: "detail" }, detail) : null,
-    ofNode && createConnection(ofNode),
+    ofNode && createConnection(servers.some((server) => server.detail === ofNode.detail) ? { ...ofNode, detail: "" } : ofNode),
   );
 }
 

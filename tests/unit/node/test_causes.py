@@ -1,0 +1,96 @@
+"""The summary of the status has one line for each cause, and then says what still works."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvcore.node.cluster.causes import describe_cluster_impact, find_cluster_problems
+from kvcore.node.cluster.report import Report
+from kvcore.wire.cluster import ClusterServer, ClusterTier
+from kvcore.wire.health import ComponentHealth, Health
+
+STORE, QUEUE, CACHE = (f"the {kind} is down" for kind in ("store", "queue", "cache"))
+FAILING = "the store responds, but recent calls to it have failed"
+NO_WORKER = "no worker takes the writes from the queue: start one with `kvctl worker`"
+
+
+def node(status: str = "healthy", *problems: str, role: str = "node") -> Report:
+    """Return the report of a node."""
+    return Report(id="", role=role, host="", address="a:1", version="", status=status, uptime_s=1, problems=problems)
+
+
+def worker(status: str, *problems: str) -> Report:
+    """Return the report of a worker."""
+    return node(status, *problems, role="worker")
+
+
+def tier(status: str, *server_statuses: str) -> ClusterTier:
+    """Return a tier with a server for each status."""
+    servers = [
+        ClusterServer(address="s:1", role="server", version="", status=each, detail="") for each in server_statuses
+    ]
+    return ClusterTier(backend="", status=status, detail="", servers=servers)
+
+
+CASES: dict[str, tuple[list[Report], dict[str, ClusterTier], list[str]]] = {
+    "an outage": (
+        [node("degraded", STORE), worker("unhealthy", STORE), node("unknown")],
+        {"store": tier("down", "down")},
+        [STORE],
+    ),
+    "an outage at the start": ([node("starting", STORE)], {}, [STORE]),
+    "an outage with a process of 0.2": ([node("degraded", STORE), node("degraded")], {}, [STORE]),
+    "two faults": (
+        [node("degraded", STORE), node("gone"), node("gone")],
+        {"cache": tier("degraded", "degraded", "down", "up")},
+        [STORE, "the cache's server s:1 is down", "2 nodes are gone"],
+    ),
+    "a cut link": ([node("degraded", STORE), node()], {}, ["the node a:1 cannot use the store"]),
+    "an outage that ends": (
+        [node("degraded", STORE), node("degraded", FAILING)],
+        {},
+        ["the node a:1 cannot use the store"],
+    ),
+    "a problem of one process": ([node("degraded", "it is slow"), node()], {}, ["on the node a:1, it is slow"]),
+    "only a process of 0.2": ([node("degraded"), node()], {}, ["the node a:1 is degraded"]),
+}
+
+
+@pytest.mark.parametrize(("reports", "tiers", "expected"), CASES.values(), ids=CASES)
+def test_each_cause_has_one_line(reports: list[Report], tiers: dict[str, ClusterTier], expected: list[str]) -> None:
+    """Its consequences have none."""
+    assert find_cluster_problems(reports, tiers, has_no_consumer=False) == expected
+
+
+@pytest.mark.parametrize(
+    ("report", "expected"),
+    [(worker("gone"), NO_WORKER), (worker("unhealthy", QUEUE), "the worker a:1 cannot use the queue")],
+)
+def test_a_queue_without_a_consumer_has_one_cause(report: Report, expected: str) -> None:
+    """Starting a worker helps only if none runs."""
+    assert find_cluster_problems([node(), report], {}, has_no_consumer=True) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("problems", "members", "expected"),
+    [
+        ([STORE], {}, "Cached keys can still be read. Other reads and listings fail. Plain writes over HTTP wait"),
+        ([STORE], {}, "fail, such as conditional writes and all writes of Redis clients."),
+        ([STORE], {"default_ack": "stored"}, "Plain writes with ack=accepted wait in the queue."),
+        ([STORE], {"can_queue_writes": False, "components": {}}, "Reads fail. Writes fail."),
+        ([STORE, QUEUE], {}, "listings fail. Writes fail."),
+        ([STORE, CACHE], {}, "Reads fail. Plain writes"),
+        ([CACHE], {}, "slower. Writes still work, except for deletions by prefix."),
+        ([QUEUE], {}, "Reads still work. Writes still work, and go directly to the store."),
+        ([NO_WORKER], {}, "wait in the queue until a worker runs."),
+        ([QUEUE, "the node a:1 cannot use the store"], {}, "The healthy nodes still read and write."),
+    ],
+)
+def test_the_impact_says_what_still_works(problems: list[str], members: dict[str, Any], expected: str) -> None:
+    """It follows the table in the guarantees."""
+    cache = ComponentHealth(status="up", backend="", ping_ms=0)
+    defaults: dict[str, Any] = {"components": {"cache": cache}, "can_queue_writes": True, "default_ack": "accepted"}
+    health = Health(status="degraded", version="", node="", profile="", **(defaults | members))
+    assert expected in describe_cluster_impact(health, problems, [node(), node("degraded")])
