@@ -1,7 +1,7 @@
 """Takes the pictures of the console in docs/images.
 
-python -m scripts.docs.pictures           all of them, in about three minutes
-python -m scripts.docs.pictures embedded  only those of one group: embedded, tokens, dead-letters or cluster
+python -m scripts.docs.pictures           all of them, in about five minutes
+python -m scripts.docs.pictures embedded  only those of one group
 
 It needs Chromium, the font Inter, and for the cluster the servers of deploy.local.
 Run nothing else meanwhile: the figures are real.
@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import argparse
 import json
+import pickle
 import random
 import re
+import string
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -27,8 +29,8 @@ from playwright.sync_api import Browser, expect
 
 from deploy.local.topology import Topology
 from deploy.servers.nodes import running_node
-from kvcore.client import Client, Put
-from kvcore.errors import ForbiddenError
+from kvcore.client import Client, Put, Retries
+from kvcore.errors import ForbiddenError, UnavailableError
 from kvcore.node.auth.tokens import hash_token
 from kvcore.wire.tokens import new_token
 from tests.browser.console import Console
@@ -92,10 +94,10 @@ def send_traffic(
 
     def run() -> None:
         choices = random.Random(0)
-        with Client(url, token=token) as client:
+        with Client(url, token=token, retries=Retries(tries=1)) as client:
             while not is_done.wait(pause_s):
                 key = f"{prefix}{int(choices.paretovariate(0.5))}"
-                with suppress(ForbiddenError):  # one picture shows a token that writes without the scope
+                with suppress(ForbiddenError, UnavailableError):  # some pictures show refusals and outages
                     if choices.random() < 0.15:
                         client.put(key, {"stock": choices.randrange(100)})
                     else:
@@ -217,6 +219,29 @@ def teams(folder: Path) -> None:
                     save(console, "new-token")
 
 
+def sessions(folder: Path) -> None:
+    """Show 1,000 sessions as Django stores them through the Redis port."""
+    choices = random.Random(0)
+    names = sorted("".join(choices.choices(string.ascii_lowercase + string.digits, k=32)) for _ in range(1000))
+    keys = [f"redis/1/:1:django.contrib.sessions.cache{name}" for name in names]
+    login = {"_auth_user_backend": "django.contrib.auth.backends.ModelBackend"}
+    with running_node({"store.sqlite.path": str(folder / "kvcore.db")}) as node, running_chromium() as browser:
+        with Client(node.url) as client:
+            for number, key in enumerate(keys):
+                session = login | {"_auth_user_id": str(number), "_auth_user_hash": choices.randbytes(32).hex()}
+                session["cart"] = ",".join(map(str, choices.sample(range(9999), choices.randrange(40))))
+                client.put(key, pickle.dumps(session), ttl_s=choices.randrange(3600, 14 * 86_400))
+
+        for suffix, window in (("", DESKTOP), ("-phone", PHONE)):
+            with open_console(browser, node.url, window) as console:
+                console.item("redis/1/:1:").click()
+                session_row = console.item(keys[2].removeprefix("redis/1/:1:"))
+                expect(session_row).to_be_visible()
+                if window is DESKTOP:
+                    session_row.click()
+                save(console, f"sessions{suffix}")
+
+
 def dead_letters(folder: Path) -> None:
     """Show writes that a store has refused."""
     with (
@@ -253,9 +278,33 @@ def cluster(_: Path) -> None:
             save(console, "cluster-failover")
 
 
+def outages(_: Path) -> None:
+    """Show the production topology without its database, and then also without one of its nodes."""
+    with (
+        Topology() as topology,
+        running_chromium() as browser,
+        send_traffic(topology.proxy.url, pause_s=0.02),
+        open_console(browser, topology.proxy.url, DESKTOP) as desktop,
+        open_console(browser, topology.proxy.url, PHONE) as phone,
+    ):
+        show_cluster(desktop)
+        show_cluster(phone)
+        desktop.page.set_viewport_size({"width": 1200, "height": 1100})
+        desktop.page.wait_for_timeout(10_000)  # the cache fills
+
+        faults = {"store-down": topology.database.processes, "two-faults": topology.service.nodes[-1:]}
+        for name, processes in faults.items():
+            for process in processes:
+                process.kill()
+            desktop.page.wait_for_timeout(15_000)  # the figures cover ten seconds
+            save(desktop, name)
+            save(phone, f"{name}-phone")
+
+
 def main() -> None:
     """Take the pictures that the command line asks for."""
-    groups = {"embedded": embedded, "tokens": teams, "dead-letters": dead_letters, "cluster": cluster}
+    groups = {"embedded": embedded, "tokens": teams, "sessions": sessions, "dead-letters": dead_letters}
+    groups |= {"cluster": cluster, "outages": outages}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("group", nargs="?", choices=groups)
     chosen = parser.parse_args().group

@@ -18,7 +18,8 @@ PREVIEWS = [
     ("a\u202eb\nc".encode(), "text/plain", "a\u2039U+202E\u203ab\u2039LF\u203ac"),
     (b"caf\xe9", "text/plain; charset=iso-8859-1", "café"),
     (b"a", "text/plain; charset=none", "text/plain"),
-    (b"\x89PNG", "image/png", "image/png"),
+    (b"\x89PNG", "image/png", "binary"),
+    (b"\x80" * 2000, "application/octet-stream", "binary"),
     (b"", "text/plain", "empty"),
     ("🔑".encode() * 256, "text/plain", "🔑" * 120 + "…"),
     (b"1.10", "application/json", "1.10"),
@@ -154,9 +155,8 @@ def test_the_version_is_short_until_it_is_clicked(console: Console, client: Clie
     written = client.put(key, 1)
     console.open_key(key)
     version = console.editor.get_by_text(written.version)
-    is_cut = "element => element.scrollWidth > element.clientWidth"
-    assert version.evaluate(is_cut)
+    assert len(version.inner_text()) == 10
 
     version.click()
-    assert not version.evaluate(is_cut)
+    assert version.inner_text() == written.version
     assert console.page.evaluate("getSelection().toString().trim()") == written.version

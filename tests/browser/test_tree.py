@@ -29,7 +29,7 @@ def test_colons_and_slashes_form_folders(
     open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
 ) -> None:
     """One request lists the folders, however many keys they have. New keys go to the right folder."""
-    names = [f"{folder}{number}" for folder in ("a:", "b:x/", "c/x:") for number in range(250)]
+    names = [f"{folder}{number}" for folder in ("a:", "b:x/", "c/x:") for number in range(250)] + ["b:z", "c/z"]
     client.batch([Put(f"{key}/{name}", 1) for name in names], ack="stored")
     console = open_console(node.url, "status")
     urls: set[str] = set()
@@ -41,12 +41,48 @@ def test_colons_and_slashes_form_folders(
     console.item("b:").click()
     console.item("c/").click()
     client.put(f"{key}/b:y:1", 1)
-    expect(items).to_have_text(["a:", "b:", "x/", "y:", "c/", "x:"])
+    expect(items).to_have_text(["a:", "b:", "x/", "y:", "z", "c/", "x:", "z"])
     console.item("y:").click()
     console.item("1").click()
     expect(console.heading).to_have_text(f"{key}/b:y:1")
     console.page.get_by_role("link", name="New key").click()
     expect(console.key).to_have_value(f"{key}/b:y:")
+
+
+def test_a_chain_of_folders_is_one_row(console: Console, client: Client, key: str) -> None:
+    """The row splits when the chain gets a branch, and deleting a row deletes only what its name covers."""
+    client.put(f"{key}/redis/1/:1:session", 1, ack="stored")
+    console.open(f"keys?prefix={key}/")
+    items = console.tree.get_by_role("treeitem")
+    console.item("redis/1/:1:").click()
+    expect(items).to_have_text(["redis/1/:1:", "session"])
+    expect(console.item("session")).to_have_attribute("aria-level", "2")
+
+    console.check("redis/1/:1:")
+    client.put(f"{key}/redis/2/job", 1, ack="stored")
+    expect(items).to_have_text(["redis/", "1/:1:", "session", "2/"])
+    expect(console.item("session")).to_have_attribute("aria-level", "3")
+
+    console.press("Delete selected")
+    console.confirm("Delete")
+    expect(items).to_have_text(["redis/2/"])
+    assert list_names(client, key) == ["redis/2/job"]
+
+
+@pytest.mark.parametrize("width", [360, 800, 1200])
+@pytest.mark.slow
+def test_a_long_name_keeps_the_columns_in_place(console: Console, client: Client, key: str, width: int) -> None:
+    """Its end stays visible, because that is where generated names differ."""
+    long_name = "django.contrib.sessions.cache0054sn7k2m9x4q8w1e5r3t6y0uabcdefgh"
+    console.page.set_viewport_size({"width": width, "height": 700})
+    fill(console, client, key, "a", long_name)
+
+    for column in (".preview", ".details"):
+        short, long = (console.row(name).locator(column).bounding_box() for name in ("a", long_name))
+        assert short
+        assert long
+        assert (long["x"], long["height"]) == (short["x"], short["height"])
+    expect(console.item(long_name).get_by_text("abcdefgh", exact=True)).to_be_in_viewport(ratio=1)
 
 
 @pytest.mark.parametrize("width", [360, 1280])

@@ -376,3 +376,28 @@ def test_a_string_is_copied_as_it_is_shown(console: Console, client: Client, key
     console.choose("Copy value")
     expect(console.result).to_contain_text("Copied")
     assert console.page.evaluate("navigator.clipboard.readText()") == 'a "b"'
+
+
+@pytest.mark.slow
+def test_the_hex_view_fills_its_pane(console: Console, client: Client, key: str) -> None:
+    """A row has as many bytes as fit."""
+    client.put(key, bytes(range(256)) * 4, ack="stored")
+    console.open_key(key)
+    dump = console.editor.get_by_role("group", name="First bytes")
+    for width, end_of_row in ((360, "06 07  ...."), (1920, "07 08 09 0a 0b 0c 0d 0e 0f  ....")):
+        console.page.set_viewport_size({"width": width, "height": 700})
+        expect(dump).to_contain_text(end_of_row)
+        assert dump.evaluate("pane => pane.scrollWidth - pane.clientWidth") == 0
+
+
+@pytest.mark.slow
+def test_a_shortened_version_changes_with_each_write(console: Console, client: Client, key: str) -> None:
+    """The versions of conditional writes all begin with the same 24 digits."""
+    version = client.put(key, 0, ack="stored").version
+    console.open_key(key)
+    shown = set()
+    for number in range(3):
+        version = client.put(key, number, if_match=version).version
+        expect(console.get_property("Version")).to_have_text(version)
+        shown.add(console.get_property("Version").inner_text())
+    assert len(shown) == 3

@@ -213,8 +213,19 @@ function showProperties() {
     ["Modified", ...renderTime(parseVersionTime(metadata.version))],
     ["Expires", ...(metadata.expires_at === null ? ["never"] : renderTime(new Date(metadata.expires_at)))],
     ["Size", formatBytes(metadata.size)],
-    ["Version", element("code", { class: "version", title: metadata.version, tabindex: 0 }, metadata.version)],
+    ["Version", renderVersion(metadata.version)],
   ]);
+}
+
+/**
+ * Return a version that is shortened until it has the focus. The visible digits are the end of the time of the write
+ * and its counter. The first digits would stay the same for hours, or even for ever if all writes have a condition.
+ *
+ * @param {string} version
+ */
+function renderVersion(version) {
+  const [start, end] = [version.slice(0, -18), version.slice(-8)].map((text) => element("span", {}, text));
+  return element("code", { class: "version", title: version, tabindex: 0 }, start, version.slice(-18, -8), end);
 }
 
 /** @param {Date} date */

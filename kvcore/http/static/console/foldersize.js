@@ -39,9 +39,13 @@ export class FolderCount {
   /** When the next automatic count may begin, in the milliseconds of `performance.now`. */
   dueAt = 0;
 
-  /** @param {string} prefix */
-  constructor(prefix) {
+  /**
+   * @param {string} prefix
+   * @param {(keys: import("./entries.js").KeyMetadata[]) => Promise<void>} onKeys gets the keys of each automatic count
+   */
+  constructor(prefix, onKeys) {
     this.prefix = prefix;
+    this.onKeys = onKeys;
     this.output = element("span", { class: "count", "aria-hidden": "true", click: () => void this.#countAll() });
     counts.set(this.output, this);
     observer.observe(this.output);
@@ -63,6 +67,7 @@ export class FolderCount {
     Object.assign(this.output, { textContent: text, title: "Click to count all keys and the bytes of their values" });
     this.output.parentElement.children[0].ariaDescription = text;
     this.dueAt = performance.now() + RECOUNT_MS + RECOUNT_MS_PER_KEY * data.length;
+    await this.onKeys(data);
   }
 
   async #countAll() {

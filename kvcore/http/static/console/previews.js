@@ -24,6 +24,7 @@ const MAX_RESPONSE_BYTES = 512 * 1024;
 const VALUE_DEPTH = 3;
 const MIN_PAUSE_MS = 250;
 const RETRY_MS = 5000;
+const BINARY = { remark: "binary" };
 
 /** The key of each preview. @type {WeakMap<Element, KeyMetadata>} */
 const keys = new WeakMap();
@@ -196,15 +197,17 @@ function describeBytes(base64, mediaType) {
   const bytes = Uint8Array.from(atob(base64), (character) => character.charCodeAt(0));
   try {
     const text = new TextDecoder(getCharset(mediaType), { fatal: true }).decode(bytes);
-    return text.includes("\0") ? describeType(mediaType) : { text };
-  } catch {
-    return describeType(mediaType); // the value is not text
+    return text.includes("\0") ? BINARY : { text };
+  } catch (error) {
+    const isCharsetUnknown = error instanceof RangeError;
+    return isCharsetUnknown ? describeType(mediaType) : BINARY;
   }
 }
 
-/** @param {string} mediaType */
+/** @param {string} mediaType of a value that is too large, or in an unknown charset */
 function describeType(mediaType) {
-  return { remark: mediaType.split(";")[0] };
+  const [essence] = mediaType.split(";");
+  return essence === "application/octet-stream" ? BINARY : { remark: essence };
 }
 
 /**

@@ -1,6 +1,9 @@
 /**
  * The tree of keys. Keys are split at "/" and ":". A folder is listed when it is opened, and again when it changes.
  *
+ * An open folder whose only item is another folder has no row. The row of that other folder shows both names instead, so
+ * `redis/`, `1/`, `:` and `1:` are the one row `redis/1/:1:`. What the user does with that row applies to the whole name.
+ *
  * In a flat list and during a search, the root holds keys and no folders.
  */
 
@@ -20,7 +23,9 @@ import { Search } from "./search.js";
 /** @typedef {KeyMetadata | Folder} Item */
 /** @typedef {{name: string, version: string | null}} Checked a key, or a folder if it has no version */
 
-const LABEL_CHARACTERS = 60;
+/** If a name is too long for its column, this many characters at its end stay visible. */
+const ENDING_CHARACTERS = 8;
+const SHORT_NAME_CHARACTERS = 16;
 const MAX_LEVELS = 32;
 /** The parts of a folder's row that a letter clicks. */
 const FOLDER_SHORTCUTS = new Map([["c", ".count"], ["o", ".open"], ["e", ".export"]]);
@@ -72,6 +77,12 @@ class Folder {
     return this.isListed && this.items.size === 0 && this.cursor === null;
   }
 
+  /** The subfolder, if it is the only item, or else null. */
+  get onlySubfolder() {
+    const [first] = this.items.values();
+    return this.isListed && this.cursor === null && this.items.size === 1 && first instanceof Folder ? first : null;
+  }
+
   /**
    * Run a listing after those that have begun, so that an older response never replaces a newer one.
    *
@@ -102,6 +113,8 @@ let checked = new WeakSet();
 let anchor = null;
 /** The item of each link that can be checked. @type {WeakMap<Element, Item>} */
 const rowItems = new WeakMap();
+/** The text of each link. It changes if a chain of folders grows or splits. @type {WeakMap<Element, string>} */
+const labels = new WeakMap();
 
 /**
  * Connect the keyboard and the buttons.
@@ -307,7 +320,31 @@ async function openFolders(key) {
 async function toggle(folder) {
   folder.isOpen = !folder.isOpen;
   if (folder.isOpen) await loadFolder(folder);
+  const next = folder.isOpen && getPath(folder.prefix).length < MAX_LEVELS ? folder.onlySubfolder : null;
+  if (next?.isOpen === false) await toggle(next);
   render();
+}
+
+/**
+ * Find the end of the chain that begins with a closed folder, so that its row shows the whole chain.
+ *
+ * @param {Folder} first
+ * @param {KeyMetadata[]} keys the first keys in that folder. They show where a listing would find no chain.
+ * @throws {Problem}
+ */
+async function findChain(first, keys) {
+  const chain = [];
+  for (let folder = first; folder && getPath(folder.prefix).length < MAX_LEVELS; folder = folder.onlySubfolder) {
+    const subfolder = keys.length > 0 ? folder.getSubfolder(keys[0].key) : null;
+    if (subfolder === null || !keys.at(-1).key.startsWith(subfolder)) break;
+
+    await folder.enqueue(() => reloadFolder(folder));
+    if (folder.onlySubfolder) chain.push(folder);
+  }
+  if (chain.length === 0 || first.isOpen) return;
+
+  chain.forEach((folder) => (folder.isOpen = true));
+  await refreshFolder(first).finally(render); // in case a key was written during the listings
 }
 
 /** @param {Folder} folder */
@@ -418,7 +455,7 @@ async function reloadFolder(folder) {
       if (!items.has(name) && !(isInUse && cursor !== null && name > last)) folder.items.delete(name);
     }
     for (const [name, metadata] of items) setItem(folder, name, metadata);
-    if (!folder.isListed) byId("list-alert").hidden = true;
+    if (!folder.isListed && (folder === root || folder.isOpen)) byId("list-alert").hidden = true;
     Object.assign(folder, { cursor, pages: folder.pages || 1, lastName: last });
   } catch (error) {
     folder.isStale = true;
@@ -613,10 +650,13 @@ function sortItems(folder) {
  */
 function folderRows(folder, level) {
   const items = sortItems(folder);
-  const itemRows = items.map(([name, item]) => {
-    const label = rowCache.has(item) ? [] : renderLabel(name, folder);
-    if (!(item instanceof Folder)) return [keyRow(item, label, level)];
-    return [folderRow(item, label, level), ...(item.isOpen ? folderRows(item, level + 1) : [])];
+  const itemRows = items.map(([, item]) => {
+    if (!(item instanceof Folder)) return [keyRow(item, folder, level)];
+
+    // A checked folder keeps its row, because the user must see what will be deleted.
+    let last = item;
+    while (last.isOpen && last.onlySubfolder && !checked.has(last)) last = last.onlySubfolder;
+    return [folderRow(last, folder, level), ...(last.isOpen ? folderRows(last, level + 1) : [])];
   });
   if (folder.cursor !== null) {
     const listed = items.filter(([name]) => name <= folder.lastName).length;
@@ -626,13 +666,33 @@ function folderRows(folder, level) {
 }
 
 /**
- * Return a name without its folder. In a search, return the whole name with the match marked.
+ * Show a name without the folder of its parent row. A name that is too long for its column loses its middle, because
+ * generated names often differ only at the end.
+ *
+ * @param {HTMLElement} link
+ * @param {string} name
+ * @param {Folder} parent
+ */
+function showLabel(link, name, parent) {
+  const label = name.slice(getFolder(parent.prefix).length) || name;
+  if (labels.get(link) === label) return;
+  labels.set(link, label);
+  if (search !== null) return link.replaceChildren(...renderMatch(name));
+
+  const parts = renderKey(label);
+  const characters = typeof parts.at(-1) === "string" ? Array.from(parts.pop()) : [];
+  const isLong = characters.length > SHORT_NAME_CHARACTERS;
+  const ending = isLong ? element("span", { class: "ending" }, characters.splice(-ENDING_CHARACTERS).join("")) : "";
+  link.replaceChildren(element("span", { class: "start" }, ...parts, characters.join("")), ending);
+  link.ariaLabel = formatKey(label); // otherwise the name would have a space between its two parts
+}
+
+/**
+ * Return the whole name of a search result, with the match marked.
  *
  * @param {string} name
- * @param {Folder} folder
  */
-function renderLabel(name, folder) {
-  if (search === null) return renderKey(name.slice(getFolder(folder.prefix).length) || name, LABEL_CHARACTERS);
+function renderMatch(name) {
   if (search.isGlob) return renderKey(name);
 
   return renderKey(name).flatMap((part) => {
@@ -644,20 +704,21 @@ function renderLabel(name, folder) {
 
 /**
  * @param {Folder} folder
- * @param {import("./elements.js").Child[]} label
+ * @param {Folder} parent the folder of the row above it in the tree
  * @param {number} level
  */
-function folderRow(folder, label, level) {
+function folderRow(folder, parent, level) {
   const click = (/** @type {MouseEvent} */ event) => {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return; // opens a new tab
     event.preventDefault();
     void toggle(folder);
   };
-  const create = () => element("a", { href: buildKeysUrl(folder.prefix), click, "aria-keyshortcuts": "C O E" }, ...label);
+  const create = () => element("a", { href: buildKeysUrl(folder.prefix), click, "aria-keyshortcuts": "C O E" });
   const rowElement = itemRow(folder, create, folder.prefix, level);
+  showLabel(rowElement.children[0], folder.prefix, parent);
   rowElement.children[0].ariaExpanded = String(folder.isOpen);
   if (folder.count === null) {
-    folder.count = new FolderCount(folder.prefix);
+    folder.count = new FolderCount(folder.prefix, (keys) => findChain(folder, keys));
     rowElement.append(folder.count.output, renderFolderActions(folder.prefix));
   }
   return rowElement;
@@ -681,22 +742,19 @@ function renderFolderActions(prefix) {
 
 /**
  * @param {KeyMetadata} metadata
- * @param {import("./elements.js").Child[]} label
+ * @param {Folder} parent the folder of the row above it in the tree
  * @param {number} level
  */
-function keyRow(metadata, label, level) {
+function keyRow(metadata, parent, level) {
   const { key, version, size, media_type: mediaType, expires_at: expiresAt } = metadata;
-  const rowElement = itemRow(
-    metadata,
-    () => element("a", { href: buildKeysUrl(root.prefix, { key }, search?.query) }, ...label),
-    key,
-    level,
-  );
+  const create = () => element("a", { href: buildKeysUrl(root.prefix, { key }, search?.query) });
+  const rowElement = itemRow(metadata, create, key, level);
   const [link, oldDetails] = [rowElement.children[0], rowElement.querySelector(".details")];
+  showLabel(link, key, parent);
   link.ariaSelected = String(key === selectedKey);
   if (oldDetails?.getAttribute("data-version") === version) return rowElement;
   const expiry = expiresAt === null ? "" : `, expires ${formatDateTime(new Date(expiresAt))}`;
-  link.setAttribute("title", `${formatBytes(size)}, ${mediaType}${expiry}`);
+  link.setAttribute("title", `${formatKey(key)}\n${formatBytes(size)}, ${mediaType}${expiry}`);
   const details = element(
     "span",
     { class: "details", "aria-hidden": "true", "data-version": version },
@@ -754,16 +812,17 @@ function itemRow(item, create, name, level) {
  * @returns {Element}
  */
 function row(owner, create, name, level) {
-  const rowElement = rowCache.get(owner);
-  if (rowElement) return rowElement;
-  const item = create();
-  item.role = "treeitem";
-  item.ariaLevel = String(level);
-  item.tabIndex = -1;
-  item.dataset.name = name;
-  const listItem = element("li", { role: "none" }, item);
-  rowCache.set(owner, listItem);
-  listItem.style.setProperty("--level", String(level));
+  if (!rowCache.has(owner)) {
+    const item = Object.assign(create(), { role: "treeitem", tabIndex: -1 });
+    item.dataset.name = name;
+    rowCache.set(owner, element("li", { role: "none" }, item));
+  }
+
+  const listItem = rowCache.get(owner);
+  if (listItem.children[0].ariaLevel !== String(level)) {
+    listItem.children[0].ariaLevel = String(level);
+    listItem.style.setProperty("--level", String(level));
+  }
   return listItem;
 }
 

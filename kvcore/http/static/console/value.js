@@ -4,8 +4,7 @@
 
 const JSON_TYPE = /^\s*(application\/json|[^;]*\+json)\s*(;|$)/i;
 const CHARSET = /;\s*charset\s*=\s*"?([^\s";]+)/i;
-const ROW_BYTES = 8;
-const MAX_ROWS = 32;
+const MAX_DUMP_BYTES = 4096;
 const MAX_ARGUMENTS = 8192;
 
 /** @param {string} mediaType */
@@ -52,19 +51,22 @@ export function getCharset(mediaType) {
  * Return the first bytes as rows of offset, hexadecimal and ASCII.
  *
  * @param {Uint8Array} value
+ * @param {number} columns the most characters in a row. The offset takes 6, each byte 4, and the gap between them 1.
  */
-export function hexDump(value) {
+export function hexDump(value, columns = 40) {
+  const rowBytes = 4 * Math.max(1, Math.floor((columns - 7) / 16));
+  const shown = value.subarray(0, MAX_DUMP_BYTES);
   const rows = [];
-  for (let offset = 0; offset < Math.min(value.length, ROW_BYTES * MAX_ROWS); offset += ROW_BYTES) {
-    const row = Array.from(value.subarray(offset, offset + ROW_BYTES));
+  for (let offset = 0; offset < shown.length; offset += rowBytes) {
+    const row = Array.from(shown.subarray(offset, offset + rowBytes));
     const hex = row
       .map((byte) => byte.toString(16).padStart(2, "0"))
       .join(" ")
-      .padEnd(3 * ROW_BYTES);
+      .padEnd(3 * rowBytes);
     const ascii = row.map((byte) => (byte > 0x1f && byte < 0x7f ? String.fromCharCode(byte) : ".")).join("");
     rows.push(`${offset.toString(16).padStart(4, "0")}  ${hex} ${ascii}`);
   }
-  return rows.join("\n") + (value.length > ROW_BYTES * MAX_ROWS ? "\n…" : "");
+  return rows.join("\n") + (value.length > shown.length ? "\n…" : "");
 }
 
 /** @param {Uint8Array} value */

@@ -6,7 +6,7 @@
  * them back when it is saved.
  */
 
-import { byId, setChildren } from "./elements.js";
+import { byId, setChildren, setText } from "./elements.js";
 import { loadImage } from "./image.js";
 import { indentJson, isJson, isJsonString, detectOneLineStyle, collapseJson, looksLikeJson } from "./json.js";
 import { showError } from "./notices.js";
@@ -18,6 +18,8 @@ export const TEXT_TYPE = "text/plain; charset=utf-8";
 const STRICT_JSON_TYPE = /^\s*(application|text)\/json\s*(;|$)/i;
 /** How other languages spell `true`, `false` and `null`. */
 const MISTYPED_LITERAL = /^\s*(true|false|null|none|nil)\s*$/i;
+/** No common monospaced font is wider. */
+const CHARACTER_WIDTH_EM = 0.603;
 
 /** @type {HTMLInputElement} */
 const mediaTypeField = byId("media-type");
@@ -58,6 +60,17 @@ export function startValueField() {
     editor.focus();
   });
   byId("replace").addEventListener("click", () => replaceValue(new Uint8Array(), "text/plain"));
+  new ResizeObserver(() => requestAnimationFrame(showHexDump)).observe(byId("hex"));
+}
+
+/** Show as many bytes in each row as the pane has space for. */
+function showHexDump() {
+  const pane = byId("hex");
+  if (pane.hidden) return;
+
+  const { fontSize, paddingLeft } = getComputedStyle(pane);
+  const columns = (pane.clientWidth - 2 * parseFloat(paddingLeft)) / (CHARACTER_WIDTH_EM * parseFloat(fontSize));
+  setText(pane, hexDump(original, columns));
 }
 
 function editAsJson() {
@@ -149,7 +162,6 @@ export function showValue(value, mediaType, isUpdate = false) {
   mediaTypeField.value = originalType = savedType = mediaType;
   if (decoded === null) {
     originalText = null;
-    byId("hex").textContent = hexDump(value);
   } else {
     lineBreak = decoded.lineBreak;
     showText(decoded.text.replaceAll(lineBreak, "\n"), isJsonType(mediaType), isUpdate);
@@ -288,10 +300,11 @@ function showTools() {
   byId(isEditedAsJson() ? "as-json" : "as-text").checked = true;
   byId("replace").hidden = isText;
   byId("hex").hidden = isText || image !== null;
+  showHexDump();
   byId("format").hidden = !isText || !isEditedAsJson();
   const bytesNote = image
     ? `${image.naturalWidth} × ${image.naturalHeight} pixels`
-    : "This value is not text. These are its first bytes.";
+    : "This value is binary. Up to 4 KiB are shown.";
   byId("value-note").textContent = isText ? getTextNote() : bytesNote;
 }
 
