@@ -16,7 +16,7 @@ from kvcore.cli._status import format_summary
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError
 from kvcore.system.environment import LOCAL_URL, URL_VARIABLE, complete_url
-from kvcore.system.secret import redact_all
+from kvcore.system.secret import redact, redact_all
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ def _summarize(snapshots: Sequence[NodeSnapshot]) -> str:
     states = [("the cluster", snapshot.cluster) for snapshot in snapshots]
     for name, state in [*states, *((snapshot.url, snapshot.health) for snapshot in snapshots)]:
         if isinstance(state, Cluster | Health) and state.problems:
-            return redact_all(format_summary(f"{name} is {state.status}", state.problems, state.impact)) + "\n\n"
+            return redact(format_summary(f"{name} is {state.status}", state.problems, state.impact)) + "\n\n"
     return ""
 
 

@@ -212,8 +212,7 @@ def put(
     check_conditions(if_match, if_none_match)
 
     data = _read_file(file) if file is not None else _parse_value(value or "", json_value=json_value)
-    is_text_by_default = isinstance(data, str) and not text_value
-    if is_text_by_default:
+    if isinstance(data, str) and not text_value:
         _refuse_json_literal(data)
     if file is not None and media_type is None:
         media_type = _guess_media_type(file, data)
@@ -234,7 +233,7 @@ def put(
         )
 
     show(*describe_write(result, "stored"), as_json=as_json)
-    if is_text_by_default:
+    if isinstance(data, str) and not text_value:
         _hint_at_json_value(data)
 
 

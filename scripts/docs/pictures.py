@@ -16,7 +16,7 @@ import random
 import re
 import string
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -303,8 +303,14 @@ def outages(_: Path) -> None:
 
 def main() -> None:
     """Take the pictures that the command line asks for."""
-    groups = {"embedded": embedded, "tokens": teams, "sessions": sessions, "dead-letters": dead_letters}
-    groups |= {"cluster": cluster, "outages": outages}
+    groups: dict[str, Callable[[Path], None]] = {
+        "embedded": embedded,
+        "tokens": teams,
+        "sessions": sessions,
+        "dead-letters": dead_letters,
+        "cluster": cluster,
+        "outages": outages,
+    }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("group", nargs="?", choices=groups)
     chosen = parser.parse_args().group

@@ -127,12 +127,11 @@ def offer_undo(console: Console) -> None:
 
 def check_keys(console: Console) -> None:
     """Check some keys in a folder."""
-    console.item("orders/").click()
-    console.item("2026/").click()
+    console.item("orders/2026/").click()
     console.check("0001")
     console.check("photos/")
-    console.row("orders/").get_by_text("22 keys").click()
-    expect(console.row("orders/")).to_contain_text("22 keys,")
+    console.row("orders/2026/").get_by_text("22 keys").click()
+    expect(console.row("orders/2026/")).to_contain_text("22 keys,")
 
 
 def rename_to_existing_key(console: Console) -> None:
@@ -173,7 +172,7 @@ def show_image(console: Console) -> None:
 
 def disconnect_node(console: Console) -> None:
     """Open a key while the node does not respond."""
-    expect(console.item("orders/")).to_be_visible()
+    expect(console.item("orders/2026/")).to_be_visible()
     console.page.route("**/*", lambda route: route.abort())
     console.open_key(NOTE)
     expect(console.editor.get_by_role("alert")).to_contain_text("No response")
