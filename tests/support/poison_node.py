@@ -21,6 +21,7 @@ from kvcore.backends import BackendFactory, Store
 from kvcore.client import Client
 from kvcore.hookspecs import hookimpl
 from kvcore.model import ApplyResult, ApplyStatus, Mutation
+from kvcore.node.tiers.bisection import PROBE
 from kvcore_store_memory import MemoryStore
 
 __all__ = ("PoisonNode", "kvcore_stores", "poison_node")
@@ -91,7 +92,10 @@ class RejectingStore(MemoryStore):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         while self._reason.exists():
             if reason := self._reason.read_text(encoding="utf-8"):
-                return [ApplyResult(ApplyStatus.REJECTED, reason=reason) for _ in mutations]
+                # An open console measures the lag meanwhile, and its probe must not become a dead letter too.
+                (probed,) = await super().apply([PROBE])
+                rejected = ApplyResult(ApplyStatus.REJECTED, reason=reason)
+                return [probed if mutation.key == PROBE.key else rejected for mutation in mutations]
             await asyncio.sleep(0.005)  # the test writes the file from another process
         return await super().apply(mutations)
 
