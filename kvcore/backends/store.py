@@ -213,8 +213,7 @@ class PrefixFences(Protocol):
     """The capability FENCES of a store. A node with a queue needs it to delete by prefix.
 
     A deletion by prefix lists the keys to delete, and so misses a key whose first write is still queued. A *prefix
-    fence* keeps such a write from creating its key afterwards.
-    "The three lower bounds of versions" has an example.
+    fence* keeps such a write from creating its key afterwards. "The three lower bounds of versions" has an example.
     """
 
     async def add_prefix_fence(self, prefix: str, version: Version) -> None:

@@ -114,7 +114,8 @@ class BackendConformance:
 
             await use_all()
             relay.cut()
-            for relay.step in range(0, 12, 3):
+            for step in range(0, 12, 3):
+                relay.step = step
                 await self.wait_until_applied(use_all, "the use of the backend after its connections were cut")
                 await asyncio.wait_for(relay.cut_during(use_all()), self.timeout_s)
             await self.wait_until_applied(use_all, "the use of the backend after its connections were cut")

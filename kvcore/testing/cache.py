@@ -254,6 +254,15 @@ class CacheConformance(BackendConformance):
         assert await cache.checkpoint() == prefix
         assert Capability.ACCEPTED_WRITES not in cache.capabilities or await _scan(cache, "") == {}
 
+    async def test_clear_brings_back_no_replaced_checkpoint(self, nodes: Nodes, prefix: str) -> None:
+        """A `clear` that empties the server and then writes the checkpoint back would undo another node's save."""
+        cache, other = nodes
+        for number in range(20):
+            old, new = f"{prefix}old {number}", f"{prefix}new {number}"
+            assert await other.save_checkpoint(await other.checkpoint(), old)
+            _, is_saved = await asyncio.gather(cache.clear(), other.save_checkpoint(old, new))
+            assert not is_saved or await cache.checkpoint() != old
+
     async def test_shares_the_checkpoint_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """Nodes have the same checkpoint exactly if they have the same slots."""
         async with self.open_twice(settings) as (first, second):

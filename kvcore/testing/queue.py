@@ -51,6 +51,11 @@ class QueueConformance(BackendConformance):
 
     # --- publish and consume ---
 
+    async def test_keeps_a_message_until_the_first_consumer_comes(self, queue: Queue, prefix: str) -> None:
+        """A node may accept writes before any worker has ever started."""
+        await queue.publish("writes", [_mutation(prefix, 1)])
+        await self._drain(queue, 1)
+
     async def test_takes_empty_calls(self, queue: Queue) -> None:
         """An empty call does nothing, and needs no consumer."""
         await queue.publish("writes", [])
@@ -183,6 +188,14 @@ class QueueConformance(BackendConformance):
                 await consumer()
         (message,) = await self._drain(queue, 1)
         assert message.redelivered
+
+    async def test_a_large_delivery_is_redelivered_whole(self, queue: Queue, prefix: str) -> None:
+        """A server may list unacked messages in pages. Those after the first page come again too."""
+        await queue.publish("writes", [_mutation(f"{prefix}{n}", 1) for n in range(200)])
+        async with queue.consume("writes", 200) as deliveries:
+            await self._next(deliveries)
+        received = await self._drain(queue, 200)
+        assert len({message.mutation.key for message in received}) == 200
 
     async def test_a_waiting_consumer_gets_requeued_messages(self, queue: Queue, prefix: str) -> None:
         """When a consumer leaves, its unacked message goes to a waiting consumer."""

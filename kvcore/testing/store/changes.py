@@ -109,34 +109,31 @@ class ChangeLogTests(StoreFixtures):
         assert await reader.read_new() == {}
 
     async def test_a_reader_misses_no_concurrent_write(
-        self, settings: msgspec.Struct, prefix: str, write: Write
+        self, nodes: tuple[Store, Store], prefix: str, write: Write
     ) -> None:
         """Small batches overtake large ones. The log never has a gap, or a key that `versions` does not find yet."""
-        async with self.open_twice(settings) as (store, second):
-            reader = await follow_log(store)
+        store = nodes[0]
+        reader = await follow_log(store)
 
-            stores = [store, second if Capability.SHARED in store.capabilities else store]
-            written: set[str] = set()
-            seen: set[str] = set()
+        written: set[str] = set()
+        seen: set[str] = set()
 
-            async def write_batches(number: int, size: int) -> None:
-                for iteration in range(8 if size > 1 else 40):
-                    keys = [f"{prefix}{number}/{iteration}/{n}" for n in range(size)]
-                    await write(stores[number % 2], dict.fromkeys(keys, Entry(version(1), b"x")))
-                    written.update(keys)
-                    await asyncio.sleep(0)  # let the reader run
+        async def write_batches(number: int, size: int) -> None:
+            for iteration in range(8 if size > 1 else 40):
+                keys = [f"{prefix}{number}/{iteration}/{n}" for n in range(size)]
+                await write(nodes[number % 2], dict.fromkeys(keys, Entry(version(1), b"x")))
+                written.update(keys)
+                await asyncio.sleep(0)  # let the reader run
 
-            async with asyncio.TaskGroup() as tasks:
-                writers = [
-                    tasks.create_task(write_batches(*arguments)) for arguments in enumerate((200, 1, 1, 50, 1, 1))
-                ]
-                while not all(writer.done() for writer in writers):
-                    keys = list(await reader.read_new())
-                    assert ZERO not in await store.versions(keys)
-                    seen.update(keys)
-                    await asyncio.sleep(0)  # let the writers run
+        async with asyncio.TaskGroup() as tasks:
+            writers = [tasks.create_task(write_batches(*arguments)) for arguments in enumerate((200, 1, 1, 50, 1, 1))]
+            while not all(writer.done() for writer in writers):
+                keys = list(await reader.read_new())
+                assert ZERO not in await store.versions(keys)
+                seen.update(keys)
+                await asyncio.sleep(0)  # let the writers run
 
-            assert seen.union(await reader.read_new()) == written
+        assert seen.union(await reader.read_new()) == written
 
     async def test_the_log_has_no_gap_while_writes_race(
         self, nodes: tuple[Store, Store], prefix: str, write: Write
@@ -235,13 +232,13 @@ class ChangeLogTests(StoreFixtures):
             assert (await require(store, Capability.CHANGES).log_watermarks()).epoch != reader.watermarks.epoch
 
     @needs(Capability.SHARED)
-    async def test_nodes_share_the_log_if_declared(self, settings: msgspec.Struct, prefix: str, write: Write) -> None:
+    async def test_nodes_share_the_log_if_declared(self, nodes: tuple[Store, Store], prefix: str, write: Write) -> None:
         """A cursor of one node works on another: they see the same epoch, numbers and records."""
-        async with self.open_twice(settings) as (first, second):
-            reader = await follow_log(first)
-            await write(first, {prefix: Entry(version(1), b"x")})
-            reader.log = require(second, Capability.CHANGES)
-            assert await reader.read_new() == {prefix: version(1)}
+        first, second = nodes
+        reader = await follow_log(first)
+        await write(first, {prefix: Entry(version(1), b"x")})
+        reader.log = require(second, Capability.CHANGES)
+        assert await reader.read_new() == {prefix: version(1)}
 
     async def test_returns_records_in_request_order(self, store: Store, prefix: str, write: Write) -> None:
         """A record that does not exist yet is None, and the others have a size."""

@@ -108,18 +108,18 @@ class FenceTests(StoreFixtures):
         results = await store.apply([_old_write(fenced), _old_write(other)])
         assert [result.status for result in results] == [ApplyStatus.SUPERSEDED, ApplyStatus.APPLIED]
 
-    async def test_no_write_commits_behind_a_fence(self, settings: msgspec.Struct, prefix: str) -> None:
+    async def test_no_write_commits_behind_a_fence(self, nodes: tuple[Store, Store], prefix: str) -> None:
         """A concurrent write is visible when `fence` returns, or never."""
-        async with self.open_twice(settings) as (store, second):
-            fences = require(second if Capability.SHARED in store.capabilities else store, Capability.FENCES)
-            for iteration in range(10):
-                keys = [f"{prefix}{iteration}/{n}" for n in range(300)]
-                async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(store.apply([_old_write(key) for key in keys]))
-                    await asyncio.sleep(iteration / 2000)  # meet the write at different steps
-                    await fences.add_prefix_fence(f"{prefix}{iteration}/", unique_version(20))
-                    seen = list(await store.versions(keys[:1]))
-                assert list(await store.versions(keys[:1])) == seen
+        store, other = nodes
+        fences = require(other, Capability.FENCES)
+        for iteration in range(10):
+            keys = [f"{prefix}{iteration}/{n}" for n in range(300)]
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(store.apply([_old_write(key) for key in keys]))
+                await asyncio.sleep(iteration / 2000)  # meet the write at different steps
+                await fences.add_prefix_fence(f"{prefix}{iteration}/", unique_version(20))
+                seen = list(await store.versions(keys[:1]))
+            assert list(await store.versions(keys[:1])) == seen
 
     async def test_a_purge_removes_fences_by_age(self, store: Store, prefix: str) -> None:
         """A fence that is older than the bound is removed, and counts once. The horizon then stops what it stopped."""

@@ -164,6 +164,15 @@ class _ClearsTheCheckpoint(MemoryCache):
         self._checkpoint = ""
 
 
+@breaks("test_clear_brings_back_no_replaced_checkpoint")
+class _WritesTheCheckpointBack(MemoryCache):
+    async def clear(self) -> None:
+        checkpoint = await self.checkpoint()
+        await asyncio.sleep(0)
+        await super().clear()
+        self._checkpoint = checkpoint
+
+
 @breaks("test_forgets_a_lease_after_its_ttl")
 class _LeasesLiveForEver(MemoryCache):
     async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
@@ -369,6 +378,24 @@ class _RedeliversOnlyOnce(MemoryQueue):
                 yield consumer
             finally:
                 consumer.unacked = [delivery for delivery in consumer.unacked if not delivery.messages[0].redelivered]
+
+
+@breaks("test_a_large_delivery_is_redelivered_whole")
+class _RedeliversOnlyOnePage(MemoryQueue):
+    @asynccontextmanager
+    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[Any]:
+        async with super().consume(channel, limit) as consumer:
+            assert isinstance(consumer, MemoryConsumer)
+            yield consumer
+            for delivery in consumer.unacked:
+                delivery.pending = delivery.pending[:100]
+
+
+@breaks("test_keeps_a_message_until_the_first_consumer_comes")
+class _SkipsWhatCameBeforeAConsumer(MemoryQueue):
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        if self._channels[channel].consumers:
+            await super().publish(channel, mutations)
 
 
 @breaks("test_a_delivery_begins_with_its_oldest_message")
