@@ -19,8 +19,6 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
-__all__ = ("download", "find_downloaded", "is_reachable_by_all")
-
 _ROOT: Final = Path(__file__).resolve().parents[1]
 _GROUPS: Final[dict[str, dict[str, str]]] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
 _OUTSIDE_CLONE: Final = Path("/var/tmp")  # noqa: S108 - `_is_own` refuses a folder that another user has put there

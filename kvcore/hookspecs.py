@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from kvcore.backends.tracer import TracerFactory
     from kvcore.config.settings import Settings
 
-__all__ = ("PROJECT", "hookimpl")
-
 PROJECT = "kvcore"
 
 hookspec = pluggy.HookspecMarker(PROJECT)

@@ -39,34 +39,6 @@ from typing import Final, Literal, NewType, overload
 
 import msgspec
 
-__all__ = (
-    "JSON",
-    "LARGE_VALUE_BYTES",
-    "MAX_TTL_S",
-    "RESERVED_PREFIX",
-    "TIMESTAMP_DIGITS",
-    "TOKENS_ROW",
-    "VERSION_PATTERN",
-    "ZERO",
-    "Ack",
-    "ApplyResult",
-    "ApplyStatus",
-    "Entry",
-    "Limits",
-    "Mutation",
-    "Version",
-    "evaluate_mutation",
-    "is_version",
-    "just_above",
-    "successor",
-    "to_datetime",
-    "to_unix_ms",
-    "version_at",
-    "version_base",
-    "version_ms",
-    "version_stamp",
-)
-
 Version = NewType("Version", str)
 """One or two timestamps in lowercase hex. The versions of a key sort as text.
 

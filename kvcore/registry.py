@@ -27,8 +27,6 @@ from kvcore.errors import PluginError
 from kvcore.system.secret import redact
 from kvcore.wire.admin import Backend, BrokenPlugin, Plugin
 
-__all__ = ("GROUP", "KINDS", "PluginRegistry", "load_plugins")
-
 logger = logging.getLogger(__name__)
 
 GROUP = "kvcore.plugins"

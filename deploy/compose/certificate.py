@@ -12,8 +12,6 @@ from cryptography import x509
 from kvcore.errors import SettingsError
 from kvcore.system.certificates import load_certificate
 
-__all__ = ("read_certificate",)
-
 _FOLDER_IN_CLONE: Final = "deploy/compose/secrets"
 
 

@@ -12,8 +12,6 @@ from pathlib import Path
 from deploy.downloads import is_reachable_by_all
 from deploy.servers import ServerError, database_class
 
-__all__ = ("claim_data_folder",)
-
 
 @contextmanager
 def claim_data_folder(folder: Path) -> Iterator[None]:

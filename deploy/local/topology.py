@@ -22,8 +22,6 @@ from deploy.servers.production import connection_settings, migrate
 from deploy.servers.service import SettingValue
 from kvcore.config import build_limits
 
-__all__ = ("Topology",)
-
 
 class Topology(ServerGroup):
     """NGINX, API nodes, workers, Redis with Sentinel, a RabbitMQ cluster, and CockroachDB or else PostgreSQL.

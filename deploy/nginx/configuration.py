@@ -18,8 +18,6 @@ from kvcore.http.requests import body_limit
 from kvcore.http.server.reader import MAX_HEAD_BYTES
 from kvcore.model import Limits
 
-__all__ = ("render", "render_resp")
-
 _MAX_ATTEMPTS: Final = 7
 """NGINX allows ten internal redirects per request. Each attempt needs one, and three are needed for other purposes."""
 _GRACE_S: Final = 2.0

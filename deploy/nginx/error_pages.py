@@ -8,8 +8,6 @@ from kvcore.http.problems import explain, problem_body
 from kvcore.http.server.reader import MAX_HEAD_BYTES
 from kvcore.wire.problems import PROBLEMS
 
-__all__ = ("ERROR_PAGES", "EXPLANATIONS", "ErrorPage", "too_large")
-
 _RETRY_SOON: Final = "Retry-After 1"
 _RETRY_LATER: Final = "Retry-After 30"
 

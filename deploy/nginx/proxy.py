@@ -12,8 +12,6 @@ import msgspec
 from kvcore.config.settings import ORIGIN_RULE, LimitSettings, is_origin
 from kvcore.errors import SettingsError
 
-__all__ = ("Proxy",)
-
 # A value must not be able to add directives to the configuration.
 _HOST: Final = re.compile(r"\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+")
 _NAME: Final = re.compile(r"(?:\*\.)?[A-Za-z0-9_.-]+")

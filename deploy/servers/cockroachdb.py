@@ -10,8 +10,6 @@ from deploy.servers.group import find_executable, start_together
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, http_get, run_tool, wait_until
 
-__all__ = ("CockroachCluster",)
-
 _NODES = 3
 _HEALTHY_TIMEOUT_S = 120.0
 _MEMORY = "128MiB"

@@ -10,8 +10,6 @@ from typing import ClassVar
 from deploy.servers.group import ServerGroup
 from deploy.servers.process import ServerProcess
 
-__all__ = ("Database",)
-
 
 class Database(ServerGroup):
     """A database that speaks PostgreSQL's protocol.

@@ -16,8 +16,6 @@ from typing import ClassVar, Self
 from deploy.downloads import find_downloaded
 from deploy.servers.process import ServerProcess
 
-__all__ = ("MissingServerError", "ServerGroup", "find_executable", "read_or_create_secret", "start_together")
-
 
 class MissingServerError(Exception):
     """An executable is missing. The message says what to install, and `package` is the Debian package, if any."""

@@ -17,8 +17,6 @@ from deploy.servers.ports import HOST
 from deploy.servers.process import ServerProcess, clean_environment, run_tool, wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 
-__all__ = ("NginxProxy",)
-
 _WORKERS: Final = 2
 # NGINX runs in the foreground, keeps all files in its folder, and has a shutdown timeout. Compression is on, as in
 # Debian's nginx.conf, so that tests notice if kvcore's configuration fails to turn it off.

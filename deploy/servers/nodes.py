@@ -17,8 +17,6 @@ from deploy.servers.ports import HOST
 from deploy.servers.process import ServerProcess, http_get
 from kvcore.system.secret import has_password
 
-__all__ = ("NodeProcess", "running_node", "running_worker", "split_settings")
-
 _HEALTH_URL: Final = re.compile(r"\bhealth +http\S+:(\d+)/health\b")
 """Matches the startup message in both text and JSON logs."""
 

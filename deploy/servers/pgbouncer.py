@@ -11,8 +11,6 @@ from deploy.servers.ports import HOST, free_port, is_listening
 from deploy.servers.postgresql import PostgresServer, server_user
 from deploy.servers.process import ServerProcess, clean_environment, run_tool
 
-__all__ = ("PgBouncer",)
-
 
 class PgBouncer(Database):
     """PgBouncer in transaction mode, for all databases of a running server. Tests can use it in place of the server.

@@ -7,8 +7,6 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ("HOST", "free_port", "is_free", "is_listening")
-
 HOST = "127.0.0.1"
 
 _MIN_PORT = 10_000

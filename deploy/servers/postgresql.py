@@ -14,8 +14,6 @@ from deploy.servers.group import find_executable, read_or_create_secret, start_t
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, get_group_id, run_tool, wait_until
 
-__all__ = ("PostgresServer", "ReplicatedPostgres", "find_postgres_executable", "server_user")
-
 _SETTINGS = {
     "listen_addresses": HOST,
     "unix_socket_directories": "",

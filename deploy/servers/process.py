@@ -19,8 +19,6 @@ from deploy.servers.process_tree import freeze, is_alive, kill_frozen, list_proc
 from deploy.servers.watchdog import kill_at_exit
 from kvcore.system.backoff import exponential_delays
 
-__all__ = ("ServerError", "ServerProcess", "clean_environment", "get_group_id", "http_get", "run_tool", "wait_until")
-
 _LOG_TAIL_LINES = 30
 _MAX_POLL_DELAY_S = 0.3
 _TOOL_TIMEOUT_S = 60.0

@@ -13,8 +13,6 @@ from contextlib import suppress
 
 import psutil
 
-__all__ = ("freeze", "is_alive", "kill_frozen", "list_process_tree", "thaw")
-
 _SUSPEND_TIMEOUT_S = 2.0
 _EXITED = (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
 _SUSPENDED = (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)

@@ -12,8 +12,6 @@ from deploy.servers.service import SettingValue
 from kvcore.config import ResolvedSettings, resolve
 from kvcore.registry import PluginRegistry, load_plugins
 
-__all__ = ("connection_settings", "migrate", "production_settings")
-
 _NO_FILE = Path(os.devnull)
 """Used instead of any kvcore.toml in the current folder."""
 

@@ -14,8 +14,6 @@ from deploy.servers.group import ServerGroup, find_executable, read_or_create_se
 from deploy.servers.ports import HOST, free_port, is_listening
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, run_tool, wait_until
 
-__all__ = ("RabbitCluster",)
-
 T = TypeVar("T")
 
 _NODES = 3

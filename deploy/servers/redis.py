@@ -11,8 +11,6 @@ from deploy.servers.group import MissingServerError, ServerGroup, find_executabl
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, wait_until
 
-__all__ = ("RedisServers", "redis_command")
-
 Reply = str | int | list["Reply"] | None
 
 _HEALTHY_TIMEOUT_S = 60.0

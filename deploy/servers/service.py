@@ -13,8 +13,6 @@ from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, wait_until
 from kvcore import __version__
 
-__all__ = ("Flags", "Service", "SettingValue")
-
 SettingValue = str | bool | int | float | Sequence[str]
 """A TOML setting value. Strings are never parsed as other types."""
 

@@ -14,8 +14,6 @@ from pathlib import Path
 
 from deploy.servers.process_tree import freeze, is_alive, kill_frozen, list_process_tree
 
-__all__ = ("kill_at_exit",)
-
 
 def kill_at_exit(pid: int) -> None:
     """Kill a child of this process, with its descendants, if the child still runs when this process ends."""

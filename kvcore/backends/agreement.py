@@ -9,8 +9,6 @@ from typing import Final
 
 from msgspec import Meta
 
-__all__ = ("MUST_AGREE", "SHOULD_AGREE")
-
 MUST_AGREE: Final = Meta(extra={"agreement": "required"})
 """Marks a setting that says where the data is. `kvctl doctor` reports different values as an error."""
 SHOULD_AGREE: Final = Meta(extra={"agreement": "recommended"})

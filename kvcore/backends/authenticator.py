@@ -10,8 +10,6 @@ import msgspec
 
 from kvcore.errors import ForbiddenError
 
-__all__ = ("ANONYMOUS", "SYSTEM_PREFIX", "UNRESTRICTED", "Authenticator", "AuthenticatorFactory", "Grant", "Scope")
-
 Scope = Literal["read", "write", "admin"]
 """A kind of request that a token can allow."""
 

@@ -11,8 +11,6 @@ from kvcore.backends.authenticator import Grant
 from kvcore.backends.operations import Requester
 from kvcore.errors import KvcoreError
 
-__all__ = ("Claim", "Gateway", "RequestKind")
-
 RequestKind = Literal["read", "write", "delete", "listing", "batch", "other"]
 """What a request does, for the metrics and `kvctl status`."""
 

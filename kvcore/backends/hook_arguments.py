@@ -16,8 +16,6 @@ from kvcore.model import JSON, Entry
 if TYPE_CHECKING:  # a client that has no server installed also loads plugins
     from prometheus_client import CollectorRegistry
 
-__all__ = ("PLUGIN_CALLER", "PluginContext", "ProposedWrite")
-
 PLUGIN_CALLER: Final = "plugin:"
 """What `PluginContext.caller` begins with."""
 

@@ -26,8 +26,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ("STORE_UNKNOWN", "IdentityTracker", "StoreIdentity", "derive_store_id")
-
 STORE_UNKNOWN: Final = "this process has not reached its store yet, so it cannot tell which data is its own"
 """Why a cache or a queue is unavailable while `IdentityTracker.newest` is None."""
 _MAX_SKEW_MS: Final = 60_000

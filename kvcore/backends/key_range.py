@@ -6,8 +6,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ("KeyRange",)
-
 _MAX_CHARACTER: Final = "\U0010ffff"
 _SURROGATES: Final = range(0xD800, 0xE000)
 

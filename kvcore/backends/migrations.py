@@ -10,8 +10,6 @@ import re
 
 import kvcore
 
-__all__ = ("may_use_schema", "read_oldest_version")
-
 
 def read_oldest_version(script: str) -> str:
     """Return the oldest release that still works after a migration in SQL.

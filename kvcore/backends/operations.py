@@ -10,24 +10,6 @@ from msgspec import UNSET, UnsetType
 
 from kvcore.model import JSON, Entry, Version
 
-__all__ = (
-    "ABSENT",
-    "PRESENT",
-    "CacheStatus",
-    "Check",
-    "Condition",
-    "DeletionPosition",
-    "DeletionResult",
-    "Draft",
-    "Get",
-    "Patch",
-    "ReadResult",
-    "Requester",
-    "TransactionRequest",
-    "Write",
-    "WriteResult",
-)
-
 
 class Requester(msgspec.Struct, eq=False, gc=False):
     """The client at the other end of a connection.

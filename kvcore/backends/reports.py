@@ -7,8 +7,6 @@ from typing import Protocol
 
 import msgspec
 
-__all__ = ("Reports", "SavedReport")
-
 
 class SavedReport(msgspec.Struct, frozen=True, gc=False):
     """The last report of a process. `age_ms` is the time since it was saved, by the clock of the backend's server."""

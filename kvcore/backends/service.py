@@ -21,8 +21,6 @@ from kvcore.backends.operations import (
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry
 
-__all__ = ("Service",)
-
 
 @runtime_checkable  # Litestar checks the type of what it injects into a route
 class Service(Protocol):

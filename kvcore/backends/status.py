@@ -7,8 +7,6 @@ from typing import Literal, Protocol
 
 import msgspec
 
-__all__ = ("PoolStats", "ServerState", "Status")
-
 
 class PoolStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The connections that a backend uses for its calls.

@@ -15,23 +15,6 @@ from typing import Any, Final, Literal, Protocol
 
 import msgspec
 
-__all__ = (
-    "EMPTY_CONTEXT",
-    "REQUEST_CONTEXT",
-    "RequestContext",
-    "Span",
-    "SpanKind",
-    "Tracer",
-    "TracerFactory",
-    "get_trace_id",
-    "is_sampled",
-    "merge_contexts",
-    "new_traceparent",
-    "parse_traceparent",
-    "should_sample",
-    "start_span",
-)
-
 SpanKind = Literal["server", "client", "consumer"]
 """A span is "server" for a request, "client" for a call to a tier, and "consumer" for the work on a queued write."""
 

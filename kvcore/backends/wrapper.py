@@ -30,17 +30,6 @@ from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transact
 from kvcore.errors import KvcoreError, RejectedByStoreError, UnavailableError, UnreadableValueError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version
 
-__all__ = (
-    "StoreWrapper",
-    "UnreadableEntry",
-    "find_unreadable",
-    "find_unreadable_result",
-    "is_damaged",
-    "iter_wrappers",
-    "strip_labels",
-    "unreadable_result",
-)
-
 _LABEL: Final = re.compile(r"@(?P<name>\w+):(?P<size>\d{1,18}) ")
 _RESULT_LABEL: Final = b"\0wrapped"
 """The start of a saved result that a wrapper has encoded, or has failed to decode.

@@ -12,8 +12,6 @@ from importlib.util import find_spec
 from kvcore.system.extras import install_hint
 from kvcore.system.secret import redact
 
-__all__ = ("main",)
-
 
 def main() -> None:
     """Run `kvctl`. pip installs this command even without the extra that has its libraries."""

@@ -29,8 +29,6 @@ from kvcore.errors import UnavailableError
 if TYPE_CHECKING:
     from kvcore.client import Client, DeadLetter
 
-__all__ = ("cache", "dead_letters", "health", "purge", "queue", "whoami")
-
 _MAX_DEAD_LETTERS: Final = 1000
 
 cache = typer.Typer(name="cache", help="Show or clear the cache.", no_args_is_help=True, rich_markup_mode=None)

@@ -40,8 +40,6 @@ from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError, N
 from kvcore.system.environment import get_kvcore_variables
 from kvcore.system.secret import HIDDEN, Secret, redact, register_secrets
 
-__all__ = ("app",)
-
 _ALIASES: Final = {"set": "put", "del": "delete", "rm": "delete", "ls": "list", "incr": "increment"}
 _KEY_COMMANDS: Final = {
     "get",

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from kvcore.client import Operation, Result
     from kvcore.wire.batch import PatchOperation
 
-__all__ = ("batch",)
-
 _BATCH_SIZE: Final = 1000
 _UNKNOWN_OUTCOME_HINT: Final = (
     f"{RETRY_HINT}, except for patches and conditional operations without an idempotency_key: read their keys first"

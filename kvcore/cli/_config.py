@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings, SettingDescription
     from kvcore.registry import PluginRegistry
 
-__all__ = ("app", "format_toml", "plugins")
-
 app = typer.Typer(
     name="config", help="Show, check or create a configuration.", no_args_is_help=True, rich_markup_mode=None
 )

@@ -35,8 +35,6 @@ from kvcore.system.environment import (
 if TYPE_CHECKING:
     from kvcore.client import Client, Retries, TlsContext
 
-__all__ = ("READ_FIRST_HINT", "RETRY_HINT", "Connection", "connected", "format_error", "long_retries")
-
 RETRY_HINT: Final = "it is safe to send it again"
 READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
 """What to do if a conditional write without an idempotency key has an unknown outcome."""

@@ -15,8 +15,6 @@ from kvcore.errors import ConditionFailedError, KvcoreError
 if TYPE_CHECKING:
     from kvcore.client import Client
 
-__all__ = ("cp", "mv")
-
 Source = Annotated[str, typer.Argument(metavar="SOURCE", show_default=False, parser=read_key)]
 Target = Annotated[str, typer.Argument(metavar="TARGET", show_default=False, parser=read_key)]
 ByPrefix = Annotated[

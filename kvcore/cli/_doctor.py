@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding
     from kvcore.node.admin.doctor import TierFindings
 
-__all__ = ("doctor",)
-
 _EXERCISE_PREFIX: Final = "kvctl-doctor/"
 _RANKS: Final = {"error": 0, "warning": 1}
 _LAST_RANK: Final = 2

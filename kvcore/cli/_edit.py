@@ -30,8 +30,6 @@ from kvcore.system.signals import signal_handler
 if TYPE_CHECKING:
     from kvcore.client import Value, Written
 
-__all__ = ("edit",)
-
 _MAX_FILE_STEM_CHARS: Final = 60
 _MIN_EDIT_S: Final = 2
 """An editor that returns sooner has probably only opened a window."""

@@ -17,8 +17,6 @@ from kvcore.client import Channel, ClusterProcess, Health, Plugins, ProcessMetri
 from kvcore.errors import AccessError, KvcoreError, RequestError, UnavailableError, UnsupportedError
 from kvcore.system.environment import TOKEN_VARIABLE
 
-__all__ = ("NodeFindings", "diagnose")
-
 _HIGH_LAG_S: Final = 10.0
 _HIGH_SKEW_S: Final = 1.0
 _NOT_ASKED: Final = (404, 408, 429)

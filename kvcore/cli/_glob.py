@@ -8,8 +8,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ("compile_glob",)
-
 _TOKEN: Final = re.compile(r"\[(?P<negation>[!^]?)(?P<members>(?:\\.|[^\\\]])+)\]|\\?.", re.DOTALL)
 _CHARACTER_OR_RANGE: Final = re.compile(r"\\?(.)(?:-\\?(.))?", re.DOTALL)
 

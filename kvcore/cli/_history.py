@@ -38,8 +38,6 @@ from kvcore.errors import NotInHistoryError
 if TYPE_CHECKING:
     from kvcore.client import Client, Deletion, KeptVersion, UndoCounts
 
-__all__ = ("erase_history", "history", "revert", "undo")
-
 _REASONS: Final = {"changed": "written or deleted since", "expired": "expired"}
 
 

@@ -50,8 +50,6 @@ from kvcore.wire.decoding import json_decoder
 if TYPE_CHECKING:
     from kvcore.client import Client, ListedKey, Value, Written
 
-__all__ = ("delete", "get", "put")
-
 T = TypeVar("T")
 
 _PAGE_SIZE: Final = 1000

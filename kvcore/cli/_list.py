@@ -22,8 +22,6 @@ from kvcore.wire.decoding import json_decoder
 if TYPE_CHECKING:
     from kvcore.wire.keys import KeyPage, ListedKey
 
-__all__ = ("list_keys",)
-
 _PAGE_SIZE: Final = 1000
 _LONG_LINE: Final = "{:>10}  {:>6}  {:>7}  {}"
 """The widths are fixed, because lines are printed before the listing is complete."""

@@ -23,8 +23,6 @@ from kvcore.system.signals import signal_handler
 if TYPE_CHECKING:
     from kvcore.client import Lock
 
-__all__ = ("lock",)
-
 _POLL_S: Final = 0.02
 _GUARD_SCRIPT: Final = Path(__file__).with_name("_lock_guard.py")
 _FORWARDED_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGWINCH")

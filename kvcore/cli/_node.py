@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
     from kvcore.registry import PluginRegistry
 
-__all__ = ("serve", "worker")
-
 
 def serve(
     host: Annotated[str | None, typer.Option(help="The address to listen on (http.host).")] = None,

@@ -19,30 +19,6 @@ from kvcore.wire.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate
 if TYPE_CHECKING:
     from kvcore.client import Written
 
-__all__ = (
-    "Ack",
-    "IdempotencyKey",
-    "IfMatch",
-    "IfNoneMatch",
-    "Key",
-    "NoCache",
-    "Prefix",
-    "PrefixOption",
-    "Yes",
-    "check_conditions",
-    "check_version",
-    "choose_prefix",
-    "confirm",
-    "describe_write",
-    "has_terminal",
-    "looks_like_literal",
-    "parse_duration",
-    "parse_ttl",
-    "read_key",
-    "refuse_options",
-    "resolve_idempotency_key",
-)
-
 
 _DURATION: Final = re.compile(r"(?:(\d{1,11})d)?(?:(\d{1,11})h)?(?:(\d{1,11})m)?(?:(\d{1,11})s)?", re.ASCII)
 _UNITS_S: Final = (86400, 3600, 60, 1)

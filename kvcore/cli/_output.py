@@ -22,33 +22,6 @@ from kvcore.system.secret import redact
 if TYPE_CHECKING:
     from kvcore.client import Value
 
-__all__ = (
-    "AsJson",
-    "ExitCode",
-    "ValueFile",
-    "escape_controls",
-    "escape_line",
-    "format_duration",
-    "format_json_line",
-    "format_key",
-    "format_number",
-    "format_percent",
-    "format_table",
-    "format_text",
-    "hint_at_pattern",
-    "hint_at_prefix",
-    "is_escaped_key",
-    "parse_key",
-    "print_message",
-    "progress_bar",
-    "save_value",
-    "show",
-    "value_to_dict",
-    "write",
-    "write_json_lines",
-    "write_value",
-)
-
 _CONTROL: Final = re.compile(
     r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]|\r(?!\n)"
 )

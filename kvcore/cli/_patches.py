@@ -27,8 +27,6 @@ from kvcore.wire.decoding import json_decoder
 if TYPE_CHECKING:
     from kvcore.client import Client, Value
 
-__all__ = ("expire", "increment", "merge")
-
 _MERGE_TRIES: Final = 100
 
 InitialTtl = Annotated[

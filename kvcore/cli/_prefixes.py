@@ -28,8 +28,6 @@ from kvcore.system.environment import LOCAL_URL
 if TYPE_CHECKING:
     from kvcore.client import Ack, Client, DeletedCount
 
-__all__ = ("build_prefix_warning", "confirm_prefix", "delete_prefix", "du")
-
 _DELIMITER: Final = re.compile("[/:]")
 """The characters that end a folder, as in the console."""
 _NO_DELIMITER: Final = (("\x01", "/"), ("0", ":"), (";", None))

@@ -25,8 +25,6 @@ from kvcore.client import (
 )
 from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
 
-__all__ = ("NodeSnapshot", "find_processes", "take_snapshots")
-
 T = TypeVar("T")
 
 _REQUEST_TIMEOUT_S: Final = 8.0

@@ -28,8 +28,6 @@ from kvcore.errors import UnavailableError
 if TYPE_CHECKING:
     from kvcore.client import Client, Cluster, ClusterProcess
 
-__all__ = ("format_summary", "status")
-
 
 _REFRESH_S: Final = 2.0
 _SUMMARY_COLUMNS: Final = 100

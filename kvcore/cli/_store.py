@@ -14,8 +14,6 @@ from kvcore.cli._output import AsJson, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import NotReadyError, UnsupportedError
 
-__all__ = ("app",)
-
 app = typer.Typer(
     name="store", help="Migrate the store, or accept a restored one.", no_args_is_help=True, rich_markup_mode=None
 )

@@ -24,8 +24,6 @@ from kvcore.wire.decoding import convert
 if TYPE_CHECKING:
     from kvcore.config.settings import Token
 
-__all__ = ("app",)
-
 TokensFile = Annotated[
     Path | None, typer.Option("--file", metavar="FILE", help="The token file. Default: the setting auth.file.")
 ]

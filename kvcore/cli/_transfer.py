@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from kvcore.cli.transfer.importer import BatchWriter, ImportSummary
     from kvcore.client import Client, Limits
 
-__all__ = ("export", "import_keys")
-
 _URL: Final = re.compile(r"(?:redis|valkey|unix)[\w+-]*:/", re.IGNORECASE)
 _ADDRESS: Final = re.compile(r"localhost|.+:\d+(/\d*)?")
 _LARGEST_VALUE_BYTES: Final = 64 << 20

@@ -26,8 +26,6 @@ from kvcore.system.signals import signal_handler
 if TYPE_CHECKING:
     from kvcore.client import Change, ChangePage, Client
 
-__all__ = ("watch",)
-
 
 @connected
 def watch(

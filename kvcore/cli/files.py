@@ -18,17 +18,6 @@ from typing import IO
 
 from kvcore.errors import SettingsError
 
-__all__ = (
-    "can_replace",
-    "fsync_path",
-    "is_stdout",
-    "is_stream",
-    "move_into_place",
-    "open_output",
-    "replace_file",
-    "translate_write_errors",
-)
-
 
 def is_stdout(path: Path) -> bool:
     """Return True for "-", and for every other name of stdout, such as /dev/stdout."""

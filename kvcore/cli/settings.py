@@ -16,17 +16,6 @@ if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
     from kvcore.registry import PluginRegistry
 
-__all__ = (
-    "CacheUrl",
-    "ConfigFile",
-    "Overrides",
-    "Profile",
-    "QueueUrl",
-    "StoreUrl",
-    "load_plugin_settings",
-    "load_settings",
-)
-
 T = TypeVar("T")
 
 Profile = Annotated[

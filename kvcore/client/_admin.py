@@ -34,8 +34,6 @@ from kvcore.wire.kv import Data
 from kvcore.wire.problems import Problem
 from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, check_name_is_no_secret, new_token
 
-__all__ = ("Admin", "AdminOperations", "AsyncAdmin", "EntryToRestore", "RestoreOutcome")
-
 T = TypeVar("T")
 
 _PROBE_TIMEOUT_S: Final = 5.0

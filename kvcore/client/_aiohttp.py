@@ -24,8 +24,6 @@ from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.errors import UnavailableError
 
-__all__ = ("AiohttpTransport",)
-
 _CONNECT_ERRORS: Final = (aiohttp.ClientConnectorError, aiohttp.ClientHttpProxyError, aiohttp.ConnectionTimeoutError)
 
 

@@ -25,22 +25,6 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import embed_value
 from kvcore.wire.records import decode_value, encode_model, get_fields, is_model_class, walk
 
-__all__ = (
-    "build_embedded_value",
-    "build_headers",
-    "build_query",
-    "encode_body",
-    "encode_value",
-    "percent_encode",
-    "to_expiry",
-    "to_float",
-    "to_int",
-    "to_key",
-    "to_optional_str",
-    "to_str",
-    "to_whole_seconds",
-)
-
 _MASKED_SECRET: Final = b'"**********"'  # what Pydantic writes instead of a secret
 _VISIBLE_ASCII: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
 _is_safe_in_query: Final = re.compile(r"[A-Za-z0-9/:_.~-]*").fullmatch

@@ -28,28 +28,6 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import Value
 from kvcore.wire.problems import Problem
 
-__all__ = (
-    "Check",
-    "Delete",
-    "Expire",
-    "Get",
-    "Increment",
-    "Merge",
-    "Operation",
-    "Patch",
-    "Put",
-    "Result",
-    "Written",
-    "build_batch_body",
-    "build_batch_call",
-    "build_patch",
-    "encode_json",
-    "encode_operation",
-    "needs_single_read",
-    "parse_results",
-    "value_gone_error",
-)
-
 T = TypeVar("T")
 
 _encode: Final = msgspec.json.Encoder().encode

@@ -29,8 +29,6 @@ from kvcore.model import Ack
 from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.kv import Value
 
-__all__ = ("BatchSender",)
-
 
 class _Item(msgspec.Struct):
     """An operation with its JSON. `result` is from its last response, and `may_have_applied` covers all attempts."""

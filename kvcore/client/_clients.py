@@ -55,8 +55,6 @@ from kvcore.wire.keys import ListedKey
 if TYPE_CHECKING:
     from typing_extensions import TypeForm  # unlike `type`, it covers unions (PEP 747)
 
-__all__ = ("AsyncClient", "Client")
-
 T = TypeVar("T")
 Default = TypeVar("Default")
 P = ParamSpec("P")

@@ -10,8 +10,6 @@ from kvcore.client._dispatch import AsyncDispatcher, AsyncTransport, Dispatcher,
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._per_process import PerProcess
 
-__all__ = ("AsyncConnections", "Connections")
-
 _CLOSED: Final = "the client is closed: enter it again with `with` or `async with`, or create another one"
 
 

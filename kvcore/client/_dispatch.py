@@ -17,8 +17,6 @@ from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import SEND_ALONE, Attempt, Call
 from kvcore.errors import KvcoreError, UnavailableError, unwrap
 
-__all__ = ("AsyncDispatcher", "AsyncTransport", "Dispatcher", "Transport")
-
 _MAX_JOINABLE_IN_THREADS: Final = 8
 """The most requests in progress for one kind of joinable call. Further threads wait, and then share a batch.
 

@@ -31,16 +31,6 @@ from kvcore.system.environment import (
 )
 from kvcore.system.secret import Secret, has_password
 
-__all__ = (
-    "CHUNK_BYTES",
-    "CONNECT_TIMED_OUT",
-    "RESPONSE_TIMED_OUT",
-    "Endpoint",
-    "get_connect_timeout_s",
-    "reset_connection",
-    "split_upload",
-)
-
 CHUNK_BYTES: Final = 64 << 10
 """A larger body is sent in chunks of this size, so that the timeout ends a stalled upload, but not a slow one."""
 CONNECT_TIMED_OUT: Final = "no connection in time"

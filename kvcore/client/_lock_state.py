@@ -31,8 +31,6 @@ from kvcore.errors import (
 from kvcore.wire.idempotency import SHORT_LIVED_PREFIX
 from kvcore.wire.kv import Value
 
-__all__ = ("LockState",)
-
 _logger: Final = logging.getLogger("kvcore.client")
 
 _RENEW_AFTER: Final = 1 / 3

@@ -14,8 +14,6 @@ from kvcore.client._lock_state import LockState
 from kvcore.client._retry import Steps
 from kvcore.errors import LockLostError
 
-__all__ = ("AsyncLock", "Lock")
-
 Event = TypeVar("Event", threading.Event, asyncio.Event)
 
 

@@ -28,8 +28,6 @@ from kvcore.errors import RequestError
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.records import get_fields, is_model_class, list_declared_fields, walk
 
-__all__ = ("apply_changes",)
-
 _ABSENT: Final = object()
 _TIME: Final = re.compile(r"(\d{4}-\d\d-\d\dT[\d:]{8})(?:\.(\d*?)0*)?(Z|[+-][\d:]{5})?")
 

@@ -26,8 +26,6 @@ from typing import Any, Final
 from kvcore.client._state import get_state
 from kvcore.wire.records import SCALAR_TYPES, is_model_class
 
-__all__ = ("VARIANT_SEPARATOR", "derive_name", "digest")
-
 VARIANT_SEPARATOR: Final = "."
 
 

@@ -14,8 +14,6 @@ import msgspec
 from kvcore.client._arguments import encode_value
 from kvcore.wire.records import decode_value, is_model_class, walk
 
-__all__ = ("decode_result", "encode_result")
-
 _MARKER: Final = "kvcore:unset"
 
 

@@ -38,8 +38,6 @@ from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, Unava
 from kvcore.model import JSON, MAX_TTL_S
 from kvcore.wire.kv import Value
 
-__all__ = ("AsyncMemoizeDecorator", "Memo", "MemoizeDecorator", "Memoized", "Memoizer")
-
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 T = TypeVar("T")

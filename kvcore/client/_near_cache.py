@@ -42,8 +42,6 @@ from kvcore.wire.changes import NOW, ChangePage
 from kvcore.wire.keys import KeyPage, ListedKey
 from kvcore.wire.kv import Value
 
-__all__ = ("NearCache", "NearCacheStats")
-
 T = TypeVar("T")
 Page = TypeVar("Page", bound=ChangePage | KeyPage)
 _Values = dict[str, Value | None]

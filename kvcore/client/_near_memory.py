@@ -29,20 +29,6 @@ from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 
-__all__ = (
-    "FRESH_S",
-    "MAX_AGE_S",
-    "NEVER_SEEN",
-    "Confirmation",
-    "Fill",
-    "Follower",
-    "LastSeen",
-    "NearEntry",
-    "NearMemory",
-    "PrefixFeed",
-    "get_expiry_unix_s",
-)
-
 FRESH_S: Final = 4.0
 """One second below the promised 5 s. On a quiet feed, the last answered poll was sent up to 2 s ago."""
 MAX_AGE_S: Final = 300.0

@@ -76,8 +76,6 @@ from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.keys import DeletedCount, DeletedPage, KeyPage, ListedKey
 from kvcore.wire.kv import Data, PatchResponse, Value, WriteResponse
 
-__all__ = ("Operations",)
-
 T = TypeVar("T")
 
 MAX_WAIT_S: Final = 10.0

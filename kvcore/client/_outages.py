@@ -18,8 +18,6 @@ from kvcore.client._responses import ReceivedResponse, is_foreign_outage, unexpe
 from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Steps, Wait
 from kvcore.errors import KvcoreError, UnavailableError
 
-__all__ = ("FALLBACK_WAIT_S", "Breakers", "TimeBudget")
-
 T = TypeVar("T")
 
 FALLBACK_WAIT_S: Final = 1.0

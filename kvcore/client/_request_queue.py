@@ -21,8 +21,6 @@ from kvcore.client._retry import SEND_ALONE, Attempt, Call, Join
 from kvcore.errors import KvcoreError, RequestError, copy_error
 from kvcore.wire.kv import Value
 
-__all__ = ("Group", "RequestQueue", "Waiter")
-
 _MAX_OPERATIONS: Final = 250
 _MAX_BYTES: Final = 256 << 10
 """The limits of a joined batch. They are low, so that a node can work on one batch while the next is on its way."""

@@ -15,21 +15,6 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import ETAG_PATTERN
 from kvcore.wire.problems import Problem, build_error
 
-__all__ = (
-    "ReceivedResponse",
-    "get_media_type",
-    "get_version",
-    "has_problem",
-    "is_foreign_outage",
-    "json_parser",
-    "parse_expiry",
-    "parse_json",
-    "parse_retry_after",
-    "raise_for_status",
-    "to_error",
-    "unexpected_response_error",
-)
-
 T = TypeVar("T")
 
 _ETAG: Final = re.compile(ETAG_PATTERN)

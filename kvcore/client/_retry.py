@@ -33,24 +33,6 @@ from kvcore.errors import (
 from kvcore.model import LARGE_VALUE_BYTES, Ack
 from kvcore.wire.idempotency import RETRY_WINDOW_S
 
-__all__ = (
-    "LET_OTHERS_RUN",
-    "MAX_ATTEMPT_S",
-    "SEND_ALONE",
-    "Attempt",
-    "Call",
-    "Join",
-    "Retrier",
-    "Retries",
-    "RetryWindow",
-    "Steps",
-    "Wait",
-    "async_method",
-    "backoff_s",
-    "cover_attempts",
-    "sync_method",
-)
-
 P = ParamSpec("P")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)

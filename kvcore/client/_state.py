@@ -26,16 +26,6 @@ from zoneinfo import ZoneInfo
 
 from kvcore.wire.records import SCALAR_TYPES, get_fields, is_model_class, list_declared_fields
 
-__all__ = (
-    "COPY_THE_ROW",
-    "PLAIN_TYPES",
-    "UPDATE_WITHOUT_TYPE",
-    "Difference",
-    "find_difference",
-    "get_state",
-    "is_database_row",
-)
-
 PLAIN_TYPES: Final = SCALAR_TYPES | {list, dict}
 COPY_THE_ROW: Final = "Copy the row into a model without a table: `Model.model_validate(row, from_attributes=True)`"
 UPDATE_WITHOUT_TYPE: Final = "Update the value as plain JSON: `client.update(key, function)`"

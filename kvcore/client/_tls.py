@@ -13,8 +13,6 @@ from kvcore.errors import SettingsError
 from kvcore.system.certificates import load_authorities, load_certificate
 from kvcore.system.reloading import ReloadedFiles
 
-__all__ = ("TlsContext", "get_default_context")
-
 
 class TlsContext(ssl.SSLContext):
     """An `ssl_context` from PEM files. When you replace a file, new connections use it within a second.

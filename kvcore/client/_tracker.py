@@ -16,8 +16,6 @@ from kvcore.errors import ConditionFailedError, KvcoreError, UnavailableError, V
 from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 
-__all__ = ("Tracker",)
-
 T = TypeVar("T")
 
 _INTERRUPTED: Final = UnavailableError("the call was interrupted", outcome="unknown")

@@ -36,8 +36,6 @@ from kvcore.model import JSON
 from kvcore.wire.kv import Value
 from kvcore.wire.records import decode_value, get_fields
 
-__all__ = ("Updater", "decode_or_default")
-
 _MIN_ROUND_S: Final = 0.002
 _MAX_PAUSE_ROUNDS: Final = 16
 """The longest pause, in durations of a round. With longer pauses, a caller that has lost often would rarely try."""

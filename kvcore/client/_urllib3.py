@@ -40,8 +40,6 @@ from kvcore.client._endpoint import (
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 
-__all__ = ("Urllib3Transport",)
-
 _NETWORK_ERRORS: Final = (OSError, HTTPError, http.client.HTTPException)
 _METHODS_WITH_BODY: Final = ("PUT", "POST", "PATCH")
 

@@ -13,8 +13,6 @@ from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retries, Steps, b
 from kvcore.errors import RequestError, UnavailableError
 from kvcore.wire.changes import ChangePage
 
-__all__ = ("OnRetry", "Watch", "build_changes_call")
-
 OnRetry = Callable[[UnavailableError], object]
 
 

@@ -9,8 +9,6 @@ from kvcore.config.settings import CacheSettings, LimitSettings, StoreSettings
 from kvcore.model import LARGE_VALUE_BYTES
 from kvcore.wire.decoding import convert
 
-__all__ = ("add_large_value_defaults", "build_limits")
-
 _OPERATION_BYTES: Final = 1 << 20
 """The size of an operation of a batch without its value. JSON needs up to 384 KiB for a key."""
 _BUFFERED_VALUES: Final = 16

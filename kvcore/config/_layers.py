@@ -18,8 +18,6 @@ from kvcore.errors import SettingsError
 from kvcore.system.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, decode_text, get_kvcore_variables
 from kvcore.system.secret import register_secrets
 
-__all__ = ("SourcedValue", "build_layers", "leaves", "read_layers")
-
 DEFAULT_FILE: Final = "kvcore.toml"
 
 

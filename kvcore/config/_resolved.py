@@ -15,8 +15,6 @@ from kvcore.registry import KINDS, PluginRegistry
 from kvcore.system.secret import HIDDEN, as_secret, redact_all
 from kvcore.wire.decoding import convert
 
-__all__ = ("ResolvedSettings", "build")
-
 Tree = dict[str, Any]
 
 

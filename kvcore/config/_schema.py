@@ -14,16 +14,6 @@ from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, S
 from kvcore.registry import PluginRegistry
 from kvcore.system.secret import Secret
 
-__all__ = (
-    "SettingDescription",
-    "SettingPath",
-    "allows_type",
-    "build_schema",
-    "describe",
-    "get_member",
-    "get_secret_path",
-)
-
 SettingPath = tuple[str, ...]
 """The path of a setting as a tuple of names."""
 _FILE_SUFFIX: Final = "_file"

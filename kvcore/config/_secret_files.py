@@ -12,8 +12,6 @@ from kvcore.system.environment import decode_text
 from kvcore.system.reloading import ReloadedFiles
 from kvcore.system.secret import Secret, register_secrets
 
-__all__ = ("FileSecret",)
-
 _CREDENTIALS: Final = re.compile(r"(?<=://)[^/@]*@|(?<=[?&])(?:user|username|password)=[^&]*")
 _VALID_CREDENTIALS: Final = re.compile(r"(?:[\w.~!$&'()*+,;=:-]|%(?!00)[0-9A-Fa-f]{2})*@?", re.ASCII)
 """Matches the users and passwords that RFC 3986 allows in a URL. Every driver accepts these."""

@@ -11,8 +11,6 @@ from kvcore.config.settings import AUTH_TOKENS, NO_CACHE, NO_QUEUE
 from kvcore.errors import SettingsError
 from kvcore.registry import KINDS, PluginRegistry
 
-__all__ = ("merge_layers",)
-
 
 def merge_layers(
     plugins: PluginRegistry, layers: Sequence[Mapping[SettingPath, SourcedValue]]

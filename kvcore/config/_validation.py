@@ -12,8 +12,6 @@ from kvcore.config.settings import NO_CACHE, NO_QUEUE, ORIGIN_RULE, Settings, is
 from kvcore.errors import SettingsError
 from kvcore.registry import PluginRegistry
 
-__all__ = ("check_conflicts", "check_cors_origins", "check_trusted_proxies")
-
 Conflict = tuple[str, tuple[str, ...]]
 """Why settings conflict, and their paths."""
 

@@ -18,8 +18,6 @@ from kvcore.system.environment import get_variable_name
 from kvcore.system.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, redact, register_secrets
 from kvcore.wire.decoding import convert, json_decoder
 
-__all__ = ("check_plugin_tables", "convert_values", "drop_unknown_plugin_tables")
-
 logger = logging.getLogger(__name__)
 
 

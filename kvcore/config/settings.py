@@ -16,32 +16,6 @@ from kvcore.model import Ack
 from kvcore.system.secret import Secret
 from kvcore.wire.tokens import check_token_name
 
-__all__ = (
-    "AUTH_NONE",
-    "AUTH_TOKENS",
-    "DEFAULT_PROFILE",
-    "MAX_VERSIONS",
-    "NO_CACHE",
-    "NO_QUEUE",
-    "ORIGIN_RULE",
-    "PROFILES",
-    "AuthSettings",
-    "CacheSettings",
-    "ClockSettings",
-    "HistorySettings",
-    "HttpSettings",
-    "LimitSettings",
-    "LogSettings",
-    "QueueSettings",
-    "Settings",
-    "StoreSettings",
-    "TierSettings",
-    "Token",
-    "TracingSettings",
-    "WorkerSettings",
-    "is_origin",
-)
-
 PROFILES: Final = ("memory", "embedded", "production")
 DEFAULT_PROFILE: Final = "embedded"
 NO_CACHE: Final = "none"

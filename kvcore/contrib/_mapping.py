@@ -11,8 +11,6 @@ from urllib.parse import quote
 
 from kvcore.client import Retries
 
-__all__ = ("DEFAULT_RETRIES", "DIGEST_MARK", "EXPIRES_AT_ONCE", "escape", "map_prefixes", "to_ttl_s")
-
 DEFAULT_RETRIES: Final = Retries(deadline_s=5.0, try_timeout_s=3.0)
 """An adapter runs inside a web request, and a server such as gunicorn kills a worker that waits for 30 seconds.
 

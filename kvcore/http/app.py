@@ -45,8 +45,6 @@ from kvcore.http.scope import DEPENDENCIES
 from kvcore.node.runtime import Instance, Node, WorkerInstance
 from kvcore.registry import PluginRegistry
 
-__all__ = ("build_app", "build_routes", "build_worker_app")
-
 logger = logging.getLogger(__name__)
 
 _CONTROLLERS: Final[Sequence[type[Controller]]] = (

@@ -24,17 +24,6 @@ from kvcore.node.runtime import Instance, Node
 from kvcore.system.environment import is_loopback
 from kvcore.wire.validation.errors import InvalidRequestError
 
-__all__ = (
-    "AccessRule",
-    "OpenSetting",
-    "RequestAuthorizer",
-    "build_authorizer",
-    "extract_token",
-    "get_grant",
-    "get_request_key",
-    "set_request_key",
-)
-
 logger = logging.getLogger(__name__)
 
 AccessRule = Literal["open", "token", "admin", "all-keys"]

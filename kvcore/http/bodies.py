@@ -20,8 +20,6 @@ from kvcore.wire.problems import ProblemName
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import parse_json
 
-__all__ = ("INLINE_PARSE_BYTES", "Body", "BodyParser")
-
 T = TypeVar("T")
 Result = TypeVar("Result")
 Args = TypeVarTuple("Args")

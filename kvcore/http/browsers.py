@@ -20,8 +20,6 @@ from kvcore.http.routing import RouteTable
 from kvcore.wire.problems import PROBLEMS
 from kvcore.wire.validation.errors import InvalidRequestError
 
-__all__ = ("PageGuard", "get_page_headers", "is_from_browser", "may_be_cross_origin")
-
 _OWN_SITES: Final = (b"same-origin", b"none")
 """`Sec-Fetch-Site` for a page of the node, and for an address that a person has typed."""
 _UNKNOWN_HOST_PAGE: Final = PROBLEMS["unknown-host"].uri

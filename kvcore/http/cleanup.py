@@ -22,8 +22,6 @@ from litestar.datastructures import URL
 
 from kvcore.http.scope import ERROR
 
-__all__ = ("CACHED_PARSERS", "free_request", "remember_error")
-
 CACHED_PARSERS: Final[tuple[Any, ...]] = (
     create_query_default_dict,
     parse_cookie_string,

@@ -13,8 +13,6 @@ from litestar.types import HTTPScope
 
 from kvcore.http.responses import Response
 
-__all__ = ("PREFLIGHT_HEADERS", "Cors")
-
 PREFLIGHT_HEADERS: Final = {
     "access-control-allow-methods": "GET, HEAD, PUT, PATCH, POST, DELETE",
     "access-control-allow-headers": "*, authorization",  # the wildcard does not cover Authorization

@@ -35,8 +35,6 @@ from kvcore.http.routing import WAITS_FOR_EVENTS, hide_key
 from kvcore.http.scope import DEPENDENCIES
 from kvcore.wire.kv import NoQuery
 
-__all__ = ("endpoint",)
-
 Handler = Callable[..., Awaitable[Any]]
 
 _NOT_DEPENDENCIES: Final = frozenset(("path", "query", "data", "body", "request", "grant", "return"))

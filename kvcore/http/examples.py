@@ -11,8 +11,6 @@ from typing import Any, Final
 
 from kvcore.wire.kv import EXAMPLE_VERSION
 
-__all__ = ("EXAMPLE_BODIES", "EXAMPLE_PARAMETERS")
-
 _JSON_KEY: Final = {"key": "example/greeting"}
 _TEXT_KEY: Final = {"key": "example/note"}
 _RESTORED_VERSION: Final = {"key": "example/restored", "version": EXAMPLE_VERSION}

@@ -15,8 +15,6 @@ from kvcore.http.problems import MEDIA_TYPE, internal_error, problem_response
 from kvcore.http.requests import AnyRequest
 from kvcore.wire.problems import PROBLEMS
 
-__all__ = ("handle_exception",)
-
 logger = logging.getLogger(__name__)
 
 _CLIENT_LEFT: Final = "client disconnected prematurely"

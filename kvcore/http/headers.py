@@ -10,27 +10,10 @@ from wsgiref.handlers import format_date_time
 
 import msgspec
 
+from kvcore.backends.operations import ABSENT, PRESENT, Condition
 from kvcore.model import JSON, ZERO, Version
-from kvcore.node.service import ABSENT, PRESENT, Condition
 from kvcore.wire.kv import ETAG_PATTERN
 from kvcore.wire.validation.errors import InvalidRequestError
-
-__all__ = (
-    "READ_OPTION_HEADERS",
-    "WRITE_OPTION_HEADERS",
-    "RawHeaders",
-    "ReadHeaders",
-    "WriteHeaders",
-    "bypasses_cache",
-    "check_json_headers",
-    "check_json_type",
-    "http_date",
-    "if_match_holds",
-    "is_idempotency_key",
-    "parse_read_headers",
-    "parse_write_headers",
-    "split_if_match",
-)
 
 RawHeaders = Iterable[tuple[bytes, bytes]]
 

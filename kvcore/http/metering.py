@@ -11,8 +11,6 @@ from kvcore.http.responses import asgi_headers
 from kvcore.http.scope import ABORT
 from kvcore.node.memory import SMALL_BYTES, MemoryClaim, NoMemoryError
 
-__all__ = ("STATUS_PATHS", "meter_receive", "meter_send")
-
 STATUS_PATHS: Final = ("/metrics", "/admin/cluster", "/console/")
 """Prefixes of the paths that operators need most while the budget is exhausted. Their responses always fit."""
 _BODY_COPIES: Final = 2

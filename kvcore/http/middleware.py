@@ -41,8 +41,6 @@ from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Instance
 
-__all__ = ("Middleware",)
-
 _CLIENT_CLOSED: Final = 499
 """The status in logs and metrics if the client has disconnected before the response, as in NGINX."""
 

@@ -14,8 +14,6 @@ from litestar.types import HTTPScope
 from kvcore.node.logs import log_fields
 from kvcore.node.runtime import Instance
 
-__all__ = ("REFUSALS", "RequestMonitor")
-
 logger = logging.getLogger(__name__)
 
 REFUSALS: Final = {403: "forbidden", 429: "rate-limited"}

@@ -13,8 +13,6 @@ from kvcore.http.problems import problem
 from kvcore.http.responses import Response
 from kvcore.http.scope import REQUESTER
 
-__all__ = ("serve_mounted",)
-
 _LITESTAR_KEYS: Final = frozenset(("app", "litestar_app", "path_params", "path_template", "route_handler", "state"))
 """What an outer Litestar application has put into the scope. kvcore's Litestar would mistake these for its own."""
 _DISCONNECT_ITERATIONS: Final = 5

@@ -26,8 +26,6 @@ from kvcore.model import JSON
 from kvcore.wire.kv import MERGE_PATCH, Data
 from kvcore.wire.problems import Problem
 
-__all__ = ("DOCS_ACCESS", "describe_operation", "openapi_config")
-
 Schema = dict[str, Any]
 
 DOCS_ACCESS: Final = {"access": "token", "open_if": "open_docs"}

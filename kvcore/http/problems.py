@@ -25,18 +25,6 @@ from kvcore.system.secret import redact
 from kvcore.wire.problems import PROBLEMS, ProblemName, get_problem_name
 from kvcore.wire.validation.errors import InvalidRequestError
 
-__all__ = (
-    "KEY_NOT_FOUND",
-    "BodyTooLargeError",
-    "ProgramUnauthenticatedError",
-    "explain",
-    "internal_error",
-    "problem",
-    "problem_body",
-    "problem_response",
-    "shutdown_response",
-)
-
 logger = logging.getLogger(__name__)
 
 KEY_NOT_FOUND: Final = "Key not found"

@@ -8,8 +8,6 @@ from typing import Final
 from kvcore.http.headers import RawHeaders
 from kvcore.model import Version
 
-__all__ = ("select_range",)
-
 _ONE_RANGE: Final = re.compile(rb"bytes=[ \t,]*+([0-9]{0,100})-([0-9]{0,100})[ \t,]*+", re.IGNORECASE)
 
 

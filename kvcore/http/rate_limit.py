@@ -19,8 +19,6 @@ from kvcore.node.auth.rate_limit import optional_rate_limit
 from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.metrics.families import Metrics
 
-__all__ = ("ClientAddressResolver", "Limiter")
-
 _EXEMPT_PATHS: Final = frozenset(("/health/live", "/health/ready"))
 """Load balancers ask these paths. If a busy node refused them, it would be taken out of service."""
 _IPV6_PREFIX: Final = 64

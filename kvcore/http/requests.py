@@ -20,21 +20,6 @@ from kvcore.wire.validation.errors import InvalidRequestError, truncate_message
 from kvcore.wire.validation.json_errors import describe_invalid_utf8
 from kvcore.wire.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body, decode_unchecked
 
-__all__ = (
-    "RAW_PREFIX",
-    "AnyRequest",
-    "body_limit",
-    "convert_many",
-    "decode_many",
-    "decode_query_component",
-    "estimate_parsed_bytes",
-    "parse_patch",
-    "parse_path_suffix",
-    "parse_put",
-    "parse_query",
-    "percent_decode",
-)
-
 RAW_PREFIX: Final = "/kv/"
 """The path of a key, without the key."""
 _MAX_BATCH_DEPTH: Final = MAX_DEPTH + 1

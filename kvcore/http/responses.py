@@ -11,18 +11,6 @@ from litestar.types import Receive, Scope, Send
 
 from kvcore.http.headers import http_date
 
-__all__ = (
-    "CLOSE",
-    "MAX_COPIED_BYTES",
-    "NO_CACHE",
-    "NO_STORE",
-    "Response",
-    "asgi_headers",
-    "build_common_headers",
-    "json_response",
-    "make_response",
-)
-
 MAX_COPIED_BYTES: Final = 64 * 1024
 """Copying a larger value into a response takes about as long as serving another request."""
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}

@@ -20,8 +20,6 @@ from kvcore.http.problems import problem
 from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
 
-__all__ = ("KEY_PATH", "WAITS_FOR_EVENTS", "RouteTable", "hide_key")
-
 _ANY_METHOD: Final = "*"
 """Stands for the method of an ASGI handler, which takes every method."""
 WAITS_FOR_EVENTS: Final = "kvcore.waits_for_events"

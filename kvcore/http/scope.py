@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("ABORT", "DEPENDENCIES", "ERROR", "IS_HEAD", "LONG_LIVED", "REQUESTER", "SAMPLED", "TOKEN_NAME")
-
 ABORT: Final = "kvcore.abort"
 """Set by the server: a function that closes the connection at once."""
 REQUESTER: Final = "kvcore.requester"

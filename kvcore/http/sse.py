@@ -8,8 +8,6 @@ from typing import Any, Final
 
 from kvcore.http.responses import Response
 
-__all__ = ("STREAM_HEADERS", "accepts_events", "adapt_for_event_source", "format_event", "last_event_id", "retry_line")
-
 STREAM_HEADERS: Final = (
     b"content-type: text/event-stream; charset=utf-8\r\n"
     # Proxies must not collect events to buffer or compress them.

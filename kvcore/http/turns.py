@@ -22,8 +22,6 @@ from kvcore.errors import OverloadedError
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import get_requester
 
-__all__ = ("FEW_KEYS", "Turns", "WeightedSemaphore", "estimate_keys")
-
 FEW_KEYS: Final = 10
 """A batch with up to this many keys needs no turn. Even 1,000 such batches at once fit into the batchers."""
 _SHORT_KEYS: Final = 100

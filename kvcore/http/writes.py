@@ -12,34 +12,17 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from kvcore.backends.authenticator import Grant
-from kvcore.backends.operations import Requester
+from kvcore.backends.operations import Condition, Patch, Requester, Write, WriteResult
 from kvcore.errors import KvcoreError
 from kvcore.http.headers import WriteHeaders
 from kvcore.http.problems import problem_response
 from kvcore.http.responses import Response, json_response
 from kvcore.model import JSON, Ack, Entry, to_datetime, to_unix_ms
-from kvcore.node.service import Condition, Patch, Write, WriteResult
 from kvcore.wire.batch import PatchOperation
 from kvcore.wire.kv import PatchData, PatchedValue, PatchResponse, PutData, RawPutQuery, embed_value
 from kvcore.wire.validation.entries import parse_media_type
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
-
-__all__ = (
-    "build_delete",
-    "build_json_write",
-    "build_patch",
-    "build_patch_response",
-    "build_raw_write",
-    "build_write_response",
-    "check_json_write_head",
-    "check_patch_head",
-    "check_raw_write_head",
-    "convert_patch",
-    "embed_entry",
-    "require_stored",
-    "write_status",
-)
 
 _encode: Final = msgspec.json.Encoder().encode
 

@@ -10,8 +10,6 @@ from typing import Final
 
 from kvcore.node.metrics.families import Metrics
 
-__all__ = ("BackgroundTasks",)
-
 logger = logging.getLogger(__name__)
 
 _RESTART_DELAY_S: Final = 1.0

@@ -18,8 +18,6 @@ from collections.abc import Callable, Iterable
 from kvcore.errors import ClockSkewError
 from kvcore.model import TIMESTAMP_DIGITS, ZERO, Version, version_at, version_base, version_stamp
 
-__all__ = ("HybridClock", "latest_timestamp")
-
 logger = logging.getLogger(__name__)
 
 _COUNTER_BITS = 16

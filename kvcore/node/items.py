@@ -14,8 +14,6 @@ from kvcore.backends.operations import CacheStatus, Patch, ReadResult, Requester
 from kvcore.errors import KvcoreError
 from kvcore.model import ZERO, Entry, Mutation, Version
 
-__all__ = ("PatchItem", "ReadItem", "TransactionItem", "WriteItem")
-
 Result = TypeVar("Result")
 
 _NOT_YET: Final[Any] = object()

@@ -23,17 +23,6 @@ from kvcore.backends.tracer import REQUEST_CONTEXT, get_trace_id
 from kvcore.config.settings import LogSettings
 from kvcore.system.secret import redact
 
-__all__ = (
-    "LineHandler",
-    "announce",
-    "configure",
-    "hash_key",
-    "is_json_format",
-    "line_handler",
-    "log_fields",
-    "set_node_name",
-)
-
 _WRITE_TIMEOUT_MS: Final = 100
 _HASH_DIGITS: Final = 16
 _DIM: Final = "\x1b[2m"

@@ -39,18 +39,6 @@ from kvcore.config.settings import LimitSettings
 from kvcore.errors import OverloadedError
 from kvcore.node.metrics.families import Metrics
 
-__all__ = (
-    "CURRENT_CLAIM",
-    "SMALL_BYTES",
-    "MemoryBudget",
-    "MemoryClaim",
-    "NoMemoryError",
-    "get_claim",
-    "response_bytes",
-    "take_memory",
-    "wait_for_memory",
-)
-
 SMALL_BYTES: Final = 64 << 10
 """A claim of up to this size never waits, and is never refused."""
 _BUDGET_PER_WAITER: Final = 1 << 20

@@ -49,8 +49,6 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.system.backoff import exponential_delays
 from kvcore.wire.validation.entries import EntryValidator
 
-__all__ = ("ReadPath",)
-
 logger = logging.getLogger(__name__)
 
 _MIN_POLL_DELAY_S: Final = 0.002

@@ -22,8 +22,6 @@ from typing import Final
 from kvcore.backends.operations import Requester
 from kvcore.errors import UnavailableError
 
-__all__ = ("CURRENT_REQUESTER", "NOBODY", "abandoned_error", "check_requester", "get_requester", "poll_requesters")
-
 _HANG_UP: Final = 0x2000 if sys.platform == "linux" else 0x10
 """POLLRDHUP of poll(2), which reports a FIN even behind bytes that were not read. Elsewhere, POLLHUP.
 

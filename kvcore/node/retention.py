@@ -27,8 +27,6 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import Tuning
 from kvcore.wire.decoding import json_decoder
 
-__all__ = ("Retention",)
-
 logger = logging.getLogger(__name__)
 
 _UNKNOWN_MS: Final = 0

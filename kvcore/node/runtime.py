@@ -50,8 +50,6 @@ from kvcore.registry import KINDS, PluginRegistry
 from kvcore.system.secret import redact, redact_all
 from kvcore.wire.health import ComponentHealth, Health
 
-__all__ = ("Instance", "Node", "Phase", "WorkerInstance", "open_node", "open_worker", "run_plugins")
-
 logger = logging.getLogger(__name__)
 
 _CENTURY_MS: Final = 100 * 365 * 86_400_000

@@ -11,8 +11,6 @@ from kvcore.errors import outcome_not_applied
 from kvcore.node.memory import CURRENT_CLAIM, take_memory
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("Scanner",)
-
 _ITEM_BYTES: Final = 512
 """The memory of a listed key and of its part of the response, without the key itself."""
 

@@ -21,7 +21,16 @@ from functools import partial
 from typing import cast
 
 from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
-from kvcore.backends.operations import ABSENT, PRESENT, Check, Condition, Get, Patch, ReadResult, Write, WriteResult
+from kvcore.backends.operations import (
+    Condition,
+    DeletionPosition,
+    DeletionResult,
+    Patch,
+    ReadResult,
+    TransactionRequest,
+    Write,
+    WriteResult,
+)
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, NotInHistoryError, SettingsError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
@@ -37,17 +46,11 @@ from kvcore.node.history.versions import Versions
 from kvcore.node.items import PatchItem, ReadItem, TransactionItem, WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.prefixes.folders import FolderPage, FolderRequest
-from kvcore.node.prefixes.operations import DeletionPosition, DeletionResult, PrefixOperations
+from kvcore.node.prefixes.operations import PrefixOperations
 from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.groups import TransactionPath
-from kvcore.node.transactions.operations import (
-    Operation,
-    RefusedWrite,
-    RevertRequest,
-    TransactionRequest,
-    TransactionResult,
-)
+from kvcore.node.transactions.operations import Operation, RefusedWrite, RevertRequest, TransactionResult
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
@@ -56,22 +59,6 @@ from kvcore.node.writes.queued import QueuedWriter
 from kvcore.node.writes.requests import RestoreStatus
 from kvcore.node.writes.unconditional import WritePath
 from kvcore.wire.validation.entries import EntryValidator
-
-__all__ = (
-    "ABSENT",
-    "PRESENT",
-    "Check",
-    "Condition",
-    "Get",
-    "KeyValueService",
-    "Operation",
-    "Patch",
-    "ReadResult",
-    "RestoreStatus",
-    "TransactionRequest",
-    "Write",
-    "WriteResult",
-)
 
 
 class KeyValueService:

@@ -6,8 +6,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ("TUNING", "TierTuning", "Tuning")
-
 
 class TierTuning(msgspec.Struct, frozen=True, kw_only=True):
     """The circuit breaker of a tier, and the limits of each of its operations.

@@ -34,8 +34,6 @@ from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.writes.apply import KEY_UNAVAILABLE, StoreApplier, WriteObserver, mutation_log_fields
 from kvcore.system.backoff import exponential_delays
 
-__all__ = ("Worker",)
-
 logger = logging.getLogger(__name__)
 
 _STATS_INTERVAL_S: Final = 5.0

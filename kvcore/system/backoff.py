@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-__all__ = ("exponential_delays",)
-
 
 def exponential_delays(initial_s: float, max_s: float) -> Iterator[float]:
     """Yield delays in seconds without end. Each is twice the one before, up to `max_s`."""

@@ -10,8 +10,6 @@ from typing import NoReturn
 
 from kvcore.errors import SettingsError
 
-__all__ = ("load_authorities", "load_certificate", "load_tls_context")
-
 
 def load_tls_context(table: str, ca_file: str | None, cert_file: str | None, key_file: str | None) -> ssl.SSLContext:
     """Return the context for a backend's connections. Without `ca_file`, it trusts the authorities of the system.

@@ -9,22 +9,6 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
-__all__ = (
-    "CLIENT_CERT_VARIABLE",
-    "CLIENT_KEY_VARIABLE",
-    "CONFIG_VARIABLE",
-    "LOCAL_URL",
-    "NOT_SETTINGS",
-    "SETTING_PREFIX",
-    "TOKEN_VARIABLE",
-    "URL_VARIABLE",
-    "complete_url",
-    "decode_text",
-    "get_kvcore_variables",
-    "get_variable_name",
-    "is_loopback",
-)
-
 SETTING_PREFIX: Final = "KVCORE_"
 """The prefix of settings: `KVCORE_STORE__SQLITE__PATH` is `store.sqlite.path`."""
 CONFIG_VARIABLE: Final = "KVCORE_CONFIG"

@@ -9,8 +9,6 @@ from typing import Final
 
 from kvcore.errors import PluginError
 
-__all__ = ("install_hint", "require_server")
-
 _SERVER_MODULES: Final = ("httptools", "litestar", "structlog", "swagger_ui", "tomlkit", "uvicorn", "uvloop")
 
 

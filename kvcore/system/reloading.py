@@ -11,8 +11,6 @@ from weakref import WeakSet
 
 from kvcore.errors import SettingsError
 
-__all__ = ("ReloadedFile", "ReloadedFiles", "count_broken_files", "reload_all")
-
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")

@@ -13,17 +13,6 @@ from urllib.parse import unquote
 
 import msgspec
 
-__all__ = (
-    "HIDDEN",
-    "Secret",
-    "as_secret",
-    "format_without_value",
-    "has_password",
-    "redact",
-    "redact_all",
-    "register_secrets",
-)
-
 T = TypeVar("T")
 
 HIDDEN: Final = "******"

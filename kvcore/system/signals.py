@@ -6,8 +6,6 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-__all__ = ("signal_handler",)
-
 
 @contextmanager
 def signal_handler(name: str, handler: Callable[[int], object]) -> Iterator[None]:

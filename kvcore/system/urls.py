@@ -8,8 +8,6 @@ from urllib.parse import parse_qsl
 
 from kvcore.errors import SettingsError
 
-__all__ = ("parse_url_query",)
-
 
 def parse_url_query(
     setting: str, query: str, supported: Mapping[str, Collection[str] | None], remedies: Mapping[str, str]

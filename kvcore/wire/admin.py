@@ -21,31 +21,6 @@ from kvcore.wire.kv import (
 )
 from kvcore.wire.problems import EncodedProblem
 
-__all__ = (
-    "MAX_DEAD_LETTERS",
-    "Backend",
-    "BrokenPlugin",
-    "Channel",
-    "Cleared",
-    "DeadLetter",
-    "DeadLetterPath",
-    "DeadLetterSelection",
-    "DeadLettersQuery",
-    "Discarded",
-    "Lag",
-    "Nothing",
-    "Plugin",
-    "Plugins",
-    "Purged",
-    "QueueStats",
-    "Replayed",
-    "RestoreEntry",
-    "RestoreRequest",
-    "RestoreResult",
-    "RestoreResults",
-    "Setting",
-)
-
 MAX_DEAD_LETTERS: Final = 1000
 """The maximum number of dead letters in one request or response."""
 

@@ -23,20 +23,6 @@ from kvcore.wire.kv import (
 )
 from kvcore.wire.problems import EncodedProblem
 
-__all__ = (
-    "Batch",
-    "BatchHeaders",
-    "BatchKey",
-    "BatchResult",
-    "BatchResults",
-    "CheckOperation",
-    "DeleteOperation",
-    "GetOperation",
-    "Operation",
-    "PatchOperation",
-    "PutOperation",
-)
-
 BatchKey = Annotated[
     str,
     Meta(

@@ -7,8 +7,6 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-__all__ = ("Caller",)
-
 
 class Caller(msgspec.Struct, frozen=True):
     """The name of a token, and what the token allows."""

@@ -12,8 +12,6 @@ from kvcore.errors import UnreadableValueError
 from kvcore.wire.keys import Prefix
 from kvcore.wire.kv import EmbeddedValue, KeyVersion, Timestamp, Value
 
-__all__ = ("BEGINNING", "MAX_CHANGES", "NOW", "Change", "ChangePage", "ChangesQuery", "Heartbeat", "StreamHeaders")
-
 NOW: Final = "now"
 """In place of a cursor: start with the next change."""
 BEGINNING: Final = "beginning"

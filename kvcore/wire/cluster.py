@@ -8,21 +8,6 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-__all__ = (
-    "MAX_BUSIEST_TOKENS",
-    "PROCESS_STATUSES",
-    "ROLES",
-    "SERVER_STATUSES",
-    "Cluster",
-    "ClusterMetrics",
-    "ClusterProcess",
-    "ClusterServer",
-    "ClusterTier",
-    "ProcessMetrics",
-    "TokenTraffic",
-    "quantile",
-)
-
 MAX_BUSIEST_TOKENS: Final = 20
 ROLES: Final = ("node", "worker")
 PROCESS_STATUSES: Final = ("healthy", "degraded", "unhealthy", "starting", "draining", "stopped", "gone", "unknown")

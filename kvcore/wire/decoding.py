@@ -14,11 +14,9 @@ from functools import lru_cache
 from typing import Any, Final, TypeVar, overload
 
 import msgspec
-from msgspec.json import Decoder as JsonDecoder
-
-__all__ = ("JsonDecoder", "convert", "json_decoder", "msgpack_decoder")
 
 T = TypeVar("T")
+JsonDecoder = msgspec.json.Decoder
 
 _lock: Final = threading.RLock()
 if hasattr(os, "register_at_fork"):  # a child must inherit neither a held lock nor half of an analysis

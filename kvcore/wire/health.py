@@ -9,8 +9,6 @@ from msgspec import Meta
 
 from kvcore.model import Ack, Limits
 
-__all__ = ("Alive", "CacheStats", "ComponentHealth", "Health", "NodeCacheStats", "Ready")
-
 
 class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The health of the cache, queue or store.

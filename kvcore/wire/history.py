@@ -12,24 +12,6 @@ from kvcore.model import VERSION_PATTERN
 from kvcore.wire.keys import Cursor, Prefix
 from kvcore.wire.kv import Key, KeyVersion, Timestamp
 
-__all__ = (
-    "Deletion",
-    "DeletionPage",
-    "DeletionPath",
-    "DeletionsQuery",
-    "EraseQuery",
-    "ErasedCount",
-    "ErasedPage",
-    "HistoryQuery",
-    "KeptVersion",
-    "KeyHistory",
-    "SkippedKey",
-    "UndoCounts",
-    "UndoPage",
-    "UndoRequest",
-    "VersionQuery",
-)
-
 _DeletionId = Annotated[
     str, Meta(pattern="^[0-9a-f]{24}$", description="The id of a deletion by prefix, as `GET /deletions` lists it.")
 ]

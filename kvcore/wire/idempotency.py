@@ -5,15 +5,6 @@ from __future__ import annotations
 from typing import Final
 from uuid import uuid4
 
-__all__ = (
-    "RESULT_TTL_S",
-    "RETRY_WINDOW_S",
-    "SHORT_LIVED_PREFIX",
-    "generate_idempotency_key",
-    "is_short_lived",
-    "result_ttl_s",
-)
-
 SHORT_LIVED_PREFIX: Final = "kvcore-10m:"
 """The result of an idempotency key that begins with this lasts 10 minutes, and that of any other key a day."""
 

@@ -10,18 +10,6 @@ from msgspec import Meta, field
 
 from kvcore.wire.kv import EmbeddedValue, KeyVersion, Timestamp, Value, WriteQuery
 
-__all__ = (
-    "Cursor",
-    "DeletePageHeaders",
-    "DeletePageQuery",
-    "DeletedCount",
-    "DeletedPage",
-    "KeyPage",
-    "ListQuery",
-    "ListedKey",
-    "Prefix",
-)
-
 Prefix = Annotated[
     str,
     Meta(description="The key prefix. An empty prefix matches all keys.", extra_json_schema={"pattern": r"^[^\x00]*$"}),

@@ -14,48 +14,6 @@ from msgspec import UNSET, Meta, Raw, UnsetType, field
 from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
 from kvcore.wire.records import decode_value
 
-__all__ = (
-    "ETAG_PATTERN",
-    "EXAMPLE_VERSION",
-    "ISSUED_VERSION_PATTERN",
-    "MERGE_PATCH",
-    "BulkReadHeaders",
-    "Data",
-    "DeleteQuery",
-    "EmbeddedValue",
-    "ExpiresAt",
-    "IdempotencyKeyHeader",
-    "Key",
-    "KeyDeleteQuery",
-    "KeyPath",
-    "KeyRawPutQuery",
-    "KeyReadQuery",
-    "KeyVersion",
-    "MediaType",
-    "NoQuery",
-    "PatchBody",
-    "PatchData",
-    "PatchFields",
-    "PatchResponse",
-    "PatchedValue",
-    "PutBody",
-    "PutData",
-    "RawPutQuery",
-    "RawReadHeaders",
-    "ReadConditions",
-    "ReadQuery",
-    "Timestamp",
-    "Ttl",
-    "Value",
-    "ValueGone",
-    "ValueResponse",
-    "WriteConditions",
-    "WriteQuery",
-    "WriteResponse",
-    "WrittenVersion",
-    "embed_value",
-)
-
 T = TypeVar("T")
 
 # --- members ----------------------------------------------------------------------------------------------------------

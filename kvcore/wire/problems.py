@@ -39,8 +39,6 @@ from kvcore.errors import (
     WrongTypeError,
 )
 
-__all__ = ("PROBLEMS", "EncodedProblem", "Problem", "ProblemName", "ProblemType", "build_error", "get_problem_name")
-
 
 class ProblemType(msgspec.Struct, frozen=True):
     """A type of problem. `meaning` says what is wrong and what to do.

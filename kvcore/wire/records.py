@@ -20,17 +20,6 @@ import msgspec
 
 from kvcore.wire.decoding import json_decoder
 
-__all__ = (
-    "SCALAR_TYPES",
-    "DeclaredField",
-    "decode_value",
-    "encode_model",
-    "get_fields",
-    "is_model_class",
-    "list_declared_fields",
-    "walk",
-)
-
 _OLD_PYDANTIC: Final = re.compile(r"2\.(\d|10)(?!\d)")
 SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None)))
 

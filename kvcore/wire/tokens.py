@@ -11,17 +11,6 @@ from msgspec import Meta
 
 from kvcore.wire.kv import Timestamp
 
-__all__ = (
-    "CreatedToken",
-    "TokenInfo",
-    "TokenList",
-    "TokenQuery",
-    "TokenRequest",
-    "check_name_is_no_secret",
-    "check_token_name",
-    "new_token",
-)
-
 _NAME: Final = "[A-Za-z0-9][A-Za-z0-9._@-]{0,99}"
 _PREFIX: Final = "kvc_"
 """The prefix of every token, so that secret scanners recognise it."""

@@ -8,8 +8,6 @@ from contextlib import contextmanager
 from http.client import HTTPConnection, HTTPException
 from typing import Final
 
-__all__ = ("Writers", "run_writers")
-
 _RECONNECTING_WRITERS: Final = 24
 _KEEP_ALIVE_WRITERS: Final = 8
 _TIMEOUT_S: Final = 30.0

@@ -13,8 +13,6 @@ from playwright.sync_api import BrowserContext, ConsoleMessage, Locator, Page, R
 from kvcore.client import Client
 from tests.support.installation import require_editor
 
-__all__ = ("VIEWS", "Console", "ConsoleFactory", "collect_errors", "get_text")
-
 VIEWS: Final = ("keys", "deletions", "status", "tokens", "dead-letters", "settings")
 
 

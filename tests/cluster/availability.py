@@ -10,8 +10,6 @@ import msgspec
 
 from tests.cluster.history import History, Read, Write, WriteStatus
 
-__all__ = ("Availability", "Service", "availability", "get_service", "is_served")
-
 WARM = "/warm/"
 """Part of the names of keys that were read into the cache before anything failed."""
 

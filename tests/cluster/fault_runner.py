@@ -16,8 +16,6 @@ from tests.cluster.load import running_load
 from tests.cluster.read_back import read_back
 from tests.support.topology import Topology
 
-__all__ = ("Fault", "FaultReport", "run_with_fault")
-
 _RECOVERY_TIMEOUT_S = 120.0
 _OPERATIONS = 500
 """How many operations clients do before, during and after a fault."""

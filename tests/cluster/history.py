@@ -15,8 +15,6 @@ import msgspec
 from kvcore.model import ZERO
 from tests.consistency import checker
 
-__all__ = ("History", "KeyState", "Read", "Rule", "Violation", "Write", "WriteStatus", "check")
-
 
 class WriteStatus(StrEnum):
     """The result of a write, as its client saw it."""

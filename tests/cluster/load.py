@@ -22,8 +22,6 @@ from tests.cluster.availability import WARM, Service, get_service, is_served
 from tests.cluster.history import History, KeyState, Read, Write, WriteStatus
 from tests.support.connection import Connection, NoResponseError, Response
 
-__all__ = ("Client", "Load", "running_load")
-
 _DELAY_S: Final = 0.02
 _RETRY_DELAY_S: Final = 0.1
 _SERVICE_TIMEOUT_S: Final = 90.0

@@ -15,8 +15,6 @@ from pamqp.common import FieldValue
 from deploy.servers import Database, RabbitCluster, RedisServers, ServerError, ServerProcess
 from deploy.servers.redis import redis_command
 
-__all__ = ("database_is_up", "leader_is_elected", "master_was_replaced", "redis_master_is_up")
-
 _TIMEOUT_S: Final = 2.0
 _queue_ids = count(1)
 

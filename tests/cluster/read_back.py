@@ -12,8 +12,6 @@ from kvcore.testing.waiting import eventually
 from tests.cluster.history import History, KeyState, WriteStatus
 from tests.support.connection import Connection, Response
 
-__all__ = ("read_back",)
-
 _CONNECTIONS: Final = 8
 _TIMEOUT_S: Final = 60.0  # longer than an abandoned lease
 

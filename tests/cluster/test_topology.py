@@ -18,13 +18,13 @@ import pytest
 
 from deploy.servers.process import wait_until
 from kvcore.backends import Capability, QueueAdministration, require
+from kvcore.backends.operations import ReadResult
 from kvcore.client import Client
 from kvcore.config import resolve
 from kvcore.model import Entry, Mutation
 from kvcore.node.clock import HybridClock
 from kvcore.node.logs import hash_key
 from kvcore.node.runtime import open_node
-from kvcore.node.service import ReadResult
 from kvcore.registry import load_plugins
 from kvcore.testing.samples import make_key_of_size
 from kvcore.testing.waiting import eventually

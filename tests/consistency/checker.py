@@ -36,8 +36,6 @@ from dataclasses import dataclass
 from itertools import accumulate, islice
 from typing import Literal
 
-__all__ = ("CheckResult", "Condition", "Operation", "Read", "ReadMode", "Result", "Write", "check")
-
 Result = Literal["ok", "condition-failed", "not-applied", "unknown"]
 Condition = Literal["match", "present", "absent", "any"]
 ReadMode = Literal["no-cache", "cached", "unconfirmed", "snapshot", "final"]

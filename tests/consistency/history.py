@@ -22,8 +22,6 @@ from typing import Any, Final, Protocol, TypeVar
 from kvcore.errors import UnavailableError
 from kvcore.model import Ack
 
-__all__ = ("HISTORY_PREFIX", "HistoryApi", "HistoryWorkload")
-
 T = TypeVar("T")
 
 HISTORY_PREFIX: Final = "history/"

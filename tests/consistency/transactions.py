@@ -8,11 +8,10 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
+from kvcore.backends.operations import ABSENT, PRESENT, Condition, Get, Patch, Write
 from kvcore.model import ZERO, Version
-from kvcore.node.service import ABSENT, PRESENT, Condition, Get, Operation, Patch, Write
+from kvcore.node.transactions.operations import Operation
 from tests.consistency import checker
-
-__all__ = ("MAX_ATTEMPTS", "Outcome", "TransactionClient", "record_transaction", "to_checker_condition", "unchanged")
 
 MAX_ATTEMPTS = 3
 

@@ -13,12 +13,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
+from kvcore.backends.operations import ABSENT, PRESENT, Check, Patch, Write
 from kvcore.model import Version
-from kvcore.node.service import ABSENT, PRESENT, Check, Operation, Patch, Write
+from kvcore.node.transactions.operations import Operation
 from kvcore.testing.waiting import eventually
 from tests.consistency.transactions import MAX_ATTEMPTS, Outcome, TransactionClient, unchanged
-
-__all__ = ("LOCK_TTL_S", "WORKLOADS", "Workload")
 
 LOCK_TTL_S: Final = 1
 

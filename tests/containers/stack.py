@@ -17,8 +17,6 @@ import httpx
 from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
 
-__all__ = ("Stack",)
-
 REPOSITORY = Path(__file__).parents[2]
 _FOLDERS = ("deploy", "kvcore", "plugins", "scripts")
 _FILES = (".dockerignore", ".gitignore", "compose.yaml", "constraints.txt", "LICENSE", "pyproject.toml", "start.sh")

@@ -13,8 +13,6 @@ from deploy.servers.ports import HOST, free_port, is_free
 from deploy.servers.process import ServerProcess, clean_environment, run_tool
 from tests.support.fixtures import require_tool
 
-__all__ = ("control_plane",)
-
 
 @contextmanager
 def control_plane(folder: Path, certificate: Path) -> Iterator[dict[str, str]]:

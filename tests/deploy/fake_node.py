@@ -9,8 +9,6 @@ from typing import Final, NamedTuple, Self
 
 from deploy.servers.ports import HOST, free_port
 
-__all__ = ("FakeNode", "RecordedRequest")
-
 OK_RESPONSE: Final = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ndone"
 
 

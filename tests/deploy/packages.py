@@ -11,8 +11,6 @@ from typing import Any, Final
 
 from tests.support.fixtures import require_tool, skip_or_fail
 
-__all__ = ("MODELS", "fetch_schema")
-
 MODELS: Final = {
     "gateway.networking.k8s.io": "@kubernetes-models/gateway-api@0.5.1",
     "monitoring.coreos.com": "@kubernetes-models/prometheus-operator@4.0.0",

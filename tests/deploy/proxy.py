@@ -15,8 +15,6 @@ from deploy.servers import NginxProxy
 from deploy.servers.ports import HOST, free_port
 from tests.support.fixtures import required
 
-__all__ = ("Response", "request_head", "running_proxy", "send_raw")
-
 
 @contextmanager
 def running_proxy(*nodes: str, **settings: Any) -> Iterator[NginxProxy]:

@@ -6,14 +6,13 @@ import msgspec
 import pytest
 
 from kvcore.backends import HighWatermarks, StoreIdentity, derive_store_id
-from kvcore.backends.operations import Check, Get, Patch, Write
+from kvcore.backends.operations import Check, Get, Patch, TransactionRequest, Write
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Mutation, Version
 from kvcore.node.auth.token_row import TokenRecord, decode_row
 from kvcore.node.changes.log import Position, _checksum
 from kvcore.node.cluster.report import Report
 from kvcore.node.commits import history_rows
-from kvcore.node.transactions.operations import TransactionRequest
 from kvcore.node.transactions.saved_results import decode_result, key_digest, request_fingerprint
 from kvcore.wire.decoding import msgpack_decoder
 from kvcore_cache_redis.cache import _decode_entry, _encode

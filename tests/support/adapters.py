@@ -10,8 +10,6 @@ import django
 import psutil
 from django.conf import settings
 
-__all__ = ("get_client_ports", "read_configuration", "set_up_django")
-
 
 def set_up_django() -> None:
     """Give Django the settings that a test can then override. A process can do that only once."""

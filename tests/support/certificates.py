@@ -8,8 +8,6 @@ import trustme
 
 from deploy.servers.ports import HOST
 
-__all__ = ("Authority", "node_settings", "replace_file")
-
 
 def replace_file(file: Path, content: bytes) -> None:
     """Write a file as the documentation says: by renaming a new one."""

@@ -14,8 +14,6 @@ from deploy.servers import NginxProxy
 from deploy.servers.ports import HOST, free_port
 from tests.support.fixtures import required, skip_or_fail
 
-__all__ = ("TIMEOUT_MS", "empty_site", "running_chromium")
-
 TIMEOUT_MS: Final = 60_000
 _EXECUTABLES: Final = ("chromium", "chromium-browser", "google-chrome")
 _FLAGS: Final = (

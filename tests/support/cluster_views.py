@@ -6,8 +6,6 @@ from typing import Any, Final
 
 from kvcore.client import Cluster, ClusterMetrics, ClusterProcess, ProcessMetrics
 
-__all__ = ("RATES", "make_process", "make_view")
-
 RATES: Final = (
     (0, "0/s"),
     (0.004, "<0.1/s"),

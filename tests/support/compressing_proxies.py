@@ -12,8 +12,6 @@ from deploy.servers.ports import HOST, free_port, is_listening
 from deploy.servers.process import ServerProcess
 from tests.support.fixtures import require_tool, required
 
-__all__ = ("PROXIES", "compressing_proxy")
-
 PROXIES: Final = ("nginx", "caddy", "caddy-ignoring-no-transform")
 
 _NGINX: Final = """

@@ -9,8 +9,6 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-__all__ = ("Connection", "NoResponseError", "ProxyConnection", "Response")
-
 _TIMEOUT_S: Final = 30.0
 
 _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]

@@ -11,8 +11,6 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess
 
-__all__ = ("new_key",)
-
 
 def new_key() -> str:
     """Return a random encryption key."""

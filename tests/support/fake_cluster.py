@@ -9,20 +9,19 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from kvcore.backends.operations import ReadResult, Write, WriteResult
 from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
 from kvcore.errors import KvcoreError, UnavailableError, unwrap
 from kvcore.model import Ack, Entry
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.service import KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
+from kvcore.node.service import KeyValueService
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
+from kvcore.node.writes.requests import RestoreStatus
 from tests.support.fakes import FakeCache, FakeQueue, FakeStore, Fault, loop_ms
-
-__all__ = ("FakeCluster", "SingleKeyService", "make_settings")
-
 
 T = TypeVar("T")
 

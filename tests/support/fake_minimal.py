@@ -28,8 +28,6 @@ from kvcore.model import Entry, Mutation
 from kvcore_cache_memory import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory import MemoryQueue, MemoryQueueSettings
 
-__all__ = ("MINIMAL_CACHE", "MINIMAL_QUEUE", "build_shared_cache_factory")
-
 
 class MinimalCache(Cache):
     """A cache without capabilities."""

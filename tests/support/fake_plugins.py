@@ -8,12 +8,11 @@ from typing import Any
 
 import msgspec
 
-from kvcore.backends import BackendFactory, Capability
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory
 from kvcore.hookspecs import hookimpl
 from kvcore.registry import PluginRegistry, load_plugins
 from tests.support.fakes import ChangeLogStore, FakeCache, FakeQueue
-
-__all__ = ("FakePlugin", "FakeSettings", "FakeStore", "fake_plugins")
 
 
 class FakeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -37,14 +36,20 @@ class FakeStore(ChangeLogStore):
 
 
 class VolatileQueue(FakeQueue):
+    """A queue that is neither durable nor shared."""
+
     capabilities = frozenset()
 
 
 class VolatileStore(FakeStore):
+    """A store that is neither durable nor shared."""
+
     capabilities = frozenset({Capability.FENCES})
 
 
 class PrivateCache(FakeCache):
+    """A cache that is not shared."""
+
     capabilities = frozenset()
 
 

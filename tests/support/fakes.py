@@ -49,8 +49,6 @@ from kvcore.backends.slots import Reservation, Slot
 from kvcore.errors import OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version, evaluate_mutation
 
-__all__ = ("EPOCH_MS", "ChangeLogStore", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "loop_ms")
-
 T = TypeVar("T")
 
 EPOCH_MS: Final = 1_700_000_000_000

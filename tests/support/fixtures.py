@@ -38,8 +38,6 @@ from deploy.servers import (
     database_class,
 )
 
-__all__ = ("database", "rabbitmq_cluster", "redis_servers", "require_tool", "required", "skip_or_fail")
-
 T = TypeVar("T")
 
 _GROUPS = pytest.StashKey[dict[str, ServerGroup]]()

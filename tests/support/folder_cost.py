@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable
 from kvcore.backends import KeyRange, Listing
 from kvcore.node.prefixes.folders import FolderRequest, scan_folder
 
-__all__ = ("assert_folder_cost_is_constant",)
-
 
 async def assert_folder_cost_is_constant(store: Listing, load: Callable[[int], Awaitable[None]]) -> None:
     """Compare a thousand keys with a million. `load` fills the folders `00/` to `99/` with that many keys each."""

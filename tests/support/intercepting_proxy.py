@@ -11,8 +11,6 @@ import httpx
 
 from deploy.servers.ports import HOST
 
-__all__ = ("Forward", "Interceptor", "hide_changes", "intercepting_proxy")
-
 Forward = Callable[[], httpx.Response]
 """Sends the request to the node, and returns its response."""
 Interceptor = Callable[[httpx.Request, Forward], httpx.Response | None]

@@ -9,8 +9,6 @@ from typer.testing import CliRunner, Result
 
 from kvcore.cli._app import app
 
-__all__ = ("KVCTL", "kvctl")
-
 KVCTL: Final = (sys.executable, "-m", "kvcore.cli")
 """The start of a command line, for a test that needs a process: for signals, pipes or a terminal."""
 

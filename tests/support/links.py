@@ -20,8 +20,6 @@ from deploy.servers.ports import HOST, free_port
 from kvcore.testing.relay import Relay
 from tests.support.topology import Topology
 
-__all__ = ("Direction", "Link", "LinkedTopology")
-
 
 class Direction(Flag):
     """The traffic that a cut holds back."""

@@ -11,8 +11,6 @@ from kvcore.node.prefixes.folders import FolderRequest, scan_folder
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries
 
-__all__ = ("REMOVALS", "add_live_keys", "add_removed_keys", "list_in_every_way")
-
 REMOVALS: Final = ("delete", "transaction", "expiry", "never written")
 _LIVE_KEYS: Final = ("jobs/3/live", "jobs/6/live")
 _RANGES: Final = (KeyRange(), KeyRange("jobs/1"), KeyRange("jobs/1", "jobs/8"), KeyRange().with_prefix("jobs/5/"))

@@ -25,8 +25,6 @@ from msgspec.structs import replace
 
 from kvcore.backends import BackendFactory
 
-__all__ = ("must_fail", "plant")
-
 T = TypeVar("T", bound=type[Any])
 
 

@@ -23,8 +23,6 @@ from kvcore.hookspecs import hookimpl
 from kvcore.model import ApplyResult, ApplyStatus, Mutation
 from kvcore_store_memory import MemoryStore
 
-__all__ = ("PoisonNode", "kvcore_stores", "poison_node")
-
 _ROOT: Final = Path(__file__).parents[2]
 
 

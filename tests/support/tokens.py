@@ -6,8 +6,6 @@ import hashlib
 import secrets
 from pathlib import Path
 
-__all__ = ("bearer", "hash_token", "new_token", "write_token_file")
-
 
 def new_token() -> str:
     """Return a random token."""

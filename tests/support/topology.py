@@ -19,8 +19,6 @@ from kvcore.backends import Queue
 from kvcore.config import resolve
 from kvcore.registry import load_plugins
 
-__all__ = ("SETTINGS", "Topology", "build_proxy")
-
 SETTINGS: Final[dict[str, SettingValue]] = {
     "http.trusted_proxies": [HOST],
     "log.requests": True,

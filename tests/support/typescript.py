@@ -12,8 +12,6 @@ from typing import Final
 
 from tests.support.fixtures import require_tool, skip_or_fail
 
-__all__ = ("ENVIRONMENT", "copy_sources", "install_client", "run")
-
 _ROOT: Final = Path(__file__).parents[2]
 ENVIRONMENT: Final = {
     "NO_COLOR": "1",

@@ -7,8 +7,6 @@ import selectors
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ("VirtualTimeLoop",)
-
 
 class _VirtualTimeSelector(selectors.DefaultSelector):
     """Advances the clock instead of waiting."""

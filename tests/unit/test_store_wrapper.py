@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import BackendFactory, Capability, KeyRange, Store, StoreWrapper, require
+from kvcore.backends.operations import Patch
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, iter_wrappers, strip_labels
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError, UnreadableValueError, unwrap
@@ -22,7 +23,6 @@ from kvcore.hookspecs import hookimpl
 from kvcore.model import JSON, Entry
 from kvcore.node.admin.doctor import examine
 from kvcore.node.runtime import open_node, open_worker
-from kvcore.node.service import Patch
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version

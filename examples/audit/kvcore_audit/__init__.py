@@ -15,8 +15,6 @@ from kvcore.plugin import Entry, Write, hookimpl, unwrap
 if TYPE_CHECKING:
     from kvcore.plugin import PluginContext
 
-__all__ = ("AuditSettings", "kvcore_lifespan", "kvcore_routes", "kvcore_settings")
-
 
 class AuditSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The table `[plugins.audit]`. `prefix` is required, so the plugin is off without that table."""

@@ -11,8 +11,6 @@ from litestar.handlers import HTTPRouteHandler
 
 from kvcore.plugin import KeyRange, Service, unwrap
 
-__all__ = ("build_route",)
-
 
 def build_route(records: str) -> HTTPRouteHandler:
     """Return the route. `records` is the prefix of the records."""

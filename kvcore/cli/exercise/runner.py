@@ -25,8 +25,6 @@ from kvcore.errors import (
 )
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 
-__all__ = ("ExerciseFindings", "StepFinding", "exercise")
-
 _SCOPES: Final = ("read", "write", "admin")
 _NAME_BYTES: Final = 16
 """How much a step adds to the prefix of the run at most, except for its long keys."""

@@ -24,8 +24,6 @@ from kvcore.wire.changes import BEGINNING
 from kvcore.wire.idempotency import generate_idempotency_key
 from kvcore.wire.kv import Data
 
-__all__ = ("REQUIRED_STEP", "STEPS", "TTL_S", "Sandbox", "WrongResultError")
-
 REQUIRED_STEP: Final = "write and read"
 """This step is never skipped, because a run that can write nothing must not pass."""
 TTL_S: Final = 600

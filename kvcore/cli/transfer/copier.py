@@ -16,8 +16,6 @@ from typing import Final, Literal
 from kvcore.client import Client, Delete, Get, Put, Value
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, UnsupportedError
 
-__all__ = ("Copier", "Outcome")
-
 _MAX_GROUP_KEYS: Final = 250
 _MAX_GROUP_BYTES: Final = 2 << 20
 _MAX_READS: Final = 20

@@ -12,8 +12,6 @@ from kvcore.model import Entry, Limits, Version, to_unix_ms
 from kvcore.wire.kv import EmbeddedValue
 from kvcore.wire.validation.entries import EntryValidator, check_expiry, parse_embedded_value
 
-__all__ = ("DryRunWriter",)
-
 
 class DryRunWriter:
     """Returns the results that `ItemWriter` would return, as far as they are known without writing anything.

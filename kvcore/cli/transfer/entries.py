@@ -20,8 +20,6 @@ from kvcore.errors import RequestError
 from kvcore.model import JSON
 from kvcore.wire.decoding import convert, json_decoder
 
-__all__ = ("OCTET_STREAM", "Item", "encode_line", "parse_item")
-
 OCTET_STREAM: Final = "application/octet-stream"
 
 

@@ -19,8 +19,6 @@ from kvcore.client import Client, ListedKey
 from kvcore.errors import SettingsError, UnreadableValueError
 from kvcore.wire.decoding import json_decoder
 
-__all__ = ("ExportSummary", "export", "export_file")
-
 _PAGE_KEYS: Final = 1000
 
 

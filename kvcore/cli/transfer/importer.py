@@ -26,17 +26,6 @@ from kvcore.client import Client, EntryToRestore, Put
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
 from kvcore.wire.decoding import convert, json_decoder
 
-__all__ = (
-    "Batch",
-    "BatchWriter",
-    "ImportOptions",
-    "ImportSummary",
-    "Importer",
-    "ItemWriter",
-    "Result",
-    "write_batches",
-)
-
 Origin = TypeVar("Origin")
 
 _MAX_BATCH_ITEMS: Final = 1000

@@ -23,11 +23,9 @@ from kvcore.cli.files import is_stream
 from kvcore.errors import SettingsError
 
 if sys.version_info >= (3, 14):
-    from compression import zstd
+    from compression import zstd as zstd
 else:
-    from backports import zstd
-
-__all__ = ("Record", "Source", "open_text", "read_lines", "read_records", "zstd")
+    from backports import zstd as zstd
 
 MAX_RECORD_CHARS: Final = 129 << 20
 """Twice the largest value that a store takes (64 MiB), because a file of failed entries may escape each character."""

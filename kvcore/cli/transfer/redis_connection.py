@@ -13,8 +13,6 @@ import redis
 from kvcore.errors import SettingsError
 from kvcore.system.secret import Secret, register_secrets
 
-__all__ = ("RedisConnection", "ReplyError")
-
 _TLS_PARAMETERS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_cert_reqs", "ssl_check_hostname")
 _INVALID_URL: Final = (
     "the URL must have the form redis://HOST:PORT/DATABASE, optionally with USER:PASSWORD@ before HOST. Percent-encode"

@@ -24,8 +24,6 @@ from kvcore.errors import RequestError, SettingsError, unwrap
 from kvcore.model import JSON, to_datetime
 from kvcore.wire.validation.entries import check_expiry, detect_media_type
 
-__all__ = ("RedisReader",)
-
 _PAGE_KEYS: Final = 1000
 _MAX_GROUP_BYTES: Final = 2 << 20
 _MAX_READS: Final = 3

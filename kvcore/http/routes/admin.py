@@ -31,7 +31,8 @@ from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
 from kvcore.node.logs import log_fields
 from kvcore.node.runtime import Node
-from kvcore.node.service import KeyValueService, RestoreStatus
+from kvcore.node.service import KeyValueService
+from kvcore.node.writes.requests import RestoreStatus
 from kvcore.registry import PluginRegistry
 from kvcore.wire import admin as wire
 from kvcore.wire.cluster import Cluster
@@ -41,16 +42,6 @@ from kvcore.wire.kv import Data, embed_value
 from kvcore.wire.validation.entries import parse_embedded_value
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
-
-__all__ = (
-    "AdminController",
-    "ClusterController",
-    "DeadLetterController",
-    "MaintenanceController",
-    "NodeController",
-    "QueueController",
-    "audit_log",
-)
 
 logger = logging.getLogger("kvcore.admin")
 

@@ -12,7 +12,19 @@ from litestar import Controller
 from msgspec import UNSET, Raw
 
 from kvcore.backends.authenticator import Grant
-from kvcore.backends.operations import Requester
+from kvcore.backends.operations import (
+    ABSENT,
+    PRESENT,
+    Check,
+    Condition,
+    Get,
+    Patch,
+    ReadResult,
+    Requester,
+    TransactionRequest,
+    Write,
+    WriteResult,
+)
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import ForbiddenError, KvcoreError
 from kvcore.http.bodies import Body
@@ -26,20 +38,8 @@ from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version, to_unix_ms
 from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.memory import NoMemoryError
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.service import (
-    ABSENT,
-    PRESENT,
-    Check,
-    Condition,
-    Get,
-    KeyValueService,
-    Operation,
-    Patch,
-    ReadResult,
-    TransactionRequest,
-    Write,
-    WriteResult,
-)
+from kvcore.node.service import KeyValueService
+from kvcore.node.transactions.operations import Operation
 from kvcore.wire.batch import (
     Batch,
     BatchHeaders,
@@ -56,8 +56,6 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import WriteQuery
 from kvcore.wire.validation.entries import parse_embedded_value
 from kvcore.wire.validation.errors import InvalidRequestError
-
-__all__ = ("BatchController", "BatchRunner", "parse_batch")
 
 _DECODER: Final = json_decoder(Batch)
 _NOT_FOUND: Final = problem("key-not-found", KEY_NOT_FOUND)

@@ -11,8 +11,6 @@ from kvcore.http.endpoint import endpoint
 from kvcore.wire.caller import Caller
 from kvcore.wire.kv import Data
 
-__all__ = ("CallerController",)
-
 
 class CallerController(Controller):
     """The caller of a request."""

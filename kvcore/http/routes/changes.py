@@ -40,8 +40,6 @@ from kvcore.node.runtime import Node
 from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
 from kvcore.wire.kv import embed_value
 
-__all__ = ("ChangesController", "FanOut")
-
 _HEARTBEAT_S: Final = 3.0
 """Well below 5 seconds, the default read timeout of httpx."""
 _REAUTHORIZE_INTERVAL_S: Final = 1.0

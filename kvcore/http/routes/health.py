@@ -20,8 +20,6 @@ from kvcore.node.runtime import Instance, Node
 from kvcore.wire.cluster import ClusterMetrics
 from kvcore.wire.health import Alive, CacheStats, Health, NodeCacheStats, Ready
 
-__all__ = ("CacheStatsController", "ClusterMetricsController", "HealthController", "MetricsPage")
-
 _RETRY_HEADERS: Final = b"retry-after: 1\r\n" + NO_STORE
 _SCRAPES_PER_S: Final = 10.0
 _SCRAPE_BURST: Final = 20

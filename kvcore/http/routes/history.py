@@ -8,6 +8,7 @@ from typing import Final
 from litestar import Controller
 
 from kvcore.backends.authenticator import UNRESTRICTED, Grant
+from kvcore.backends.operations import ReadResult
 from kvcore.errors import NotInHistoryError, outcome_unknown_if
 from kvcore.http.auth import set_request_key
 from kvcore.http.bodies import Body
@@ -21,11 +22,9 @@ from kvcore.http.turns import Turns
 from kvcore.http.writes import build_write_response
 from kvcore.model import Version, to_datetime, version_ms
 from kvcore.node.commits.history_rows import DeletionRecord, VersionRecord
-from kvcore.node.service import KeyValueService, ReadResult
+from kvcore.node.service import KeyValueService
 from kvcore.wire import history as wire
 from kvcore.wire.kv import Data, WriteConditions, WriteResponse
-
-__all__ = ("HistoryController",)
 
 _DELETION_ID: Final = re.compile("[0-9a-f]{24}")
 

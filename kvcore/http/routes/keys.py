@@ -13,6 +13,7 @@ from litestar import Controller
 
 from kvcore.backends import KeyMetadata, KeyRange, ScanPage
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.operations import DeletionPosition, ReadResult
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import OverloadedError, ResponseTooLargeError
 from kvcore.http.endpoint import endpoint
@@ -22,8 +23,7 @@ from kvcore.http.responses import NO_CACHE
 from kvcore.http.turns import Turns
 from kvcore.model import JSON, Version, to_datetime
 from kvcore.node.prefixes.folders import FolderRequest
-from kvcore.node.prefixes.operations import DeletionPosition
-from kvcore.node.service import KeyValueService, ReadResult
+from kvcore.node.service import KeyValueService
 from kvcore.wire.keys import (
     DeletedCount,
     DeletedPage,
@@ -34,8 +34,6 @@ from kvcore.wire.keys import (
     ListQuery,
 )
 from kvcore.wire.validation.errors import InvalidRequestError
-
-__all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 
 _DIGEST_BYTES: Final = 6
 _MAX_GROWTH_BYTES: Final = 8 << 20

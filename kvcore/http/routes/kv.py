@@ -16,6 +16,7 @@ from litestar.types import HTTPScope
 from msgspec import Raw
 
 from kvcore.backends.authenticator import Grant, Scope
+from kvcore.backends.operations import Patch, ReadResult, Write
 from kvcore.errors import ConditionFailedError, KvcoreError
 from kvcore.http.auth import RequestAuthorizer, get_grant, set_request_key
 from kvcore.http.bodies import Body
@@ -38,7 +39,7 @@ from kvcore.http.writes import (
     check_raw_write_head,
 )
 from kvcore.model import JSON, ZERO, Ack, Version, to_datetime, version_ms
-from kvcore.node.service import KeyValueService, Patch, ReadResult, Write
+from kvcore.node.service import KeyValueService
 from kvcore.wire.kv import (
     MERGE_PATCH,
     DeleteQuery,
@@ -59,8 +60,6 @@ from kvcore.wire.kv import (
     WriteResponse,
 )
 from kvcore.wire.validation.strict_json import check_json
-
-__all__ = ("JsonValueController", "RawValueController", "build_read_response")
 
 _RAW_PATH: Final = RAW_PREFIX + "{key}"
 _encode = msgspec.json.Encoder().encode

@@ -31,8 +31,6 @@ from kvcore.http.problems import explain
 from kvcore.http.responses import NO_CACHE, Response, make_response
 from kvcore.wire.problems import PROBLEMS
 
-__all__ = ("OpenApiJson", "SwaggerUi", "explain_problem", "page_handlers")
-
 _STATIC: Final = resources.files("kvcore.http") / "static"
 _SWAGGER_FILES: Final = frozenset({"LICENSE", "favicon-32x32.png", "swagger-ui-bundle.js", "swagger-ui.css"})
 """The files of the package swagger-ui-py that a node serves. The package has more, such as Swagger Editor."""

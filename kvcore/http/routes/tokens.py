@@ -17,8 +17,6 @@ from kvcore.wire.admin import Nothing
 from kvcore.wire.kv import Data
 from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, TokenQuery, TokenRequest
 
-__all__ = ("TokenController",)
-
 
 class TokenController(AdminController):
     """The tokens of clients."""

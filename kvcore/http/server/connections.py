@@ -19,8 +19,6 @@ from kvcore.http.server.uvicorn_adapter import ServerState, UvicornProtocol
 from kvcore.node.memory import SMALL_BYTES, MemoryBudget, MemoryClaim
 from kvcore.node.metrics.families import Limit, Metrics
 
-__all__ = ("NO_MEMORY", "TINY_BYTES", "ConnectionManager", "LimitedConnection", "WaitState")
-
 logger = logging.getLogger(__name__)
 
 WaitState = Literal["request", "head", "body", "response", "close"]

@@ -24,8 +24,6 @@ from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
 
-__all__ = ("NodeGateway",)
-
 _BACKLOG: Final = 2048
 _OPERATIONS: Final[dict[RequestKind, str]] = {
     "read": "getRawValue",

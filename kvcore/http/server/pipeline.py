@@ -8,8 +8,6 @@ from kvcore.http.scope import LONG_LIVED
 from kvcore.http.server.fast_path import FastRequest
 from kvcore.http.server.uvicorn_adapter import AsgiRequest
 
-__all__ = ("Pipeline", "Request", "request_bytes")
-
 Request = FastRequest | AsgiRequest
 
 

@@ -26,8 +26,6 @@ from kvcore.http.server.reader import RequestReader
 from kvcore.http.server.uvicorn_adapter import AsgiRequest
 from kvcore.node.metrics.families import Limit
 
-__all__ = ("SLICE_BYTES", "HttpProtocol")
-
 SLICE_BYTES: Final = 16 << 10
 """Longer input is parsed in slices of this size. A slice takes 3 ms at worst, if it has only chunks of one byte."""
 _MAX_SLICES: Final = 16

@@ -16,8 +16,6 @@ from kvcore.http.server.pipeline import Pipeline, Request, request_bytes
 from kvcore.http.server.uvicorn_adapter import AsgiRequest
 from kvcore.node.metrics.families import Limit
 
-__all__ = ("MAX_HEAD_BYTES", "RequestReader")
-
 MAX_HEAD_BYTES: Final = 256 * 1024
 """The limit for the request line and the headers. It allows a key of 64 KiB with every byte percent-encoded."""
 

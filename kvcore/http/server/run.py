@@ -35,8 +35,6 @@ from kvcore.registry import PluginRegistry
 from kvcore.system.reloading import ReloadedFiles, reload_all
 from kvcore.system.signals import signal_handler
 
-__all__ = ("run_node", "run_worker")
-
 _GC_THRESHOLD: Final = 10_000
 """This many new objects start a garbage collection. With the default, each batch would start several in vain."""
 _NEXT_REQUEST_GRACE_S: Final = 0.05

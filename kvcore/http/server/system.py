@@ -17,17 +17,6 @@ from typing import Final
 
 from kvcore.errors import SettingsError
 
-__all__ = (
-    "bind_socket",
-    "ignore_new_connections",
-    "limit_unsent_bytes",
-    "notify_ready",
-    "raise_file_limit",
-    "raise_file_limit_for_port",
-    "return_free_memory",
-    "use_one_heap",
-)
-
 logger = logging.getLogger(__name__)
 
 _OTHER_FILES: Final = 1024

@@ -30,8 +30,6 @@ from kvcore.node.metrics.families import Limit
 from kvcore.system.certificates import load_authorities, load_certificate
 from kvcore.system.reloading import ReloadedFiles
 
-__all__ = ("HttpsProtocol", "TlsLayer", "load_tls")
-
 logger = logging.getLogger(__name__)
 
 _HANDSHAKE_RECORD: Final = b"\x16"

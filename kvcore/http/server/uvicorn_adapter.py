@@ -20,11 +20,9 @@ from litestar.types import ASGIApp
 from uvicorn.protocols.http.flow_control import HIGH_WATER_LIMIT, FlowControl
 from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 from uvicorn.protocols.utils import get_local_addr, get_remote_addr
-from uvicorn.server import ServerState
+from uvicorn.server import ServerState as ServerState
 
 from kvcore.http.metering import STATUS_PATHS
-
-__all__ = ("AsgiRequest", "ServerState", "UvicornProtocol", "UvicornServer")
 
 _UVICORN_LOG: Final = logging.getLogger("uvicorn.error")
 _MAX_ACCEPTS: Final = 32

@@ -13,8 +13,6 @@ from kvcore.errors import UnavailableError
 from kvcore.node.metrics.families import CACHE_HITS, Metrics
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("CacheStatistics", "get_read_counts")
-
 _INTERVAL_S: Final = 1.0
 _TIMEOUT_S: Final = 2.0
 

@@ -17,8 +17,6 @@ from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
 from kvcore.registry import PluginRegistry
 
-__all__ = ("TierFindings", "clock_findings", "examine")
-
 _TIMEOUT_S: Final = 20.0
 _SKEW_WARNING_MS: Final = 1000
 

@@ -9,8 +9,6 @@ from typing import Final
 
 from kvcore.errors import KvcoreError
 
-__all__ = ("Migration",)
-
 logger = logging.getLogger(__name__)
 
 _RETRY_DELAY_S: Final = 1.0

@@ -28,8 +28,6 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 
-__all__ = ("Administration",)
-
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
 _STATS_TIMEOUT_S: Final = 5.0

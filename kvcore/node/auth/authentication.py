@@ -16,15 +16,6 @@ from kvcore.node.auth.tokens import TokenAuthenticator
 from kvcore.registry import PluginRegistry
 from kvcore.system.environment import is_loopback
 
-__all__ = (
-    "build_token_authenticator",
-    "check_exposure",
-    "explain_missing_tokens",
-    "is_open_by_default",
-    "open_authenticator",
-    "report_authenticator_bug",
-)
-
 logger = logging.getLogger(__name__)
 
 

@@ -7,8 +7,6 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ("RateLimit", "optional_rate_limit")
-
 _MAX_CALLERS: Final = 65_536
 _EPSILON_S: Final = 1e-9
 

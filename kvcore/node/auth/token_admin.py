@@ -17,8 +17,6 @@ from kvcore.system.secret import redact
 from kvcore.wire.tokens import CreatedToken, TokenInfo, TokenList, TokenRequest, new_token
 from kvcore.wire.validation.errors import InvalidRequestError
 
-__all__ = ("TokenAdministration",)
-
 
 class TokenAdministration:
     """Serves one request of an administrator, whose own token is `caller_token`.

@@ -12,8 +12,6 @@ from kvcore.backends.wrapper import find_unreadable
 from kvcore.model import TOKENS_ROW, ZERO, Entry, Mutation, Version
 from kvcore.wire.decoding import msgpack_decoder
 
-__all__ = ("MAX_ROW_BYTES", "MAX_TIME_MS", "TokenRecord", "TokenRow", "decode_row", "encode_row", "encoded_size")
-
 MAX_ROW_BYTES: Final = 512 << 10
 """Enough for about 5,000 tokens with one short prefix each. Every node reads the whole row after each change."""
 MAX_TIME_MS: Final = 253_402_300_799_999

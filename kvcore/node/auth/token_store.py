@@ -31,8 +31,6 @@ from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("TokenStore", "describe_damage")
-
 logger = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S: Final = 1.0

@@ -25,8 +25,6 @@ from kvcore.system.reloading import ReloadedFile
 from kvcore.system.secret import as_secret, format_without_value
 from kvcore.wire.decoding import convert
 
-__all__ = ("TokenAuthenticator", "check_unique", "hash_token", "parse_tokens")
-
 logger = logging.getLogger(__name__)
 
 

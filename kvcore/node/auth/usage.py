@@ -17,8 +17,6 @@ from kvcore.node.logs import log_fields
 from kvcore.node.metrics.families import Metrics
 from kvcore.wire.cluster import MAX_BUSIEST_TOKENS
 
-__all__ = ("TokenCounts", "TokenUsage")
-
 logger = logging.getLogger(__name__)
 
 _MAX_NAMES: Final = 2000

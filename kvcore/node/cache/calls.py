@@ -33,8 +33,6 @@ from kvcore.node.tiers.bisection import PROBE, BulkCall, Failure, Retry, bisect,
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("BACKGROUND_DEADLINE_S", "CacheCalls", "background_refresh", "refresh_slots")
-
 logger = logging.getLogger(__name__)
 
 BACKGROUND_DEADLINE_S: Final = 1.0

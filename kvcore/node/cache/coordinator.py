@@ -15,8 +15,6 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import Tuning
 
-__all__ = ("CacheCoordinator",)
-
 
 class CacheCoordinator:
     """The parts through which a node or worker uses its cache. `tag` is unique to the process.

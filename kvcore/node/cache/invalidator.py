@@ -54,8 +54,6 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.bisection import PROBE
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("Invalidator", "refresh_version")
-
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S: Final = 0.25

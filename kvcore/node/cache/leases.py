@@ -17,8 +17,6 @@ from kvcore.model import ZERO, Version
 from kvcore.node.cache.calls import background_refresh
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("LEASE_TTL_MS", "WRITER_PREFIX", "LeaseIssuer", "Leases")
-
 logger = logging.getLogger(__name__)
 
 LEASE_TTL_MS: Final = 10_000

@@ -8,8 +8,6 @@ from kvcore.backends import Cache, CacheStats, InstallRequest, RefreshRequest, R
 from kvcore.backends.slots import Reservation
 from kvcore.model import Entry
 
-__all__ = ("NoCache",)
-
 
 class NoCache(Cache):
     """A cache that keeps nothing. Reads and writes skip it, and less common operations need no special case."""

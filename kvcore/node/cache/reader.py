@@ -19,8 +19,6 @@ from kvcore.node.items import ReadItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher, BatcherFullError
 
-__all__ = ("CacheReader", "CacheReply", "Fill", "get_key")
-
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")

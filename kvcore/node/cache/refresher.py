@@ -15,8 +15,6 @@ from kvcore.node.cache.invalidator import Invalidator, refresh_version
 from kvcore.node.cache.leases import LEASE_TTL_MS, LeaseIssuer
 from kvcore.node.cache.ttl_policy import TtlPolicy
 
-__all__ = ("CacheRefresher", "build_refreshes")
-
 logger = logging.getLogger(__name__)
 
 _is_restored: Final = attrgetter("restored")

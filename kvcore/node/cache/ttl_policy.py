@@ -11,8 +11,6 @@ from kvcore.config.settings import Settings
 from kvcore.model import ZERO, Entry
 from kvcore.node.tuning import TUNING, Tuning
 
-__all__ = ("TtlPolicy",)
-
 _ACCEPTED_TTL_S: Final = 86_400.0
 
 

@@ -17,8 +17,6 @@ from kvcore.node.items import WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher, BatcherFullError
 
-__all__ = ("CacheWriter",)
-
 _SCAN_DEADLINE_S: Final = 2.0
 
 

@@ -31,8 +31,6 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.changes import MAX_CHANGES
 
-__all__ = ("ChangeEvent", "Feed", "Page")
-
 _POLL_INTERVAL_S: Final = 0.025
 """How often the poller looks for the writes of other processes. It does not poll without watchers."""
 _ROUND_DELAY_S: Final = 0.01

@@ -18,8 +18,6 @@ from kvcore.errors import CursorExpiredError, RequestError
 from kvcore.model import RESERVED_PREFIX, Version
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("DEADLINE_S", "ChangeLogReader", "LogEntry", "Position", "ReadLimits", "TrimResult")
-
 DEADLINE_S: Final = 5.0
 """The deadline of the feed's calls to the store. It is generous, because a failed call disconnects watchers."""
 

@@ -16,8 +16,6 @@ from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.wire.cluster import ClusterTier
 from kvcore.wire.health import ComponentHealth, Health
 
-__all__ = ("describe_cluster_impact", "describe_impact", "find_cluster_problems", "find_tier_problems")
-
 _DOWN: Final = {kind: f"the {kind} is down" for kind in ("store", "queue", "cache")}
 _FAILING: Final = {kind: f"the {kind} responds, but recent calls to it have failed" for kind in _DOWN}
 _DISK_FULL: Final = "the disk of the store is full: delete keys, or free disk space"

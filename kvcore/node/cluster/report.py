@@ -17,8 +17,6 @@ from kvcore.node.auth.usage import TokenCounts
 from kvcore.node.metrics.families import Metrics
 from kvcore.wire.cluster import ProcessMetrics
 
-__all__ = ("REQUEST_KINDS", "Report", "add_up", "read_metrics")
-
 K = TypeVar("K")
 N = TypeVar("N", int, float)
 

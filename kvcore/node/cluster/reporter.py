@@ -26,8 +26,6 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import Health
 
-__all__ = ("FORGET_AFTER_S", "GONE_AFTER_S", "Reporter", "background_call")
-
 logger = logging.getLogger(__name__)
 
 GONE_AFTER_S: Final = 10.0

@@ -36,8 +36,6 @@ from kvcore.wire.cluster import (
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.health import Health
 
-__all__ = ("ClusterView",)
-
 _INTERVAL_S: Final = 1.0
 _SERVER_INTERVALS_S: Final[dict[Kind, float]] = {"cache": _INTERVAL_S, "queue": 5.0, "store": 5.0}
 """How often the servers are asked. Brokers and databases are asked less often, because that needs new connections."""

@@ -13,8 +13,6 @@ from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version
 from kvcore.node.clock import HybridClock
 from kvcore.wire.decoding import msgpack_decoder
 
-__all__ = ("CommitBuilder", "SnapshotReader", "printable_name", "row_bytes")
-
 T = TypeVar("T")
 
 _ROW_BYTES: Final = 128

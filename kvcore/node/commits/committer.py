@@ -37,8 +37,6 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import WriteObserver
 
-__all__ = ("Committer",)
-
 T = TypeVar("T")
 
 _MAX_ROWS: Final = 2000

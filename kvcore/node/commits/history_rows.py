@@ -32,32 +32,6 @@ from kvcore.config.settings import HistorySettings
 from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Version, version_ms
 from kvcore.node.commits.builder import CommitBuilder, SnapshotReader, row_bytes
 
-__all__ = (
-    "DELETIONS",
-    "MAX_NAME_BYTES",
-    "PAGES",
-    "VERSIONS",
-    "DeletionRecord",
-    "KeptKey",
-    "PageName",
-    "VersionList",
-    "VersionRecord",
-    "kept_bytes",
-    "key_head",
-    "key_head_of",
-    "list_name",
-    "max_added_bytes",
-    "put_deletion",
-    "put_page",
-    "read_deletion",
-    "read_keys",
-    "read_page",
-    "read_records",
-    "record_versions",
-    "value_row_name",
-    "version_rows",
-)
-
 DELETIONS: Final = RESERVED_PREFIX + "d"
 VERSIONS: Final = RESERVED_PREFIX + "k"
 PAGES: Final = RESERVED_PREFIX + "p"

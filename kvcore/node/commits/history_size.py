@@ -32,8 +32,6 @@ from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("HistorySize",)
-
 logger = logging.getLogger(__name__)
 
 _DELETION_SHARE: Final = 0.9

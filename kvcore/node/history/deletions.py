@@ -69,8 +69,6 @@ from kvcore.node.requester import check_requester, get_requester
 from kvcore.wire.history import SkippedKey
 from kvcore.wire.idempotency import result_ttl_s
 
-__all__ = ("Deletions", "KeptPage", "UndoResult")
-
 _MAX_PAGE_BYTES: Final = 2 << 20
 _MISSING: Final = Entry(ZERO)
 _LISTED_ROWS: Final = 1000

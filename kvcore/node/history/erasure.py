@@ -42,8 +42,6 @@ from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.history.store import HistoryStore
 from kvcore.wire.validation.entries import EntryValidator
 
-__all__ = ("Eraser",)
-
 _STEP_ROWS: Final = 200
 _REQUEST_S: Final = 1.0
 """After this time, a request starts no further step and returns a cursor."""

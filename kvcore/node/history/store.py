@@ -14,8 +14,6 @@ from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("HistoryStore",)
-
 T = TypeVar("T")
 
 _ANY_SIZE: Final = 1 << 40

@@ -17,8 +17,6 @@ from kvcore.node.memory import wait_for_memory
 from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage
 from kvcore.wire.validation.entries import EntryValidator
 
-__all__ = ("Versions",)
-
 
 class Versions:
     """The versions of keys.

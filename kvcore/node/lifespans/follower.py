@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 
 from kvcore.backends.authenticator import SYSTEM_PREFIX
+from kvcore.backends.operations import ABSENT, Condition, Get, Write
 from kvcore.backends.service import Service
 from kvcore.backends.wrapper import find_unreadable, is_damaged
 from kvcore.errors import ConditionFailedError, CursorExpiredError, KvcoreError
@@ -29,10 +30,7 @@ from kvcore.model import Entry, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
 from kvcore.node.logs import log_fields
-from kvcore.node.service import ABSENT, Condition, Get, Write
 from kvcore.wire.decoding import json_decoder
-
-__all__ = ("Follower",)
 
 logger = logging.getLogger(__name__)
 

@@ -29,8 +29,6 @@ from kvcore.registry import PluginRegistry
 from kvcore.system.backoff import exponential_delays
 from kvcore.system.secret import redact
 
-__all__ = ("Lifespan", "run_lifespans")
-
 logger = logging.getLogger(__name__)
 
 _START_TIMEOUT_S: Final = 5.0

@@ -15,8 +15,6 @@ from kvcore.backends import Kind
 from kvcore.node.metrics.types import MetricFamilies
 from kvcore.wire.cluster import PROCESS_STATUSES, ROLES, SERVER_STATUSES, Cluster
 
-__all__ = ("ClusterGauges",)
-
 _PERIOD: Final = "in the last ten seconds"
 
 

@@ -24,8 +24,6 @@ from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import CallOutcome, Tier
 from kvcore.system.reloading import count_broken_files
 
-__all__ = ("CACHE_HITS", "CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
-
 logger = logging.getLogger(__name__)
 
 _DURATION_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)

@@ -20,8 +20,6 @@ from typing import Generic, Literal, NamedTuple, Protocol, Self, TypeVar
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
-__all__ = ("Counter", "Gauge", "Histogram", "LabelValues", "MetricFamilies", "MetricFamily", "MetricInfo")
-
 LabelValues = Sequence[str] | str
 """For the documentation of a label: either all its possible values, or a string that describes them."""
 

@@ -20,8 +20,6 @@ import msgspec
 
 from kvcore.backends import KeyMetadata, KeyRange, ScanPage
 
-__all__ = ("FolderPage", "FolderRequest", "scan_folder")
-
 _MAX_PAGE_S: Final = 1.0
 """After this time, a page starts no further scan."""
 _MAX_SCAN_KEYS: Final = 1000

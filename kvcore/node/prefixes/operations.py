@@ -44,8 +44,6 @@ from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.validation.entries import EntryValidator
 
-__all__ = ("DeletionPosition", "DeletionResult", "PrefixOperations")
-
 logger = logging.getLogger(__name__)
 
 _PREFIX_TIMEOUT_S: Final = 2.0

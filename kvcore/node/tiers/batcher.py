@@ -25,8 +25,6 @@ from kvcore.node.tiers.bisection import BulkCall, Failure, Recover, bisect, spli
 from kvcore.node.tiers.deadlines import Deadlines
 from kvcore.node.tuning import TierTuning
 
-__all__ = ("Batcher", "BatcherFullError", "linger")
-
 _MAX_LINGER_ITERATIONS: Final = 16
 """For how many iterations of the event loop, at most, a batch waits for more items."""
 _WAKE_BATCH_SIZE: Final = 100

@@ -21,8 +21,6 @@ from kvcore.errors import (
 )
 from kvcore.model import ZERO, Entry, Mutation
 
-__all__ = ("PROBE", "BulkCall", "Failure", "Recover", "Retry", "bisect", "probe", "split_on_bug", "split_on_damage")
-
 PROBE: Final = Mutation("kvcore.probe", Entry(ZERO))
 """The mutation that tests a tier. It leaves nothing in a store or cache."""
 _MAX_FAILED_CALLS: Final = 24

@@ -10,8 +10,6 @@ from typing import Final
 
 from kvcore.errors import CircuitOpenError
 
-__all__ = ("BreakerState", "CircuitBreaker")
-
 logger = logging.getLogger(__name__)
 
 _MAX_LATE_TIMEOUTS: Final = 20

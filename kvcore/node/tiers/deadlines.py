@@ -9,8 +9,6 @@ from typing import Any, Protocol
 
 import msgspec
 
-__all__ = ("Deadlines", "Timeout")
-
 
 class Expirable(Protocol):
     """Something that has a deadline."""

@@ -10,8 +10,6 @@ from typing import Final, Generic, TypeVar
 
 from kvcore.errors import UnavailableError, copy_error
 
-__all__ = ("SharedCall",)
-
 T = TypeVar("T")
 
 _WAIT_S: Final = 0.5

@@ -45,8 +45,6 @@ from kvcore.node.tiers.deadlines import Deadlines, Timeout
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from kvcore.wire.health import ComponentHealth
 
-__all__ = ("CallOutcome", "Tier", "ping")
-
 logger = logging.getLogger(__name__)
 
 _MAX_LATE_S: Final = 0.1

@@ -9,8 +9,6 @@ from kvcore.backends.operations import Write
 from kvcore.errors import RequestError
 from kvcore.model import Entry
 
-__all__ = ("TransactionDraft",)
-
 
 class _NotLoaded(bytes):
     """Empty bytes that can be told from a real empty value."""

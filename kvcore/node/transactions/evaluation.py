@@ -19,7 +19,7 @@ from msgspec import UNSET
 
 from kvcore.backends import Transaction
 from kvcore.backends.hook_arguments import ProposedWrite
-from kvcore.backends.operations import Check, Draft, Get, Patch, Write
+from kvcore.backends.operations import Check, Draft, Get, Patch, TransactionRequest, Write
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
 from kvcore.errors import (
     ClockSkewError,
@@ -40,27 +40,11 @@ from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.draft import TransactionDraft
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
-from kvcore.node.transactions.operations import (
-    Operation,
-    RefusedWrite,
-    TransactionRequest,
-    TransactionResult,
-    conditions_error,
-)
+from kvcore.node.transactions.operations import Operation, RefusedWrite, TransactionResult, conditions_error
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import check_write
 from kvcore.wire.validation.entries import EntryValidator
-
-__all__ = (
-    "Deferral",
-    "Evaluation",
-    "PendingTransaction",
-    "ResponseBudget",
-    "TransactedItem",
-    "operation_error",
-    "response_too_large_error",
-)
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 from msgspec import UNSET
 
 from kvcore.backends import Store, Transaction
-from kvcore.backends.operations import Check, Patch, Write, WriteResult
+from kvcore.backends.operations import Check, Patch, TransactionRequest, Write, WriteResult
 from kvcore.backends.tracer import REQUEST_CONTEXT
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -50,14 +50,12 @@ from kvcore.node.transactions.evaluation import (
     response_too_large_error,
 )
 from kvcore.node.transactions.json_values import COUNTER_RANGE
-from kvcore.node.transactions.operations import Operation, TransactionRequest, TransactionResult
+from kvcore.node.transactions.operations import Operation, TransactionResult
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import check_ttl, check_write
 from kvcore.wire.validation.entries import EntryValidator
 from kvcore.wire.validation.strict_json import check_json
-
-__all__ = ("TransactionPath",)
 
 _Group = Sequence[PendingTransaction]
 _GroupResults = Sequence[TransactionResult | Deferral]

@@ -18,8 +18,6 @@ from kvcore.model import LARGE_VALUE_BYTES
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.validation.strict_json import call_without_gc
 
-__all__ = ("COUNTER_RANGE", "JsonWork", "increment_counter", "max_parsed_bytes")
-
 COUNTER_RANGE: Final = range(-(2**63), 2**63)
 
 _MIN_OBJECT_BYTES: Final = 128

@@ -8,9 +8,6 @@ from kvcore.backends.operations import Check, Get, Patch, TransactionRequest, Wr
 from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError, RequestError
 from kvcore.model import Entry
 
-__all__ = ("Operation", "RefusedWrite", "RevertRequest", "TransactionRequest", "TransactionResult", "conditions_error")
-
-
 Operation = Get | Check | Write | Patch
 
 

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import UNSET
 
 from kvcore.backends import SavedResult
-from kvcore.backends.operations import Check, Get, Patch
+from kvcore.backends.operations import Check, Get, Patch, TransactionRequest
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
@@ -37,17 +37,9 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, Entry, Version
-from kvcore.node.transactions.operations import (
-    Operation,
-    RevertRequest,
-    TransactionRequest,
-    TransactionResult,
-    conditions_error,
-)
+from kvcore.node.transactions.operations import Operation, RevertRequest, TransactionResult, conditions_error
 from kvcore.wire.decoding import msgpack_decoder
 from kvcore.wire.idempotency import result_ttl_s
-
-__all__ = ("decode_result", "encode_result", "key_digest", "request_fingerprint")
 
 _DIGEST_BYTES: Final = 16
 _FINGERPRINT_BYTES: Final = 8

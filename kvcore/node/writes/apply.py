@@ -18,15 +18,6 @@ from kvcore.node.metrics.families import WriteMetrics
 from kvcore.node.tiers.bisection import PROBE, BulkCall, Failure, Retry, bisect, probe
 from kvcore.node.tiers.tier import Tier
 
-__all__ = (
-    "KEY_UNAVAILABLE",
-    "StoreApplier",
-    "WriteObserver",
-    "apply_in_rounds",
-    "mutation_log_fields",
-    "result_of_repeat",
-)
-
 logger = logging.getLogger(__name__)
 
 KEY_UNAVAILABLE: Final = ApplyResult(ApplyStatus.UNKNOWN, ZERO)

@@ -21,8 +21,6 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.reads import ReadPath
 from kvcore.node.writes.direct import DirectWriter
 
-__all__ = ("Backlog",)
-
 
 class Backlog:
     """Brings the store up to date for some keys.

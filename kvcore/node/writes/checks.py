@@ -19,8 +19,6 @@ from kvcore.backends.authenticator import SYSTEM_PREFIX
 from kvcore.backends.hook_arguments import PLUGIN_CALLER, ProposedWrite
 from kvcore.errors import RefusedByPluginError
 
-__all__ = ("WriteChecks",)
-
 logger = logging.getLogger(__name__)
 
 _LOG_INTERVAL_S: Final = 10.0

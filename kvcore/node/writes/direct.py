@@ -20,8 +20,6 @@ from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import StoreApplier, WriteObserver
 
-__all__ = ("DirectWriter", "StoreReply")
-
 StoreReply = ApplyResult | KvcoreError
 
 

@@ -27,8 +27,6 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import result_of_repeat
 from kvcore.node.writes.direct import DirectWriter, StoreReply
 
-__all__ = ("QueuedWriter", "SendResult")
-
 _MIN_STORE_WAIT_S: Final = 0.5
 """How long the store gets for a write that the cache has not taken, even if the request's deadline has passed."""
 

@@ -12,8 +12,6 @@ from kvcore.model import MAX_TTL_S, Version
 from kvcore.node.clock import HybridClock
 from kvcore.wire.validation.entries import EntryValidator, check_expiry
 
-__all__ = ("RestoreStatus", "check_ttl", "check_write")
-
 _YEAR_2000_MS: Final = 946_684_800_000
 """An earlier expiry is a mistake that would delete the key, such as the zero time of Go, or `new Date(seconds)`."""
 

@@ -43,8 +43,6 @@ from kvcore.node.writes.queued import QueuedWriter, SendResult
 from kvcore.node.writes.requests import RestoreStatus, check_write
 from kvcore.wire.validation.entries import EntryValidator
 
-__all__ = ("WritePath",)
-
 _APPLIED: Final = ApplyStatus.APPLIED  # in Python 3.11, looking up a member of an enum costs as much as three calls
 _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02

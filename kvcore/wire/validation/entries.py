@@ -16,8 +16,6 @@ from kvcore.wire.kv import EmbeddedValue
 from kvcore.wire.validation.errors import InvalidRequestError
 from kvcore.wire.validation.strict_json import check_json
 
-__all__ = ("EntryValidator", "check_expiry", "detect_media_type", "parse_embedded_value", "parse_media_type")
-
 _TOKEN: Final = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+"
 # As in RFC 9110. Possessive quantifiers (`*+`) keep the time linear.
 _MEDIA_TYPE: Final = re.compile(

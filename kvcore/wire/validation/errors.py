@@ -5,8 +5,6 @@ from __future__ import annotations
 from kvcore.errors import RequestError
 from kvcore.wire.problems import ProblemName
 
-__all__ = ("InvalidRequestError", "truncate_message")
-
 
 class InvalidRequestError(RequestError):
     """A request that does not have the form that the API requires. `problem` names the type of the response."""

@@ -8,8 +8,6 @@ import re
 from collections import Counter
 from typing import Any, Final
 
-__all__ = ("describe_duplicate_member", "describe_invalid_utf8", "describe_json_error", "describe_number_overflow")
-
 _ERROR_OFFSET: Final = re.compile(r"^(?:JSON is malformed: )?(.*) \(byte (\d+)\)$")
 _SURROGATE_ESCAPE: Final = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _UNTIL_LONE_SURROGATE: Final = re.compile(

@@ -21,19 +21,6 @@ from kvcore.wire.decoding import JsonDecoder, json_decoder
 from kvcore.wire.validation.errors import InvalidRequestError, truncate_message
 from kvcore.wire.validation.json_errors import describe_duplicate_member, describe_json_error, describe_number_overflow
 
-__all__ = (
-    "MAX_DEPTH",
-    "call_without_gc",
-    "check_content",
-    "check_depth",
-    "check_json",
-    "check_parts",
-    "decode_body",
-    "decode_unchecked",
-    "invalid_json",
-    "parse_json",
-)
-
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 

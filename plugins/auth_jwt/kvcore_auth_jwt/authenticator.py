@@ -18,8 +18,6 @@ from kvcore.plugin import Grant, ReloadedFile, Scope, SettingsError
 from kvcore_auth_jwt.keyset import KeySet, build_key_parser
 from kvcore_auth_jwt.settings import JwtSettings
 
-__all__ = ("JwtAuthenticator", "open_jwt")
-
 logger = logging.getLogger(__name__)
 
 _TOKEN_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+")

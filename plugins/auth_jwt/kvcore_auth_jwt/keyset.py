@@ -11,8 +11,6 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 from kvcore.plugin import SettingsError
 
-__all__ = ("KeySet", "build_key_parser")
-
 _ALGORITHMS_BY_CURVE: Final[Mapping[tuple[str, str], tuple[str, ...]]] = {
     ("EC", "P-256"): ("ES256",),
     ("EC", "P-384"): ("ES384",),

@@ -9,8 +9,6 @@ from msgspec import Meta
 
 from kvcore.plugin import SHOULD_AGREE
 
-__all__ = ("Algorithm", "JwtSettings")
-
 Algorithm = Literal["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]
 """Asymmetric algorithms only.
 

@@ -28,8 +28,6 @@ from kvcore.plugin import (
     slots,
 )
 
-__all__ = ("MemoryCache", "MemoryCacheSettings", "open_cache")
-
 # The memory of a slot in CPython 3.11 to 3.13, without its strings and value. A test compares this with real
 # allocations.
 _SLOT_BYTES: Final = 250

@@ -46,8 +46,6 @@ from kvcore_cache_redis.master import Argument, Script
 from kvcore_cache_redis.servers import ServerSurvey
 from kvcore_cache_redis.settings import RedisSettings
 
-__all__ = ("RedisCache", "open_redis")
-
 # The limits of one command. Redis runs one command at a time, so a large command would delay all other clients.
 _MAX_SLOTS: Final = 256
 _MAX_BYTES: Final = 1 << 20

@@ -16,8 +16,6 @@ from kvcore.plugin import ReloadedFiles, Secret, SettingsError, load_tls_context
 from kvcore_cache_redis.errors import DRIVER_ERRORS
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("Connector", "close", "ensure_connected")
-
 
 class Connector:
     """Makes clients for the Redis servers, or for the Sentinels, as the settings say.

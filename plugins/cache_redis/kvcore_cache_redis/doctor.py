@@ -16,8 +16,6 @@ from kvcore_cache_redis.errors import DRIVER_ERRORS, describe, explain, is_forbi
 from kvcore_cache_redis.master import check_commands
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("diagnose",)
-
 _Info = Mapping[str, Any]
 
 

@@ -12,17 +12,6 @@ from redis import exceptions
 
 from kvcore.plugin import FailureOutcome, UnavailableError
 
-__all__ = (
-    "DRIVER_ERRORS",
-    "describe",
-    "explain",
-    "is_cluster",
-    "is_forbidden",
-    "is_timeout",
-    "to_unavailable",
-    "translate_errors",
-)
-
 DRIVER_ERRORS: Final[tuple[type[Exception], ...]] = (
     exceptions.RedisError,
     exceptions.RedisClusterException,

@@ -32,8 +32,6 @@ from kvcore_cache_redis.errors import is_cluster, is_forbidden, is_timeout, tran
 from kvcore_cache_redis.master import CHECK_VALID_S, Master
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("MasterMonitor",)
-
 logger = logging.getLogger(__name__)
 
 _CHECK_INTERVAL_S: Final = 0.5

@@ -17,8 +17,6 @@ from kvcore.plugin import UnavailableError
 from kvcore_cache_redis.failover import MasterMonitor
 from kvcore_cache_redis.master import Master, Script
 
-__all__ = ("KeyLimit", "count_keys")
-
 logger = logging.getLogger(__name__)
 
 _COUNT: Final = Script("count")

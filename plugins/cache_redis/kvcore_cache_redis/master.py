@@ -41,8 +41,6 @@ from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, to_unavailable, translate_errors
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("CHECK_VALID_S", "Argument", "Master", "Script", "check_commands")
-
 logger = logging.getLogger(__name__)
 
 Argument = str | bytes | int

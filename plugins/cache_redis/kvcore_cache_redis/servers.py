@@ -15,8 +15,6 @@ from kvcore_cache_redis.connection import Connector, close
 from kvcore_cache_redis.errors import DRIVER_ERRORS, explain
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("ServerSurvey",)
-
 _TIMEOUT_S: Final = 1.0
 
 

@@ -12,8 +12,6 @@ from msgspec import Meta
 
 from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Secret, SettingsError, parse_url_query
 
-__all__ = ("Address", "RedisSettings", "RedisUrl")
-
 _SENTINEL: Final = re.compile(r"(?P<host>\[[^][/?#@\s]+\]|[^][:/?#@\s]+)(:(?P<port>[0-9]{1,5}))?")
 _NO_PORT: Final = 0
 _TRUE: Final = ("true", "yes", "1")

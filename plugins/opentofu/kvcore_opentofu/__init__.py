@@ -10,8 +10,6 @@ from msgspec import Meta
 
 from kvcore.plugin import hookimpl
 
-__all__ = ("OpenTofuSettings", "kvcore_routes", "kvcore_settings")
-
 
 class OpenTofuSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The table `[plugins.opentofu]`. Without it, the plugin is off."""

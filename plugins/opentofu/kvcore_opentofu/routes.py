@@ -28,8 +28,6 @@ from litestar.exceptions.http_exceptions import RequestEntityTooLarge
 from kvcore.plugin import JSON, Grant, KeyNotFoundError, RequestError, Service, ValueTooLargeError, check_json
 from kvcore_opentofu.state import LockDetails, LockError, State, read_lock_details
 
-__all__ = ("build_router",)
-
 logger = logging.getLogger(__name__)
 
 AnyRequest = Request[Any, Any, Any]

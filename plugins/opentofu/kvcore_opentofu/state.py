@@ -24,8 +24,6 @@ from kvcore.plugin import (
     json_decoder,
 )
 
-__all__ = ("LockDetails", "LockError", "State", "read_lock_details")
-
 
 class LockError(Exception):
     """The caller does not hold the lock. `holder` is the lock document of its holder, or None if there is no lock."""

@@ -8,8 +8,6 @@ from collections.abc import Callable, Sequence
 
 from kvcore.plugin import ApplyResult, ApplyStatus, Message, Mutation, UnavailableError, oldest_write_ms
 
-__all__ = ("ChannelQueue", "MemoryConsumer", "PendingMessage")
-
 
 class PendingMessage:
     """A message that has not been settled. For a probe, `future` is what the caller of `probe` waits for."""

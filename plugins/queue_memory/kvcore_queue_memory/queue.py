@@ -25,8 +25,6 @@ from kvcore.plugin import (
 )
 from kvcore_queue_memory.channel import ChannelQueue, MemoryConsumer, PendingMessage
 
-__all__ = ("MemoryQueue", "MemoryQueueSettings", "open_queue")
-
 
 class MemoryQueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The size of the queue."""

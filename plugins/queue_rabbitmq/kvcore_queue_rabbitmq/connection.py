@@ -20,8 +20,6 @@ from kvcore.plugin import FailureOutcome, UnavailableError, load_tls_context
 from kvcore_queue_rabbitmq.errors import format_error, translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("REPLY_TO", "RabbitConnection", "connect", "in_background", "tls_context")
-
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")

@@ -33,8 +33,6 @@ from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_back
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack
 
-__all__ = ("RabbitConsumer", "UnackedCounter")
-
 logger = logging.getLogger(__name__)
 
 _PREFETCH: Final = 64

@@ -18,8 +18,6 @@ from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack, unpack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("DeadLetterQueue",)
-
 _REQUEUE_TIMEOUT_S: Final = 2.0
 _MAX_LISTED_BYTES: Final = 64 << 20
 """A listing of dead letters ends after this many bytes, because it holds their values in memory."""

@@ -22,8 +22,6 @@ from kvcore_queue_rabbitmq.policies import format_policy_commands, format_policy
 from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.settings import Arguments, RabbitSettings
 
-__all__ = ("diagnose",)
-
 _CONFIRM_TIMEOUT_S: Final = 3.0
 _ARGUMENT_MISMATCH: Final = re.compile(r"inequivalent arg '([^']+)'")
 

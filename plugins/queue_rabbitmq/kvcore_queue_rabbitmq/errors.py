@@ -11,8 +11,6 @@ from aiormq.exceptions import ChannelAccessRefused, ChannelPreconditionFailed
 
 from kvcore.plugin import FailureOutcome, UnavailableError
 
-__all__ = ("NO_ACCESS", "format_error", "is_refusal", "translate_errors")
-
 NO_ACCESS: Final = "Connection.OpenOk"
 """This text in the driver's error means that the server has refused a valid login. The driver drops the reason."""
 

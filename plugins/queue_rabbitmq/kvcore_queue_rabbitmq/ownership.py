@@ -22,8 +22,6 @@ from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, tls_cont
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("ForeignQueueError", "accept", "claim")
-
 _CONSUMER_TIMEOUT_S: Final = 10.0
 """How long `accept` waits for the consumers to leave. Processes that switch to the accepted store need less time."""
 _POLL_INTERVAL_S: Final = 0.2

@@ -26,8 +26,6 @@ from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("PolicyGuard", "format_policy_commands", "format_policy_remedy")
-
 logger = logging.getLogger(__name__)
 
 _POLICIES: Final = {"expired": "message-ttl", "maxlen": "overflow drop-head"}

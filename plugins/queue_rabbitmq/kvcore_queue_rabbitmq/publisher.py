@@ -25,8 +25,6 @@ from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_back
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("REASON_HEADER", "REMOVED_HEADER", "Publisher", "get_message_id", "pack", "unpack")
-
 logger = logging.getLogger(__name__)
 
 _VERSION: Final = b"\x01"

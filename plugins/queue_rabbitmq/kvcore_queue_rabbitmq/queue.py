@@ -40,8 +40,6 @@ from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.servers import ask_broker
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("RabbitQueue", "open_rabbitmq")
-
 logger = logging.getLogger(__name__)
 
 _OPEN_TIMEOUT_S: Final = 3.0

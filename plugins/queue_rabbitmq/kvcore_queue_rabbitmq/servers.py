@@ -9,8 +9,6 @@ from kvcore.plugin import ServerState, UnavailableError
 from kvcore_queue_rabbitmq.connection import connect
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("ask_broker",)
-
 
 async def ask_broker(settings: RabbitSettings, host: str, tls: ssl.SSLContext | None) -> ServerState:
     """Log in to a broker, and return its state. This needs no management plugin."""

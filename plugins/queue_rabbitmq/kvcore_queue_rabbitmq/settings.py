@@ -11,8 +11,6 @@ from msgspec import Meta
 
 from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Channel, Secret, SettingsError, parse_url_query
 
-__all__ = ("Arguments", "RabbitSettings")
-
 Arguments = dict[str, str | int]
 Seconds = Annotated[float, Meta(ge=0.05, le=600)]
 

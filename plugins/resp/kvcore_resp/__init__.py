@@ -26,8 +26,6 @@ from kvcore.plugin import SHOULD_AGREE, Gateway, PluginContext, SettingsError, h
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-__all__ = ("RespSettings", "kvcore_lifespan", "kvcore_settings")
-
 
 class RespSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The table `[plugins.resp]`. Without it, the plugin is off."""

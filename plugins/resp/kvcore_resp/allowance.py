@@ -15,8 +15,6 @@ import msgspec
 
 from kvcore.plugin import RequestError
 
-__all__ = ("MAX_S", "QUICK_S", "Allowance", "ScriptTimeoutError")
-
 QUICK_S: Final = 0.002
 MAX_S: Final = 0.05
 _MAX_ITEMS: Final = 10_000

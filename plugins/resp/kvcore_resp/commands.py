@@ -15,8 +15,6 @@ from kvcore_resp.replies import CommandError, Reply
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
-__all__ = ("COMMANDS", "Command", "KeyCommand", "SessionCommand", "has_arity")
-
 
 class KeyCommand(msgspec.Struct, frozen=True):
     """A command on the keys that it names. It can be a part of a transaction.

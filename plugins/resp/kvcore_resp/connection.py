@@ -27,8 +27,6 @@ from kvcore_resp.storage import SMALL_BYTES, Client, Storage
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-__all__ = ("Connection",)
-
 logger = logging.getLogger(__name__)
 
 _MAX_BYTES_BEFORE_AUTH: Final = 10 << 10

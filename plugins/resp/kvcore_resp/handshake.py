@@ -13,20 +13,6 @@ from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply, Te
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
-__all__ = (
-    "auth",
-    "client",
-    "config",
-    "echo",
-    "hello",
-    "info",
-    "ping",
-    "quit_",
-    "select",
-    "subcommand_error",
-    "time_",
-)
-
 _REDIS_VERSION: Final = "8.4.0"
 """Clients choose their commands by this version. `IFEQ` and `DELEX` came with Redis 8.4."""
 _INFO: Final[dict[str, dict[str, object]]] = {

@@ -18,8 +18,6 @@ from kvcore_resp.operations import (
 )
 from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply, quote
 
-__all__ = ("delete", "delex", "exists", "expire", "persist", "rename", "ttl", "type_")
-
 
 def delete(database: Database, *names: bytes) -> Operation:
     """`DEL key [key …]` and `UNLINK`."""

@@ -18,8 +18,6 @@ from kvcore_resp.replies import OK, CommandError, Reply
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
-__all__ = ("dbsize", "flushdb", "keys", "scan")
-
 _PAGE_KEYS: Final = 1000
 _MAX_MATCHING_S: Final = 0.005
 _DEFAULT_COUNT: Final = b"100"

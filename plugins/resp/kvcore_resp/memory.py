@@ -6,8 +6,6 @@ from typing import Final
 
 from kvcore.plugin import Gateway, OverloadedError
 
-__all__ = ("TINY_BYTES", "ConnectionMemory")
-
 TINY_BYTES: Final = 8 << 10
 """A connection may hold this much input, and this much output, without counting it."""
 _WORD_COPIES: Final = 2

@@ -14,8 +14,6 @@ from prometheus_client.registry import Collector
 from kvcore.plugin import ForbiddenError, KvcoreError, UnauthenticatedError
 from kvcore_resp.replies import CommandError, MissingFeatureError, get_prefix
 
-__all__ = ("Metrics",)
-
 logger = logging.getLogger(__name__)
 
 _MAX_KINDS: Final = 100

@@ -13,21 +13,6 @@ import msgspec
 from kvcore.plugin import Entry, RequestError, Write, detect_media_type
 from kvcore_resp.replies import CommandError, Reply
 
-__all__ = (
-    "EXPIRY_UNITS",
-    "INTEGERS",
-    "MISSING_CONDITIONS",
-    "Database",
-    "Operation",
-    "arity_error",
-    "build_put",
-    "key_bytes",
-    "now_ms",
-    "parse_expiry",
-    "parse_integer",
-    "resolve_expiry",
-)
-
 INTEGERS: Final = range(-(2**63), 2**63)
 EXPIRY_UNITS: Final = {b"EX": 1000, b"PX": 1, b"EXAT": 1000, b"PXAT": 1}
 """The four ways to give an expiry, with the milliseconds of their unit."""

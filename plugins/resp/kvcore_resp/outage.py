@@ -19,8 +19,6 @@ from kvcore.plugin import (
     UnavailableError,
 )
 
-__all__ = ("Outage", "is_outage")
-
 T = TypeVar("T")
 
 _QUIET_S: Final = 5.0

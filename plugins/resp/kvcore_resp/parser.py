@@ -15,8 +15,6 @@ from typing import Final
 from kvcore.plugin import RequestError
 from kvcore_resp.replies import CommandError
 
-__all__ = ("WORD_BYTES", "Parser")
-
 WORD_BYTES: Final = 64
 """What each word adds to the size of its command, besides its content. So the size also limits the number of words."""
 

@@ -7,8 +7,6 @@ from typing import Final
 
 from kvcore.plugin import RequestError
 
-__all__ = ("Pattern",)
-
 _MAX_BYTES: Final = 1024
 _MAX_STEPS: Final = 1 << 21
 """The comparisons of bytes that one name may cost, which take about 10 ms."""

@@ -21,22 +21,6 @@ from kvcore.plugin import (
     UnsupportedError,
 )
 
-__all__ = (
-    "OK",
-    "CommandError",
-    "MissingFeatureError",
-    "NoScriptError",
-    "NullArray",
-    "Reply",
-    "Text",
-    "WrongPasswordError",
-    "encode",
-    "get_prefix",
-    "quote",
-    "repeated_bytes",
-    "reply_bytes",
-)
-
 OK: Final = "OK"
 
 _HTTP_ADVICE: Final = re.compile(r"^operation \d+: |; without an Idempotency-Key.*")

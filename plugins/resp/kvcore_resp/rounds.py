@@ -33,8 +33,6 @@ from kvcore_resp.replies import Reply, reply_bytes
 from kvcore_resp.session import NO_TOKEN
 from kvcore_resp.storage import SMALL_BYTES, Batch, Caller, ReadEntries, Storage
 
-__all__ = ("Scheduler",)
-
 logger = logging.getLogger(__name__)
 
 _MAX_RUN_CALLS: Final = 256

@@ -28,8 +28,6 @@ from kvcore_resp.allowance import Allowance, ScriptTimeoutError
 from kvcore_resp.operations import INTEGERS
 from kvcore_resp.replies import CommandError, MissingFeatureError, Reply, reply_bytes
 
-__all__ = ("Sandbox",)
-
 _MAX_BYTES: Final = 4 << 20
 """The memory of a script. `sandbox.lua` checks it every few instructions."""
 _MAX_HEAP_BYTES: Final = 3 * _MAX_BYTES

@@ -19,8 +19,6 @@ from kvcore_resp.sandbox import Sandbox
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
 
-__all__ = ("build_commands",)
-
 _MAX_SOURCE_BYTES: Final = 16 << 10
 """No limit on time can stop Lua's compiler, whose work can grow with the square of this size."""
 _MAX_KEPT_SCRIPTS: Final = 500

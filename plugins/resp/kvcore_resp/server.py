@@ -25,8 +25,6 @@ from kvcore_resp.storage import Storage
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-__all__ = ("Server",)
-
 _EVICTION_GRACE_S: Final = 1.0
 """For this time after a reply, a connection with a token is not evicted, because a command may be on its way."""
 

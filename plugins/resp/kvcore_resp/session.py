@@ -17,8 +17,6 @@ from kvcore_resp.replies import CommandError, MissingFeatureError, NoScriptError
 from kvcore_resp.state import Multi, State, authorize
 from kvcore_resp.storage import Caller
 
-__all__ = ("CALL_BYTES", "NO_TOKEN", "Call", "Session")
-
 NO_TOKEN: Final = Grant("", frozenset())
 """The grant of a connection without a valid token."""
 CALL_BYTES: Final = 512

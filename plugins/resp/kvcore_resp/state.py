@@ -9,8 +9,6 @@ from kvcore_resp.metrics import Metrics
 from kvcore_resp.operations import Database, Operation
 from kvcore_resp.storage import Client, Storage
 
-__all__ = ("Multi", "State", "authorize")
-
 
 class Multi(msgspec.Struct):
     """The transaction that `WATCH` and `MULTI` prepare.

@@ -42,8 +42,6 @@ from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-__all__ = ("SMALL_BYTES", "Batch", "Caller", "Client", "ReadEntries", "Storage", "WatchError")
-
 SMALL_BYTES: Final = 64 << 10
 """The node's memory budget always has room for a request of this size."""
 _ENTRY_BYTES: Final = 256

@@ -22,8 +22,6 @@ from kvcore_resp.operations import (
 )
 from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply
 
-__all__ = ("decrby", "get", "getdel", "getex", "getset", "incrby", "mget", "mset", "msetnx", "set_", "setex", "strlen")
-
 _EXPIRIES: Final = {b"KEEPTTL", b"PERSIST", *EXPIRY_UNITS}
 # Each option, with the other options that must not come before it.
 _GETEX_OPTIONS: Final = dict.fromkeys(_EXPIRIES - {b"KEEPTTL"}, _EXPIRIES)

@@ -10,8 +10,6 @@ from kvcore_resp.replies import OK, CommandError, NullArray, Reply
 from kvcore_resp.state import Multi, State, authorize
 from kvcore_resp.storage import Batch, Caller, WatchError
 
-__all__ = ("discard", "exec_", "multi", "unwatch", "watch")
-
 _VERSION_BYTES: Final = 128
 
 

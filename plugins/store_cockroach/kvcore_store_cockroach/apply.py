@@ -37,8 +37,6 @@ from kvcore.plugin import (
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
-__all__ = ("NO_FENCES", "BatchWriter", "build_entry_parameters", "split")
-
 _MAX_STATEMENT_BYTES: Final = 4 << 20
 """The approximate size limit of one statement. CockroachDB refuses messages of more than 16 MiB."""
 NO_FENCES: Final = "g"

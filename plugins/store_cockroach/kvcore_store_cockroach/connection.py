@@ -28,8 +28,6 @@ from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, COCKROACH_VARIABLES, statement
 from kvcore_store_cockroach.target import ServerAddress, Target
 
-__all__ = ("INITIAL_LIMITS", "Connection", "Server", "connect", "connect_to_any", "connect_to_primaries", "time_limit")
-
 _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
 """The first statements of a script on PostgreSQL, which runs all statements of one message as one transaction."""
 _PARAMETER: Final = re.compile(r"%\((\w+)\)b(::[\w\[\]]+)")

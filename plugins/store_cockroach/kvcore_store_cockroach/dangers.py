@@ -11,8 +11,6 @@ from typing import Final
 from kvcore.plugin import Finding
 from kvcore_store_cockroach.settings import PgwireSettings
 
-__all__ = ("describe_dangers",)
-
 _STORAGE: Final = ("fsync", "full_page_writes")
 _DANGERS: Final = {
     **{

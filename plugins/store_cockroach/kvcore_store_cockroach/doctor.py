@@ -22,8 +22,6 @@ from kvcore_store_cockroach.servers import describe_mismatch, identify, observe
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import ServerAddress, Target
 
-__all__ = ("diagnose",)
-
 _CHECK_TIMEOUT_S: Final = 3.0
 """How long the checks of one server may take."""
 _MAX_GC_TTL_S: Final = 3600

@@ -17,21 +17,6 @@ from psycopg_pool import TooManyRequests
 
 from kvcore.plugin import OverloadedError, UnavailableError
 
-__all__ = (
-    "CHANGED_TABLE",
-    "MIGRATE_REMEDY",
-    "NO_FREE_CONNECTION",
-    "Failure",
-    "Retry",
-    "StandbyError",
-    "WrongServerError",
-    "classify_error",
-    "format_error",
-    "note_statement",
-    "translate_errors",
-    "unavailable",
-)
-
 CHANGED_TABLE: Final = (
     "the database has another layout: if an older version of kvcore created it, export the keys with that version, and "
     "import them into a new schema. Otherwise restore a backup"

@@ -8,8 +8,6 @@ from typing import Final
 from kvcore.plugin import ClockSkewError, UnavailableError, Version, exponential_delays, version_ms
 from kvcore_store_cockroach.pool import Database
 
-__all__ = ("fence",)
-
 _MAX_POLL_S: Final = 0.1
 _MAX_FENCE_AHEAD_MS: Final = 60_000
 

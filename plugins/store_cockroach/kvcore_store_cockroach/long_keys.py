@@ -18,8 +18,6 @@ from typing import Any, Final
 from kvcore.plugin import KeyRange
 from kvcore_store_cockroach.sql import TextArray
 
-__all__ = ("has_long_key", "head", "highest_index_key", "to_index_range", "with_index_keys")
-
 _HEAD_BYTES: Final = 2048
 """This is a part of the stored format. Changing it hides existing keys."""
 _MIN_LONG_CHARACTERS: Final = _HEAD_BYTES // 4

@@ -51,8 +51,6 @@ from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import is_write
 from kvcore_store_cockroach.target import ServerAddress, Target
 
-__all__ = ("Database",)
-
 logger = logging.getLogger(__name__)
 
 _MAX_CONNECTION_AGE_S: Final = 300.0

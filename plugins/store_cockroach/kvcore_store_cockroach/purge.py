@@ -12,8 +12,6 @@ from psycopg.types.numeric import Int8
 from kvcore.plugin import ZERO, PurgeResult, Version, version_at, version_ms
 from kvcore_store_cockroach.pool import Database
 
-__all__ = ("Purger",)
-
 _MAX_ROWS: Final = 2_000
 _MAX_BYTES: Final = 16 << 20
 """A call stops freeing values after this many bytes, because it locks their rows, and writers have to wait for it."""

@@ -18,8 +18,6 @@ from kvcore.plugin import MAX_READ_BYTES, KeyMetadata, KeyRange, ScanPage
 from kvcore_store_cockroach.long_keys import has_long_key, head, highest_index_key, to_index_range
 from kvcore_store_cockroach.pool import Database
 
-__all__ = ("scan",)
-
 _MAX_CALL_S: Final = 0.3
 _STEP_ROWS: Final = 2_000
 _LONG_KEY_ROWS: Final = 128

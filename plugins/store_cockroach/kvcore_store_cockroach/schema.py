@@ -33,8 +33,6 @@ from kvcore_store_cockroach.errors import MIGRATE_REMEDY, Retry, classify_error,
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import Target
 
-__all__ = ("check", "check_privileges", "migrate", "migrations", "tables")
-
 _COLUMNS: Final = {
     "kvcore_migrations": {"name", "applied_at", "pinged_at"},
     "kvcore_entries": {"key", "version", "value", "media_type", "expires_at_ms"},

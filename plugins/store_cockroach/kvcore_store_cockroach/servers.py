@@ -31,8 +31,6 @@ from kvcore_store_cockroach.schema import check
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import ServerAddress, Target
 
-__all__ = ("Servers", "accept", "describe_mismatch", "identify", "observe")
-
 logger = logging.getLogger(__name__)
 
 _SURVEY_INTERVAL_S: Final = 5.0

@@ -9,8 +9,6 @@ from msgspec import Meta
 
 from kvcore.plugin import MUST_AGREE, SHOULD_AGREE, Secret
 
-__all__ = ("SCHEMA_PATTERN", "CockroachSettings", "PgwireSettings", "PostgresSettings")
-
 Host = Annotated[str, Meta(pattern=r"^(/[^,@]*|(\[[0-9A-Fa-f:.]+\]|[^\s:,@\[\]]+)(:[0-9]{1,5})?)$")]
 Hosts = Annotated[
     tuple[Host, ...],

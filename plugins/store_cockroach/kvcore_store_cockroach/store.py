@@ -48,8 +48,6 @@ from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import Int8Array, TextArray
 from kvcore_store_cockroach.transact import TransactionRunner
 
-__all__ = ("PgwireStore", "open_store")
-
 _MAX_STATEMENT_BYTES: Final = 4 * MAX_READ_BYTES
 """The maximum number of bytes of values that one statement returns for several keys."""
 _UNLIMITED: Final = 1 << 62

@@ -21,8 +21,6 @@ from kvcore.plugin import SettingsError, parse_url_query
 from kvcore_store_cockroach.settings import SCHEMA_PATTERN, CockroachSettings, PgwireSettings, PostgresSettings
 from kvcore_store_cockroach.sql import session_variables
 
-__all__ = ("ServerAddress", "Target")
-
 _PORTS: Final = {scheme: kind.port for kind in (CockroachSettings, PostgresSettings) for scheme in kind.schemes}
 _DEFAULTS: Final = {
     "gssencmode": "disable",

@@ -21,8 +21,6 @@ from kvcore_store_cockroach.errors import note_statement
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
-__all__ = ("TransactionRunner",)
-
 _IDLE_SHARE: Final = 0.625
 """The idle timeout of a transaction, as a fraction of the deadline of store calls.
 

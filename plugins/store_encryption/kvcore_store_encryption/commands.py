@@ -25,8 +25,6 @@ from kvcore_store_encryption.settings import WRAPPER_NAME
 if TYPE_CHECKING:
     from kvcore.client import Client
 
-__all__ = ("commands",)
-
 _OFF: Final = "off"
 _MAX_PASSES: Final = 5
 _MAX_PRINTED_FAILURES: Final = 20

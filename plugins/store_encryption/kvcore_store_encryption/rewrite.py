@@ -32,8 +32,6 @@ from kvcore.plugin import (
 if TYPE_CHECKING:
     from kvcore_store_encryption.store import EncryptedStore
 
-__all__ = ("RewritePage", "RewriteRequest", "rewrite_page")
-
 _PAGE_KEYS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
 """The size limit of a page. It is small, because other writes of the page's keys wait for its commit."""

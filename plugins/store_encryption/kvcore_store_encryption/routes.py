@@ -12,8 +12,6 @@ from kvcore.plugin import Grant, StoreWrapper, UnavailableError
 from kvcore_store_encryption.rewrite import RewritePage, RewriteRequest, rewrite_page
 from kvcore_store_encryption.store import EncryptedStore
 
-__all__ = ("rewrite",)
-
 logger = logging.getLogger(__name__)
 
 _TIMEOUT_S: Final = 20.0

@@ -12,8 +12,6 @@ from msgspec import Meta
 
 from kvcore.plugin import SHOULD_AGREE, Secret
 
-__all__ = ("KEY_ID_BYTES", "PLAINTEXT", "WRAPPER_NAME", "EncryptionSettings", "parse_keys")
-
 WRAPPER_NAME: Final = "encryption"
 PLAINTEXT: Final = "plaintext"
 """The word that stands for "not encrypted" in the list of keys. It is also used as the id of that entry."""

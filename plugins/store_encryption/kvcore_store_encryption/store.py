@@ -23,8 +23,6 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from kvcore.plugin import Entry, Store, StoreWrapper, UnreadableValueError
 from kvcore_store_encryption.settings import KEY_ID_BYTES, PLAINTEXT, WRAPPER_NAME, EncryptionSettings, parse_keys
 
-__all__ = ("EncryptedStore",)
-
 logger = logging.getLogger(__name__)
 
 _FORMAT: Final = b"\x01"

@@ -45,8 +45,6 @@ from kvcore.plugin import (
 )
 from kvcore_store_memory.expiry_heap import ExpiryHeap
 
-__all__ = ("MemoryStore", "MemoryStoreSettings", "open_store")
-
 _MAX_SCAN_KEYS: Final = 10_000
 """Maximum number of keys that one call of `scan` reads, since the event loop waits for it."""
 _MAX_LOG_BYTES: Final = 64 << 20

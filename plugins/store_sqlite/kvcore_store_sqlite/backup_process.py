@@ -23,8 +23,6 @@ from typing import IO, Final, Self, cast
 from kvcore.plugin import KvcoreError, SettingsError
 from kvcore_store_sqlite.copies import check_database, connect, copy_database, read_database, sync_folder
 
-__all__ = ("STALL_S", "BackupProcess")
-
 STALL_S: Final = 30.0
 """A backup that makes no progress for this long is abandoned."""
 _HEARTBEAT_S: Final = 0.25

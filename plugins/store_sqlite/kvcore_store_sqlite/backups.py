@@ -40,8 +40,6 @@ if TYPE_CHECKING:
     from kvcore.plugin import PluginContext
     from kvcore_store_sqlite.store import SqliteStore
 
-__all__ = ("AGE_METRIC", "BackupSchedule")
-
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")

@@ -14,8 +14,6 @@ import struct
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-__all__ = ("PAGE_BYTES", "POINTER_BYTES", "Cell", "TreePage", "parse_columns", "read_pointer")
-
 PAGE_BYTES: Final = 4096
 """SQLite's default, which kvcore never changes. The size in the header is not used, because it may be damaged."""
 POINTER_BYTES: Final = 4

@@ -20,8 +20,6 @@ from kvcore_store_sqlite.pages import Pages, Record
 from kvcore_store_sqlite.rows import SHORT_KEY_BYTES, TABLES
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("Census", "count_stray_values", "take_census")
-
 _MAX_RUN: Final = 2
 """The table and its index may each lose one of two neighbours with an interior page."""
 _MIN_KEYS: Final = 100

@@ -14,8 +14,6 @@ from kvcore_store_sqlite.damage import KnownDamage
 from kvcore_store_sqlite.errors import REPAIR
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("append", "read_header", "read_last_number", "read_record", "shorten")
-
 _RECORD_DECODER: Final = json_decoder(ChangeRecord)
 _SHORTEN_BYTES: Final = 64 << 10
 _KEPT_BYTES: Final = 256 << 10

@@ -19,8 +19,6 @@ from zlib import crc32
 
 from kvcore.plugin import Entry, KeyMetadata, UnreadableEntry, Version, version_at
 
-__all__ = ("compute_checksums", "damaged_entry", "decode_metadata", "verify_metadata", "verify_value")
-
 _DAMAGED: Final = "it is damaged in the database. `kvctl sqlite check` lists all damage, and says how to repair it"
 
 

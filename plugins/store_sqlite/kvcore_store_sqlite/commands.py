@@ -9,8 +9,6 @@ import typer
 
 from kvcore.plugin import AsJson, ConfigFile, LazyImport
 
-__all__ = ("commands",)
-
 DatabaseOption = Annotated[
     Path | None,
     typer.Option("--path", metavar="FILE", help="The database file. Default: store.sqlite.path."),

@@ -21,8 +21,6 @@ from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.schema import schema_version
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("CheckResult", "check_database", "connect", "copy_database", "read_database", "sync_folder")
-
 _BUSY_TIMEOUT_MS: Final = 10_000
 _PAGES_PER_STEP: Final = 256
 

@@ -13,8 +13,6 @@ from kvcore.plugin import RESERVED_PREFIX, TOKENS_ROW, Entry, UnreadableEntry
 from kvcore_store_sqlite import rows
 from kvcore_store_sqlite.errors import DAMAGE_ERRORS, REPAIR, damaged, describe_error, unavailable
 
-__all__ = ("DAMAGE_WARNING", "KnownDamage", "describe_key")
-
 logger = logging.getLogger(__name__)
 
 DAMAGE_WARNING: Final = f"the database is damaged: {REPAIR}. `kvctl sqlite check` lists the damage"

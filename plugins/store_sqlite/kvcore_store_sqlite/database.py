@@ -22,8 +22,6 @@ from kvcore_store_sqlite.schema import migrate_schema, schema_version
 from kvcore_store_sqlite.space import DiskSpace
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("DatabaseFile", "make_folder", "read_schema_version")
-
 logger = logging.getLogger(__name__)
 
 _BUSY_TIMEOUT_MS: Final = 10_000

@@ -12,8 +12,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-__all__ = ("DiskReserve",)
-
 _BLOCK_BYTES: Final = 4096
 
 

@@ -17,8 +17,6 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, Generic, TypeVar
 
-__all__ = ("DiskThread",)
-
 _INITIAL_WAIT_S: Final = 0.001
 _GIL_RELEASE_INTERVAL_S: Final = 0.001
 _GIL_RELEASE_S: Final = 0.0001

@@ -10,8 +10,6 @@ from kvcore_store_sqlite.migrate import pending_migrations
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.store import open_sqlite
 
-__all__ = ("diagnose",)
-
 
 async def diagnose(settings: SqliteSettings) -> Diagnosis:
     """Open the database as a node does, without creating or upgrading it."""

@@ -10,19 +10,6 @@ import apsw
 
 from kvcore.plugin import DamagedStoreError, DiskFullError, FailureOutcome, KvcoreError, ReadOnlyError, UnavailableError
 
-__all__ = (
-    "DAMAGE_ERRORS",
-    "DRIVER_ERRORS",
-    "REPAIR",
-    "damaged",
-    "describe_error",
-    "disk_full",
-    "read_only",
-    "to_write_error",
-    "translate_errors",
-    "unavailable",
-)
-
 REPAIR: Final = "stop the node, and run `kvctl sqlite repair`"
 DRIVER_ERRORS: Final = (apsw.Error, UnicodeDecodeError)
 DAMAGE_ERRORS: Final = (apsw.CorruptError, apsw.FormatError, UnicodeDecodeError)

@@ -10,8 +10,6 @@ import apsw
 from kvcore.plugin import ZERO, Version
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("find_fences",)
-
 
 def find_fences(connection: apsw.Connection, bounds: Iterable[tuple[str, Version]]) -> dict[str, Version]:
     """Return the version of the highest prefix fence that covers each key.

@@ -25,8 +25,6 @@ from kvcore_store_sqlite.cells import PAGE_BYTES, POINTER_BYTES, TreePage, read_
 from kvcore_store_sqlite.census import count_stray_values, take_census
 from kvcore_store_sqlite.pages import INITIAL_PAGES, Pages
 
-__all__ = ("read_freelist", "search_freelist")
-
 _FREELIST_OFFSET: Final = 32
 _FULL_TRUNK: Final = PAGE_BYTES // POINTER_BYTES - 8
 """How many pages a full trunk lists. SQLite changes only the first trunk, and puts a new trunk before it when it is

@@ -23,8 +23,6 @@ from kvcore_store_sqlite.damage import KnownDamage
 from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("scan",)
-
 _MAX_KEYS: Final = 4_000
 _MAX_CHARACTERS: Final = 1 << 20
 """A call of `scan` stops after this many keys or characters, which take a few milliseconds."""

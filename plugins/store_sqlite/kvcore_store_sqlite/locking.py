@@ -22,8 +22,6 @@ from typing import Final
 
 from kvcore.plugin import SettingsError
 
-__all__ = ("InUseError", "lock", "lock_for_reading", "open_locked", "path_error")
-
 _LOCK_BYTE: Final = 0x4000_0000 + 512
 """The first byte after those that SQLite locks; https://www.sqlite.org/fileformat2.html#the_lock_byte_page."""
 _locked_files: Final[set[tuple[int, int]]] = set()

@@ -22,8 +22,6 @@ from kvcore_store_sqlite.salvage import Salvage
 from kvcore_store_sqlite.schema import NewerSchemaError
 from kvcore_store_sqlite.settings import SqliteSettings
 
-__all__ = ("backup", "check", "repair", "restore")
-
 _TOMBSTONE_NOTE: Final = ". This number also counts recently deleted keys, which stay deleted"
 _ALLOW_DAMAGED: Final = "restore its intact keys with `kvctl sqlite restore --allow-damaged`"
 _FILE_COPY_WARNING: Final = (

@@ -17,8 +17,6 @@ from kvcore_store_sqlite.schema import read_identity, schema_version
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.sql import migrations
 
-__all__ = ("accept", "migrate", "pending_migrations")
-
 
 async def migrate(settings: SqliteSettings) -> Sequence[str]:
     """Apply the migrations that an existing database lacks, and return their numbers.

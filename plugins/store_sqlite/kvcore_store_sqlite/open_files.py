@@ -14,8 +14,6 @@ import apsw
 
 from kvcore_store_sqlite.errors import read_only
 
-__all__ = ("OpenFiles", "is_backup")
-
 _FILE_LOST: Final = (
     "the database file was removed, replaced or changed by another program. If it was moved, move it back. Otherwise run"
     " `kvctl export` before you stop this node, to save the data that it still has"

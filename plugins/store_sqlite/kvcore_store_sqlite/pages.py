@@ -18,8 +18,6 @@ from typing import BinaryIO, Final, NamedTuple
 from kvcore_store_sqlite.cells import PAGE_BYTES, POINTER_BYTES, Cell, TreePage, parse_columns, read_pointer
 from kvcore_store_sqlite.schema import APPLICATION_ID
 
-__all__ = ("INITIAL_PAGES", "Pages", "Record")
-
 INITIAL_PAGES: Final = range(2, 22)
 """The first migration fills these pages with 18 roots and 2 pages of the schema, so they are never free."""
 _FILE_HEADER_BYTES: Final = 100

@@ -11,8 +11,6 @@ from kvcore_store_sqlite import changelog
 from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES, TABLES
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("purge",)
-
 _MAX_PURGE_BYTES: Final = 16 << 20
 """A purge stops after this many bytes of keys and values, because SQLite must read a value to free its pages."""
 

@@ -14,8 +14,6 @@ from kvcore_store_sqlite.database import make_folder
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import open_locked, path_error
 
-__all__ = ("replace_database",)
-
 
 def replace_database(path: Path, write: Callable[[Path], object], archive_path: Path, *, is_restore: bool) -> bool:
     """Replace the database at `path` with the file that `write` creates, and keep the old database as `archive_path`.

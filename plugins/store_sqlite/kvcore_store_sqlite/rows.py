@@ -18,19 +18,6 @@ from kvcore.plugin import MAX_KEY_BYTES, MAX_READ_BYTES, Entry, Mutation
 from kvcore_store_sqlite.checksums import compute_checksums, damaged_entry, verify_metadata, verify_value
 from kvcore_store_sqlite.sql import statement
 
-__all__ = (
-    "ENTRIES",
-    "LONG_ENTRIES",
-    "SHORT_KEY_BYTES",
-    "SMALL_VALUE_BYTES",
-    "TABLES",
-    "iterate",
-    "put",
-    "read",
-    "read_metadata",
-    "write",
-)
-
 ENTRIES: Final = "kvcore_entries"
 LONG_ENTRIES: Final = "kvcore_long_entries"
 TABLES: Final = (ENTRIES, LONG_ENTRIES)

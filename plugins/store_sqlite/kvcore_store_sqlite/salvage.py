@@ -29,8 +29,6 @@ from kvcore_store_sqlite.pages import Pages, Record
 from kvcore_store_sqlite.schema import format_series_id, migrate_schema
 from kvcore_store_sqlite.sql import migrations, statement
 
-__all__ = ("Salvage",)
-
 _MIGRATIONS_ROOT: Final = 2
 """The root page of `kvcore_migrations`, which is the first table of every database."""
 _TIMESTAMP: Final = re.compile(rb"[0-9a-f]{24}")

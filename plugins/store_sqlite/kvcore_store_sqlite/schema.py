@@ -12,17 +12,6 @@ from kvcore.plugin import SettingsError, StoreIdentity, derive_store_id, may_use
 from kvcore_store_sqlite.locking import path_error
 from kvcore_store_sqlite.sql import compact, migrations
 
-__all__ = (
-    "APPLICATION_ID",
-    "BackupSeries",
-    "NewerSchemaError",
-    "format_series_id",
-    "migrate_schema",
-    "read_backup_series",
-    "read_identity",
-    "schema_version",
-)
-
 APPLICATION_ID: Final = 0x6B766372
 _OTHER_LAYOUT: Final = (
     "this database has another layout than this version of kvcore expects ({name} differs). If another version has"

@@ -14,8 +14,6 @@ from kvcore_store_sqlite.errors import REPAIR
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("read_snapshot", "write_commit")
-
 
 def read_snapshot(connection: apsw.Connection, transaction: Transaction, damage: KnownDamage) -> Snapshot:
     """Read the entries, saved results, prefix fences and purge horizon that a transaction needs.

@@ -25,8 +25,6 @@ import apsw
 
 from kvcore_store_sqlite.disk_reserve import DiskReserve
 
-__all__ = ("DiskSpace",)
-
 _MIN_SPARE_BYTES: Final = 256 << 10
 """The spare space that even deletes must leave. It is enough to start a node and to commit a small transaction."""
 _DEFAULT_SPARE_BYTES: Final = 2 << 20

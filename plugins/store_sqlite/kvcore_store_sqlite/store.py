@@ -64,8 +64,6 @@ from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.writer import DiskWriter, Written
 
-__all__ = ("SqliteStore", "open_sqlite")
-
 _LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=64 << 20)
 _APPLIED: Final = ApplyStatus.APPLIED
 _RECENT_COMMIT_S: Final = 1.0

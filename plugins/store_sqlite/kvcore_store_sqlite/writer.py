@@ -20,8 +20,6 @@ from kvcore_store_sqlite.errors import DRIVER_ERRORS, disk_full, to_write_error,
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("DiskWriter", "Written")
-
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")

@@ -26,8 +26,6 @@ from kvcore.plugin import SettingsError
 from kvcore_tracing_otel.settings import OtelSettings, parse_headers
 from kvcore_tracing_otel.tracer import OtelTracer
 
-__all__ = ("open_tracer",)
-
 logger = logging.getLogger(__name__)
 
 _QUEUE_SPANS: Final = 8192

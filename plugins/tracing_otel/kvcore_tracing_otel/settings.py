@@ -11,8 +11,6 @@ from msgspec import Meta
 
 from kvcore.plugin import Secret, SettingsError
 
-__all__ = ("OtelSettings", "parse_headers")
-
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE: Final = re.compile(r"[!-~](?:[ -~]*[!-~])?")
 

@@ -12,8 +12,6 @@ from opentelemetry.trace.status import Status, StatusCode
 
 from kvcore.plugin import SpanKind
 
-__all__ = ("OtelSpan", "OtelTracer")
-
 _KINDS: Final[Mapping[SpanKind, trace.SpanKind]] = {
     "server": trace.SpanKind.SERVER,
     "client": trace.SpanKind.CLIENT,

@@ -10,8 +10,6 @@ from msgspec import Meta
 
 from kvcore.plugin import SHOULD_AGREE, LazyImport, ProposedWrite, hookimpl
 
-__all__ = ("JsonSchemaSettings", "kvcore_check_write", "kvcore_settings")
-
 _build_check = LazyImport("kvcore_validate_jsonschema.check:build_check", extra="jsonschema")
 
 

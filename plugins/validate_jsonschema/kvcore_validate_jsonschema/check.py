@@ -10,8 +10,6 @@ import jsonschema_rs
 
 from kvcore.plugin import JSON, ProposedWrite, RefusedByPluginError, SettingsError
 
-__all__ = ("build_check",)
-
 
 def build_check(files: Mapping[str, str]) -> Callable[[ProposedWrite], None]:
     """Return the function that checks a write. `files` has the path of a schema for each key prefix.

@@ -20,8 +20,6 @@ from tests.consistency.feed.database import Sql
 from tests.consistency.feed.watchers import State, Totals, Watcher
 from tests.consistency.feed.writers import write
 
-__all__ = ("Checker",)
-
 _PREFIXES: Final = ("feed-check/a/", "feed-check/b/")
 _WRITERS: Final = 6
 _EVENTS: Final = 1500

@@ -18,8 +18,6 @@ from deploy.servers import Database
 from kvcore.testing.waiting import now_ms
 from tests.consistency.feed.watchers import State
 
-__all__ = ("Sql",)
-
 # A deferred trigger runs at commit, after the change was logged. Other transactions overtake this one.
 _DELAY_COMMITS: Final = """
 CREATE FUNCTION wait_at_commit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.3); RETURN NULL; END';

@@ -12,8 +12,6 @@ from tests.cluster.fault_runner import Fault
 from tests.cluster.test_faults import QUICK_FAULTS, SLOW_FAULTS
 from tests.support.topology import Topology
 
-__all__ = ("FAULTS", "inject")
-
 T = TypeVar("T", bound=Topology)
 
 

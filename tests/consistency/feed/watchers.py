@@ -19,8 +19,6 @@ import httpx
 
 from kvcore.model import ZERO
 
-__all__ = ("State", "Totals", "Watcher")
-
 
 class State(NamedTuple):
     """The state of a key. `value` is None after a deletion, and for a watcher without values."""

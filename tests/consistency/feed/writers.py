@@ -14,8 +14,6 @@ from tests.cluster.history import History, WriteStatus
 from tests.cluster.load import Client
 from tests.support.connection import Connection, NoResponseError
 
-__all__ = ("write",)
-
 
 async def write(
     urls: Sequence[str], prefixes: Sequence[str], random: Random, counts: Counter[str], stop: asyncio.Event

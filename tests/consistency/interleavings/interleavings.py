@@ -39,20 +39,6 @@ from kvcore.node.cache.refresher import build_refreshes
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from tests.support.fake_cluster import make_settings
 
-__all__ = (
-    "ACCEPTED",
-    "AMBIGUOUS",
-    "ATOMIC_INSTALL",
-    "DIRECT",
-    "EARLY_INSTALL",
-    "LATE_RESERVE",
-    "QUEUED",
-    "Rules",
-    "Scenario",
-    "Violation",
-    "explore",
-)
-
 Action = Literal[
     "reserves", "publishes", "installs", "publishes and installs", "commits", "refreshes", "refreshes without its lease"
 ]

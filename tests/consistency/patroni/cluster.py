@@ -17,8 +17,6 @@ from deploy.servers.postgresql import find_postgres_executable, server_user
 from deploy.servers.process import clean_environment, run_tool, wait_until
 from deploy.servers.process_tree import freeze, kill_frozen
 
-__all__ = ("PatroniCluster",)
-
 _SETTINGS: Final = {"synchronous_mode": True, "ttl": 20, "loop_wait": 2, "retry_timeout": 5}
 """Those of docs/deploy/production.md."""
 _TIMEOUT_S: Final = 90.0

@@ -16,8 +16,6 @@ from kvcore.model import Ack
 from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write
 from tests.support.connection import Connection, NoResponseError, Response
 
-__all__ = ("NO_CACHE", "Recorder", "RetryingRecorder", "add_earlier_attempts", "count_retries")
-
 NO_CACHE: Final = {"Cache-Control": "no-cache"}
 _RETRIES: Final = Retries(try_timeout_s=0.5, max_delay_s=0.2)
 """Most faults last longer than this timeout."""

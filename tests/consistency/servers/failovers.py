@@ -18,8 +18,6 @@ from tests.cluster.fault_runner import Fault
 from tests.cluster.probes import database_is_up
 from tests.support.links import LinkedTopology
 
-__all__ = ("FAILOVERS", "FailoverTopology")
-
 
 class FailoverTopology(LinkedTopology):
     """A topology whose processes know both servers of a PostgreSQL pair, or only the `pooler` in front of it.

@@ -13,8 +13,6 @@ from tests.cluster.fault_runner import Fault
 from tests.consistency.feed.faults import FAULTS
 from tests.support.links import Direction, LinkedTopology
 
-__all__ = ("MakeFault", "mostly", "partition", "schedule")
-
 MakeFault = Callable[[LinkedTopology], Fault]
 T = TypeVar("T", bound=LinkedTopology)
 

@@ -12,8 +12,6 @@ from kvcore.errors import UnavailableError
 from kvcore.model import Ack
 from tests.support.connection import Connection, NoResponseError, Response
 
-__all__ = ("HttpHistoryApi",)
-
 
 class HttpHistoryApi:
     """Makes each attempt on a random node."""

@@ -28,8 +28,6 @@ from tests.consistency.servers.transactions import send_transaction
 from tests.consistency.transactions import TransactionClient, record_transaction
 from tests.consistency.workloads import WORKLOADS
 
-__all__ = ("MAX_STALENESS_S", "Round")
-
 MAX_STALENESS_S: Final = 5.0
 """The default of `cache.max_staleness_s`."""
 

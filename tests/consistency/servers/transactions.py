@@ -8,12 +8,11 @@ from contextlib import closing
 from random import Random
 from typing import Any
 
+from kvcore.backends.operations import Check, Condition, Get, Patch, Write
 from kvcore.model import ZERO, Version
-from kvcore.node.service import Check, Condition, Get, Operation, Patch, Write
+from kvcore.node.transactions.operations import Operation
 from tests.consistency.transactions import Outcome
 from tests.support.connection import Connection, NoResponseError, Response
-
-__all__ = ("send_transaction",)
 
 
 async def send_transaction(

@@ -25,8 +25,6 @@ from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.network import Link, Network, StoreLink
 
-__all__ = ("CacheServer", "StoreServers", "TimelineCacheLink", "TimelineStoreLink")
-
 T = TypeVar("T")
 Method = Callable[..., Coroutine[Any, Any, T]]
 

@@ -7,13 +7,12 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
+from kvcore.backends.operations import Patch, Write
 from kvcore.errors import UnavailableError, unwrap
 from kvcore.model import Ack
-from kvcore.node.service import KeyValueService, Patch, Write
+from kvcore.node.service import KeyValueService
 from tests.consistency.history import HistoryWorkload
 from tests.consistency.simulation.simulation import Run, SimulatedCluster, choose_faults, cluster_for, run_scenario
-
-__all__ = ("simulate_history",)
 
 T = TypeVar("T")
 

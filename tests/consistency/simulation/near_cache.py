@@ -26,6 +26,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
 
+from kvcore.backends.operations import Write
 from kvcore.client import AsyncClient, Retries, Value
 from kvcore.client._endpoint import RESPONSE_TIMED_OUT, Endpoint
 from kvcore.client._responses import ReceivedResponse
@@ -34,7 +35,6 @@ from kvcore.errors import KvcoreError, UnauthenticatedError, VersionNotReachedEr
 from kvcore.http.problems import problem_response
 from kvcore.model import JSON, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version, to_datetime
 from kvcore.node.changes.log import Position
-from kvcore.node.service import Write
 from kvcore.wire.changes import NOW, Change, ChangePage
 from tests.consistency.simulation.network import run_sync
 from tests.consistency.simulation.simulation import (
@@ -45,8 +45,6 @@ from tests.consistency.simulation.simulation import (
     SimulatedCluster,
     run_scenario,
 )
-
-__all__ = ("simulate_near_cache",)
 
 _SPEED = 5 / MAX_STALENESS_S
 _CLUSTER_FAULTS = ("backlog", "delay", "reset", "node crash", "partition", "eviction", "cache loss", "failover")

@@ -15,8 +15,6 @@ from kvcore.backends import Capability, Channel, Commit, Delivery, Message, Snap
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, Mutation
 
-__all__ = ("Link", "Network", "Outage", "QueueLink", "StoreLink", "run_sync", "server_capabilities")
-
 Outage = Literal["refused", "requests lost", "responses lost"]
 T = TypeVar("T")
 

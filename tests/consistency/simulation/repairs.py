@@ -16,12 +16,10 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from kvcore.backends import Kind
+from kvcore.backends.operations import ReadResult
 from kvcore.model import Entry, Mutation, version_at
-from kvcore.node.service import ReadResult
 from tests.consistency.simulation.network import Link, run_sync
 from tests.consistency.simulation.simulation import EPOCH_MS, Run, SimulatedCluster, resolve_settings, run_scenario
-
-__all__ = ("FAULTS", "MAX_STALENESS_S", "simulate_repairs")
 
 MAX_STALENESS_S = 5.0
 _REPAIRER_FAULTS = ("kill", "pause", "cut")

@@ -25,9 +25,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvcore.backends import Kind
+from kvcore.backends.operations import ABSENT, Condition, ReadResult, Write, WriteResult
 from kvcore.errors import ClockSkewError, ConditionFailedError, KvcoreError, NotInHistoryError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, ZERO, Ack, ApplyResult, Entry, Mutation, Version, version_ms
-from kvcore.node.service import ABSENT, Condition, KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
+from kvcore.node.service import KeyValueService
+from kvcore.node.writes.requests import RestoreStatus
 from tests.consistency.simulation.network import run_sync
 from tests.consistency.simulation.simulation import (
     EPOCH_MS,
@@ -37,8 +39,6 @@ from tests.consistency.simulation.simulation import (
     resolve_settings,
     run_scenario,
 )
-
-__all__ = ("simulate_retention",)
 
 _RETENTION_S = 1.0
 _MIN_RETENTION_S = 0.5

@@ -33,19 +33,24 @@ from unittest.mock import patch
 
 from msgspec import structs
 
-from kvcore.backends import BackendFactory, Capability, IdentityTracker, Kind, RefreshRequest
+from kvcore import plugin
+from kvcore.backends.cache import RefreshRequest
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory, Kind
+from kvcore.backends.identity import IdentityTracker
+from kvcore.backends.operations import ABSENT, PRESENT, Condition, ReadResult, WriteResult
 from kvcore.backends.slots import Lease
 from kvcore.config import ResolvedSettings, resolve
 from kvcore.errors import ConditionFailedError, IdempotencyKeyReusedError, UnavailableError
 from kvcore.hookspecs import hookimpl
 from kvcore.model import ZERO, Ack, Entry, Version
-from kvcore.node import service
 from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node, open_worker
-from kvcore.node.service import ABSENT, PRESENT, Condition, KeyValueService, ReadResult, WriteResult
+from kvcore.node.service import KeyValueService
 from kvcore.node.tiers import tier
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
+from kvcore.node.transactions import operations as transactions
 from kvcore.node.tuning import Tuning
 from kvcore.registry import KINDS, load_plugins
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
@@ -66,19 +71,6 @@ from tests.consistency.simulation.network import (
 from tests.consistency.transactions import Outcome, TransactionClient, record_transaction, to_checker_condition
 from tests.consistency.workloads import LOCK_TTL_S, WORKLOADS, Workload
 from tests.support.virtual_time import VirtualTimeLoop
-
-__all__ = (
-    "EPOCH_MS",
-    "MAX_STALENESS_S",
-    "FailoverCluster",
-    "Run",
-    "SimulatedCluster",
-    "choose_faults",
-    "cluster_for",
-    "resolve_settings",
-    "run_scenario",
-    "simulate",
-)
 
 MAX_STALENESS_S = 1.0
 _QUIET_S = 1.6
@@ -475,18 +467,18 @@ class _Clients:
                 self.etags[key].append(result.entry.version)
             self.history.append(replace(read, mode="unconfirmed") if result.cache == "unconfirmed" else read)
 
-    def _build_write(self, key: str, operation: str, *, is_idempotent: bool) -> service.Write:
+    def _build_write(self, key: str, operation: str, *, is_idempotent: bool) -> plugin.Write:
         rng, name = self.rng, b"%d" % next(self.numbers)
         conditions = {"present": PRESENT, "absent": ABSENT}
         if self.etags[key]:
             conditions["match"] = Condition(rng.choice(self.etags[key][-rng.randint(1, 3) :]))
         condition, value = conditions.get(operation), name if rng.random() < 0.75 else None
-        return service.Write(
+        return plugin.Write(
             key, value, condition=condition, idempotency_key=name if condition and is_idempotent else b""
         )
 
     async def _write(
-        self, request: service.Write, ack: Ack = "stored", *, caller: str = "", has_rival: bool = False
+        self, request: plugin.Write, ack: Ack = "stored", *, caller: str = "", has_rival: bool = False
     ) -> tuple[Write, bool]:
         """Send a write, and repeat it if it has an idempotency key. Return its record, and whether it got 422."""
         key, condition, start = request.key, request.condition, self.now()
@@ -532,7 +524,7 @@ class _Clients:
     async def _update_lost_write(self, key: str, version: Version) -> None:
         """Evict an accepted write, and name its version in a condition."""
         await self.cluster.evict(key)
-        request = service.Write(key, b"%d" % next(self.numbers), condition=Condition(version))
+        request = plugin.Write(key, b"%d" % next(self.numbers), condition=Condition(version))
         write, _ = await self._write(request)
         self.history.append(write)
         self.counts[f"conditions on an evicted accepted write, {write.result}"] += 1
@@ -565,7 +557,7 @@ class _Clients:
             await asyncio.sleep(rng.uniform(0, rng.choice((0.001, 0.1))))
             key, condition = rng.choice(self.cluster.keys), rng.choice((PRESENT, ABSENT))
             value = b"%d" % next(self.numbers)
-            request = service.Write(key, value, condition=condition, idempotency_key=idempotency_key)
+            request = plugin.Write(key, value, condition=condition, idempotency_key=idempotency_key)
             return await self._write(request, caller=caller, has_rival=are_rivals)
 
         writes, refusals = zip(*await asyncio.gather(*map(send, callers)), strict=True)
@@ -588,18 +580,16 @@ class _Clients:
         both = [writes for writes in self.rivals if all(write.value in seen for write in writes)]
         return [f"two requests with one idempotency key took effect: {writes}" for writes in both]
 
-    async def _send_transaction(self, operations: Sequence[service.Operation], idempotency_key: bytes) -> Outcome:
+    async def _send_transaction(self, operations: Sequence[transactions.Operation], idempotency_key: bytes) -> Outcome:
         node = await self._node()
         response: object
         match operations:
-            case [service.Patch() as update]:
+            case [plugin.Patch() as update]:
                 (response,) = await node.service.patch([structs.replace(update, idempotency_key=idempotency_key)])
-            case [service.Write(ttl_s=int()) as write]:
+            case [plugin.Write(ttl_s=int()) as write]:
                 (response,) = await node.service.write([structs.replace(write, idempotency_key=idempotency_key)])
             case _:
-                (response,) = await node.service.transact_many(
-                    [service.TransactionRequest(operations, idempotency_key)]
-                )
+                (response,) = await node.service.transact_many([plugin.TransactionRequest(operations, idempotency_key)])
         self._check_availability(response)
         return Outcome("unknown") if node.crashed else _to_outcome(response)
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-__all__ = ("ExpressionNames", "Matcher", "expand_variables", "parse_names")
-
 _VARIABLES: Final = {"$__rate_interval": "5m", "$job": ".+", "$instance": ".+", "$tier": ".+"}
 _RANGE: Final = re.compile(r"\[[^\]]*\]")
 _SELECTOR: Final = re.compile(r"(?P<name>[a-zA-Z_:][\w:]*)\s*\{(?P<matchers>[^}]*)\}")

@@ -8,8 +8,6 @@ from typing import Any, Final
 
 import yaml
 
-__all__ = ("MONITORING", "alerts", "jobs", "read", "rules")
-
 MONITORING: Final = Path(__file__).parents[3] / "deploy" / "monitoring"
 
 

@@ -11,9 +11,10 @@ from typing import Any
 import httpx
 import pytest
 
+from kvcore.backends.operations import Write
 from kvcore.client import Client
 from kvcore.config import resolve_mapping
-from kvcore.node.service import KeyValueService, Write
+from kvcore.node.service import KeyValueService
 from kvcore.registry import load_plugins
 from tests.support.tokens import hash_token, new_token
 

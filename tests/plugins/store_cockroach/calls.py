@@ -20,8 +20,6 @@ from kvcore_store_cockroach.store import PgwireStore
 from kvcore_store_cockroach.target import Target
 from tests.plugins.store_cockroach.external import URL, database_kind
 
-__all__ = ("assert_unavailable", "calls", "empty_the_store", "local_only", "locking", "postgresql_only", "put", "query")
-
 postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this is about PostgreSQL")
 local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")
 

@@ -10,8 +10,6 @@ import pytest
 
 from kvcore_store_cockroach.connection import Connection, Server
 
-__all__ = ("disguise_as_cockroachdb",)
-
 SUBSTITUTIONS = {
     " STRING ": ' TEXT COLLATE "C" ',
     "@kvcore_entries_live": "",

@@ -15,8 +15,6 @@ from kvcore.system.secret import Secret
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.target import Target
 
-__all__ = ("URL", "ExternalDatabase", "database_kind")
-
 URL = os.environ.get("STORE_TEST_URL", "")
 
 

@@ -14,11 +14,10 @@ from deploy.servers import Database, Service
 from deploy.servers.nodes import running_node
 from deploy.servers.postgresql import PostgresServer
 from deploy.servers.process import wait_until
-from kvcore.backends.operations import Write
+from kvcore.backends.operations import TransactionRequest, Write
 from kvcore.client import Check, Client, Get, Increment, Put, Retries
 from kvcore.errors import UnavailableError, UnreadableValueError
 from kvcore.model import ZERO, Entry
-from kvcore.node.transactions.operations import TransactionRequest
 from kvcore.node.transactions.saved_results import _checksum, request_fingerprint
 from kvcore_store_encryption.settings import parse_keys
 from tests.api.calls import make_client

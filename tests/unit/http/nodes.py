@@ -18,8 +18,6 @@ from kvcore.registry import load_plugins
 from tests.support.fake_plugins import fake_plugins
 from tests.support.fakes import loop_ms
 
-__all__ = ("open_app", "serve_node")
-
 
 @asynccontextmanager
 async def open_app(

@@ -15,8 +15,6 @@ from kvcore.node.memory import MemoryBudget
 from kvcore.node.metrics.families import Metrics
 from tests.support.fake_cluster import make_settings
 
-__all__ = ("CHUNKED", "CLOSE", "GET", "PUT", "FakeTransport", "ProtocolHarness", "limit_hit_once")
-
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 PUT = b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n"
 CHUNKED = b"PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"

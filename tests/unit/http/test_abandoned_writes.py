@@ -15,9 +15,10 @@ from litestar import Response, post
 from litestar.background_tasks import BackgroundTask
 from litestar.di import NamedDependency
 
+from kvcore.backends.operations import Write
 from kvcore.hookspecs import hookimpl
 from kvcore.model import Entry, version_at, version_ms
-from kvcore.node.service import KeyValueService, Write
+from kvcore.node.service import KeyValueService
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS, loop_ms
 from tests.unit.http.nodes import open_app

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 import uvloop
 
-from kvcore.backends.operations import Requester
+from kvcore.backends.operations import Requester, Write
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import OverloadedError
 from kvcore.http.routes import changes
@@ -25,7 +25,6 @@ from kvcore.http.turns import Turns, WeightedSemaphore
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
-from kvcore.node.service import Write
 from kvcore.node.tuning import TierTuning, Tuning
 from kvcore.testing.waiting import eventually
 from tests.unit.http.nodes import open_app, serve_node

@@ -15,14 +15,13 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import KeyRange, ScanPage
-from kvcore.backends.operations import Requester
+from kvcore.backends.operations import PRESENT, Patch, Requester, Write
 from kvcore.errors import DiskFullError, OverloadedError, RequestError, SettingsError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
 from kvcore.node.commits.builder import row_bytes
 from kvcore.node.commits.history_rows import DELETIONS
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
-from kvcore.node.service import PRESENT, Patch, Write
 from kvcore_store_memory.store import MemoryStore
 from tests.support.fakes import loop_ms
 from tests.support.tokens import hash_token

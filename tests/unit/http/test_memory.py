@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from kvcore.backends.operations import Write
 from kvcore.http.routes import batch
 from kvcore.node.memory import MemoryClaim, NoMemoryError
-from kvcore.node.service import Write
 from tests.unit.http.nodes import serve_node
 from tests.unit.http.test_fast_path import Server, open_server
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from kvcore.backends.operations import ReadResult
 from kvcore.http.routes.kv import build_read_response
 from kvcore.model import Entry, version_at
-from kvcore.node.service import ReadResult
 from tests.unit.http.protocol_harness import CHUNKED, GET, PUT, FakeTransport, ProtocolHarness
 
 HEAD = b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n"

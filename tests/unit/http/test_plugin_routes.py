@@ -18,11 +18,12 @@ from litestar.response import Redirect, Stream
 from litestar.types import Receive, Scope, Send
 
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.operations import ReadResult
 from kvcore.config import resolve
 from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
-from kvcore.node.service import KeyValueService, ReadResult
+from kvcore.node.service import KeyValueService
 from kvcore.registry import load_plugins
 from tests.unit.http.protocol_harness import ProtocolHarness
 from tests.unit.http.test_auth import ANY_TOKEN, ANYONE, FakeAuthenticator

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from kvcore.backends.operations import TransactionRequest
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError
 from kvcore.http.app import build_routes
@@ -21,7 +22,7 @@ from kvcore.http.server.fast_path import FastPath
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.items import WriteItem
 from kvcore.node.runtime import Node, open_node
-from kvcore.node.service import KeyValueService, TransactionRequest
+from kvcore.node.service import KeyValueService
 from kvcore.plugin import DeadLetter, Patch, ProposedWrite, RefusedByPluginError, Write, hookimpl
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin

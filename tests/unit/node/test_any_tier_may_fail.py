@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from kvcore.backends.operations import PRESENT
 from kvcore.errors import RejectedByStoreError, UnavailableError
 from kvcore.model import version_at
-from kvcore.node.service import PRESENT
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, write_status
 from tests.support.fakes import Fault, loop_ms

@@ -8,9 +8,9 @@ from typing import TypeVar
 
 import pytest
 
+from kvcore.backends.operations import ABSENT, PRESENT, Get, Patch
 from kvcore.errors import KvcoreError, OverloadedError
 from kvcore.node.items import ReadItem
-from kvcore.node.service import ABSENT, PRESENT, Get, Patch
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fakes import ChangeLogStore, Fault, Faults

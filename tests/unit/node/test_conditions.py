@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from kvcore.backends.operations import ABSENT, Check, Condition, Patch, TransactionRequest, Write, WriteResult
 from kvcore.errors import ConditionFailedError, KvcoreError
 from kvcore.node.items import WriteItem
-from kvcore.node.service import ABSENT, Check, Condition, Patch, TransactionRequest, Write, WriteResult
 from tests.support.fake_cluster import FakeCluster
 
 KINDS = ("put", "delete", "patch", "transaction", "check")

@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 from kvcore.backends import Capability
+from kvcore.backends.operations import ReadResult, Write, WriteResult
 from kvcore.config import resolve
 from kvcore.errors import PluginError, UnavailableError, UnsupportedError
 from kvcore.node.admin import migrations
 from kvcore.node.runtime import open_node
-from kvcore.node.service import ReadResult, Write, WriteResult
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 

@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable, Sequence
 import pytest
 
 from kvcore.backends import Commit, Snapshot, Transaction
+from kvcore.backends.operations import Get, Patch
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import KeyNotFoundError, unwrap
 from kvcore.model import Entry
 from kvcore.node.changes.feed import Feed
 from kvcore.node.items import ReadItem
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.service import Get, Patch
 from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import ChangeLogStore, FakeCache, FakeStore, loop_ms

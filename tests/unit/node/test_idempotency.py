@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
+from kvcore.backends.operations import ABSENT, PRESENT, Condition, Patch, TransactionRequest, Write, WriteResult
 from kvcore.errors import ConditionFailedError, IdempotencyKeyReusedError, KvcoreError, RequestError, UnavailableError
 from kvcore.model import Version
-from kvcore.node.service import ABSENT, PRESENT, Condition, Operation, Patch, TransactionRequest, Write, WriteResult
+from kvcore.node.transactions.operations import Operation
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fakes import Fault
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from kvcore.backends import Commit, Snapshot, Transaction
+from kvcore.backends.operations import ABSENT, Check, Patch, Write
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import (
     ConditionFailedError,
@@ -21,9 +22,9 @@ from kvcore.errors import (
 )
 from kvcore.http.routes.batch import parse_batch
 from kvcore.model import LARGE_VALUE_BYTES, Entry
-from kvcore.node.service import ABSENT, Check, Operation, Patch, Write
 from kvcore.node.transactions import evaluation, groups
 from kvcore.node.transactions.json_values import JsonWork, increment_counter
+from kvcore.node.transactions.operations import Operation
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import FakeStore
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from kvcore.backends.operations import ABSENT, TransactionRequest, Write
 from kvcore.config.settings import CacheSettings, LimitSettings
 from kvcore.errors import RequestError, UnavailableError, ValueTooLargeError, unwrap
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Limits, Mutation
-from kvcore.node.service import ABSENT, TransactionRequest, Write
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
 from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, make_settings

@@ -8,10 +8,11 @@ from contextlib import suppress
 
 import pytest
 
+from kvcore.backends.operations import ABSENT, PRESENT, Check, Get, Patch, Write
 from kvcore.backends.slots import Lease
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry
-from kvcore.node.service import ABSENT, PRESENT, Check, Get, Operation, Patch, Write
+from kvcore.node.transactions.operations import Operation
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fakes import FakeStore, Fault
 

@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import Capability, Message, PoolStats, QueueStats, ReserveRequest, Status
+from kvcore.backends.operations import PRESENT
 from kvcore.config import resolve
 from kvcore.config.settings import StoreSettings
 from kvcore.errors import KvcoreError
@@ -20,7 +21,6 @@ from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Node, open_node
-from kvcore.node.service import PRESENT
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, SingleKeyService

@@ -6,11 +6,12 @@ import asyncio
 
 import pytest
 
+from kvcore.backends.operations import ABSENT
 from kvcore.backends.slots import Lease, Slot
 from kvcore.errors import RequestError, UnavailableError, ValueTooLargeError
 from kvcore.model import MAX_TTL_S, ZERO, Entry, Version, version_at
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.service import ABSENT, RestoreStatus
+from kvcore.node.writes.requests import RestoreStatus
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import EPOCH_MS, Fault, loop_ms
 

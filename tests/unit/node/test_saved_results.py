@@ -8,9 +8,10 @@ import random
 import pytest
 
 from kvcore.backends import SavedResult
+from kvcore.backends.operations import ABSENT, PRESENT, Check, Get, Patch, TransactionRequest, Write
 from kvcore.errors import ConditionFailedError, WrongTypeError
 from kvcore.model import Entry
-from kvcore.node.service import ABSENT, PRESENT, Check, Get, Operation, Patch, TransactionRequest, Write
+from kvcore.node.transactions.operations import Operation
 from kvcore.wire.idempotency import generate_idempotency_key
 from tests.support.fake_cluster import FakeCluster
 from tests.unit.node.test_idempotency import describe

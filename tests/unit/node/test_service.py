@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import Channel, KeyRange, Message
+from kvcore.backends.operations import ABSENT, PRESENT, Condition, ReadResult
 from kvcore.backends.slots import Lease
 from kvcore.config.settings import HistorySettings, LimitSettings, StoreSettings
 from kvcore.errors import (
@@ -26,7 +27,6 @@ from kvcore.errors import (
     VersionNotReachedError,
 )
 from kvcore.model import RESERVED_PREFIX, ZERO, Ack, ApplyResult, Entry, Mutation, Version
-from kvcore.node.service import ABSENT, PRESENT, Condition, ReadResult
 from tests.support.fake_cluster import FakeCluster, SingleKeyService, make_settings, write_status
 from tests.support.fake_plugins import VolatileQueue, VolatileStore
 from tests.support.fakes import FakeStore, Fault

@@ -13,11 +13,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
+from kvcore.backends.operations import ABSENT, PRESENT, Condition
 from kvcore.backends.slots import Slot
 from kvcore.config.settings import WorkerSettings
 from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.model import ZERO, Ack, Entry, Version, version_at, version_stamp
-from kvcore.node.service import ABSENT, PRESENT, Condition
 from kvcore.node.tuning import Tuning
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import EPOCH_MS, Fault

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from kvcore.backends import Commit, Snapshot, Transaction
+from kvcore.backends.operations import ABSENT, Check, Get, Patch, TransactionRequest, Write
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import (
     ClockSkewError,
@@ -27,7 +28,7 @@ from kvcore.errors import (
 )
 from kvcore.model import Entry
 from kvcore.node.clock import HybridClock
-from kvcore.node.service import ABSENT, Check, Get, Operation, Patch, TransactionRequest, Write
+from kvcore.node.transactions.operations import Operation
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import FakeStore, loop_ms
 

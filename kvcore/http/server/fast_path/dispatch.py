@@ -15,8 +15,6 @@ from kvcore.http.server.fast_path.writes import serve_writes
 from kvcore.node.runtime import Node
 from kvcore.node.tiers.batcher import linger
 
-__all__ = ("FastPath",)
-
 _TARGET_GROUP_SIZE: Final = 256
 """A group of this size does not wait for more requests."""
 _ROUTES: Final = {

@@ -23,8 +23,6 @@ from kvcore.node.memory import SMALL_BYTES, MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
 
-__all__ = ("RequestGroup", "request_context")
-
 _MAX_UNSENT: Final = 64
 """At most this many responses are built before they are sent, which limits their memory."""
 

@@ -32,8 +32,6 @@ from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version
 from kvcore.node.runtime import Node
 from kvcore.wire.kv import DeleteQuery, RawPutQuery, ReadQuery, WriteQuery
 
-__all__ = ("FastRequest", "GroupKey", "RequestMatcher")
-
 # Each pattern splits a target into its *form*, its key, and its other parameters. The form is all that comes before the
 # key. For example, `/raw?key=a&ttl=60` gives `/raw?key=`, `a` and `ttl=60`. A key in the body is not found here.
 _KEY: Final = rb"((?<=/)[!->@-~]*+|(?<==)[!-%'-~]*+)"

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.operations import ReadResult
 from kvcore.errors import KvcoreError, unwrap
 from kvcore.http.responses import Response
 from kvcore.http.routes.kv import build_read_response
@@ -14,9 +15,6 @@ from kvcore.http.server.fast_path.matching import FastRequest
 from kvcore.node.clock import latest_timestamp
 from kvcore.node.items import ReadItem
 from kvcore.node.memory import SMALL_BYTES
-from kvcore.node.service import ReadResult
-
-__all__ = ("serve_reads",)
 
 _JSON_FORM: Final = b"/kv?key="
 

@@ -20,8 +20,6 @@ from kvcore.node.items import PatchItem, TransactionItem
 from kvcore.node.memory import SMALL_BYTES, get_claim, wait_for_memory
 from kvcore.node.transactions.operations import TransactionResult
 
-__all__ = ("serve_batches", "serve_patches")
-
 
 class _RespondingPatch(PatchItem, kw_only=True):
     group: RequestGroup

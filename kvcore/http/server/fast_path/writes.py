@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.operations import WriteResult
 from kvcore.errors import KvcoreError
 from kvcore.http.requests import parse_put
 from kvcore.http.server.fast_path.group import RequestGroup
@@ -18,10 +19,7 @@ from kvcore.http.writes import (
     check_raw_write_head,
 )
 from kvcore.node.items import WriteItem
-from kvcore.node.service import WriteResult
 from kvcore.wire.kv import RawPutQuery
-
-__all__ = ("serve_writes",)
 
 _NO_PARAMETERS: Final = RawPutQuery()
 

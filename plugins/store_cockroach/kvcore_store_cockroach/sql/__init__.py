@@ -20,17 +20,6 @@ import psycopg
 from psycopg.adapt import AdaptersMap, Dumper
 from psycopg.pq import Format
 
-__all__ = (
-    "ADAPTERS",
-    "COCKROACH_VARIABLES",
-    "ByteaArray",
-    "Int8Array",
-    "TextArray",
-    "is_write",
-    "session_variables",
-    "statement",
-)
-
 COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
     # https://www.cockroachlabs.com/docs/stable/session-variables
     "statement_timeout = '30s'",

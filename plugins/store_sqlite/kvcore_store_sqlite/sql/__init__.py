@@ -8,8 +8,6 @@ from functools import cache
 from importlib import resources
 from typing import Final
 
-__all__ = ("compact", "migrations", "statement")
-
 _METADATA: Final = (
     "CAST(version AS BLOB), CAST(media_type AS BLOB), CAST(expires_at AS INTEGER), CAST(checksum AS INTEGER)"
 )
