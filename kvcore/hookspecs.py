@@ -21,10 +21,14 @@ if TYPE_CHECKING:
     import typer
     from litestar.types import ControllerRouterHandler
 
-    from kvcore.backends import BackendFactory, Cache, Queue, Store, StoreWrapper
     from kvcore.backends.authenticator import AuthenticatorFactory
+    from kvcore.backends.cache import Cache
+    from kvcore.backends.factory import BackendFactory
     from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
+    from kvcore.backends.queue import Queue
+    from kvcore.backends.store import Store
     from kvcore.backends.tracer import TracerFactory
+    from kvcore.backends.wrapper import StoreWrapper
     from kvcore.config.settings import Settings
 
 PROJECT = "kvcore"

@@ -9,65 +9,33 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from kvcore.backends import (
-    MAX_KEY_BYTES,
-    MAX_READ_BYTES,
-    STORE_UNKNOWN,
+from kvcore.backends import slots
+from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
+from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
+from kvcore.backends.cache import (
     AcceptedWrites,
-    BackendFactory,
     Cache,
     CachePage,
     CacheStats,
-    Capability,
+    InstallRequest,
+    RefreshRequest,
+    ReserveRequest,
+)
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.changelog import (
     ChangeLog,
     ChangeRecord,
     ChangeRecordHeader,
-    Channel,
-    Commit,
-    DeadLetter,
-    Delivery,
-    Diagnosis,
-    Finding,
     HighWatermarks,
-    IdentityTracker,
-    InstallRequest,
-    KeyMetadata,
-    KeyRange,
-    LazyImport,
-    Listing,
-    Message,
-    PoolStats,
-    PrefixFences,
-    PurgeResult,
-    Queue,
-    QueueAdministration,
-    QueueStats,
     RecordId,
-    RefreshRequest,
-    Reports,
-    ReserveRequest,
-    SavedReport,
-    SavedResult,
-    ScanPage,
-    ServerState,
-    Snapshot,
-    Status,
-    Store,
-    StoreIdentity,
-    StoreWrapper,
-    Transaction,
     build_change_record,
-    derive_store_id,
-    may_use_schema,
-    oldest_write_ms,
-    read_oldest_version,
-    require,
-    slots,
 )
-from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
-from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
+from kvcore.backends.factory import BackendFactory, Diagnosis, Finding, LazyImport, require
 from kvcore.backends.gateway import Claim, Gateway, RequestKind
 from kvcore.backends.hook_arguments import PluginContext, ProposedWrite
+from kvcore.backends.identity import STORE_UNKNOWN, IdentityTracker, StoreIdentity, derive_store_id
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.migrations import may_use_schema, read_oldest_version
 from kvcore.backends.operations import (
     ABSENT,
     Check,
@@ -83,10 +51,33 @@ from kvcore.backends.operations import (
     Write,
     WriteResult,
 )
+from kvcore.backends.queue import (
+    Channel,
+    DeadLetter,
+    Delivery,
+    Message,
+    Queue,
+    QueueAdministration,
+    QueueStats,
+    oldest_write_ms,
+)
+from kvcore.backends.reports import Reports, SavedReport
 from kvcore.backends.service import Service
 from kvcore.backends.slots import Reservation, Slot
+from kvcore.backends.status import PoolStats, ServerState, Status
+from kvcore.backends.store import (
+    MAX_KEY_BYTES,
+    MAX_READ_BYTES,
+    KeyMetadata,
+    Listing,
+    PrefixFences,
+    PurgeResult,
+    ScanPage,
+    Store,
+)
 from kvcore.backends.tracer import Span, SpanKind, Tracer, TracerFactory
-from kvcore.backends.wrapper import UnreadableEntry, strip_labels, unreadable_result
+from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
+from kvcore.backends.wrapper import StoreWrapper, UnreadableEntry, strip_labels, unreadable_result
 from kvcore.errors import (
     BackendError,
     ClockSkewError,

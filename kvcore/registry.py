@@ -20,9 +20,12 @@ import msgspec
 import pluggy
 
 from kvcore import hookspecs
-from kvcore.backends import BackendFactory, Capability, Kind, LazyImport, Store, StoreWrapper
 from kvcore.backends.authenticator import AuthenticatorFactory
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory, Kind, LazyImport
+from kvcore.backends.store import Store
 from kvcore.backends.tracer import TracerFactory
+from kvcore.backends.wrapper import StoreWrapper
 from kvcore.errors import PluginError
 from kvcore.system.secret import redact
 from kvcore.wire.admin import Backend, BrokenPlugin, Plugin
@@ -45,9 +48,9 @@ _FACTORY_HOOKS: dict[Section, str] = {
 # The hooks that return a list, and the types that its items may have. The types are given by name, so that Litestar and
 # Typer are imported only for a plugin that uses them.
 _ITEM_TYPES = {
-    "kvcore_caches": ["kvcore.backends:BackendFactory"],
-    "kvcore_queues": ["kvcore.backends:BackendFactory"],
-    "kvcore_stores": ["kvcore.backends:BackendFactory"],
+    "kvcore_caches": ["kvcore.backends.factory:BackendFactory"],
+    "kvcore_queues": ["kvcore.backends.factory:BackendFactory"],
+    "kvcore_stores": ["kvcore.backends.factory:BackendFactory"],
     "kvcore_authenticators": ["kvcore.backends.authenticator:AuthenticatorFactory"],
     "kvcore_tracers": ["kvcore.backends.tracer:TracerFactory"],
     "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Literal, Protocol, runtime_checkable
 
-from kvcore.backends import KeyRange, ScanPage
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import (
     Check,
     DeletionPosition,
@@ -18,6 +18,7 @@ from kvcore.backends.operations import (
     Write,
     WriteResult,
 )
+from kvcore.backends.store import ScanPage
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry
 

@@ -20,7 +20,7 @@ from kvcore.system.secret import redact, redact_all
 from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
-    from kvcore.backends import Finding
+    from kvcore.backends.factory import Finding
     from kvcore.cli._findings import NodeFindings
     from kvcore.cli._snapshots import NodeSnapshot
     from kvcore.cli.exercise.runner import ExerciseFindings, StepFinding

@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvcore.backends import Finding
+from kvcore.backends.factory import Finding
 from kvcore.cli._output import format_duration
 from kvcore.cli._snapshots import NodeSnapshot, find_processes
 from kvcore.client import Channel, ClusterProcess, Health, Plugins, ProcessMetrics, QueueStats

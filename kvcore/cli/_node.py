@@ -108,7 +108,7 @@ def _handle_early_signals() -> Iterator[None]:
 
 def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     """Raise SettingsError if the nodes have no queue that another process could read."""
-    from kvcore.backends import Capability
+    from kvcore.backends.capabilities import Capability
     from kvcore.config.settings import NO_QUEUE
 
     name = resolved.settings.queue.backend

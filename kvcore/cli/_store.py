@@ -89,7 +89,7 @@ def accept(
     kvctl store accept --config /etc/kvcore.toml
     kvctl store accept --config /etc/kvcore.toml --store postgres://kvcore@restored/kvcore --yes
     """
-    from kvcore.backends import IdentityTracker
+    from kvcore.backends.identity import IdentityTracker
 
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
 

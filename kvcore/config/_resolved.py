@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from kvcore.backends import Kind
+from kvcore.backends.factory import Kind
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, AuthSettings, Settings
 from kvcore.errors import SettingsError

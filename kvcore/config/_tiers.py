@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvcore.backends import Capability, Kind
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind
 from kvcore.config._layers import SourcedValue
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import AUTH_TOKENS, NO_CACHE, NO_QUEUE

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from operator import attrgetter
 
-from kvcore.backends import Capability
+from kvcore.backends.capabilities import Capability
 from kvcore.config._resolved import ResolvedSettings
 from kvcore.config.settings import NO_CACHE, NO_QUEUE, ORIGIN_RULE, Settings, is_origin
 from kvcore.errors import SettingsError

@@ -9,9 +9,9 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from kvcore.backends import MAX_KEY_BYTES
 from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import SYSTEM_PREFIX, Scope
+from kvcore.backends.store import MAX_KEY_BYTES
 from kvcore.model import Ack
 from kvcore.system.secret import Secret
 from kvcore.wire.tokens import check_token_name

@@ -20,8 +20,8 @@ from functools import partial
 from itertools import zip_longest
 from typing import Final
 
-from kvcore.backends import Store
 from kvcore.backends.operations import ReadResult
+from kvcore.backends.store import Store
 from kvcore.backends.wrapper import find_unreadable
 from kvcore.config.settings import Settings
 from kvcore.errors import (

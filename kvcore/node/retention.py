@@ -1,7 +1,7 @@
 """Decides how long the store keeps tombstones, prefix fences and the change log, and removes what is older.
 
 No guarantee depends on this decision. The store refuses a write that is below its purge horizon: see
-`kvcore.backends.Store.purge`. So a purge that comes too early only turns queued writes into dead letters, and expires
+`kvcore.plugin.Store.purge`. So a purge that comes too early only turns queued writes into dead letters, and expires
 cursors.
 """
 
@@ -16,7 +16,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvcore.backends import Capability, Kind, PurgeResult, Queue, QueueStats, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind, require
+from kvcore.backends.queue import Queue, QueueStats
+from kvcore.backends.store import PurgeResult, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, version_at

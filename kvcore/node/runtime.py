@@ -12,9 +12,12 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple
 import msgspec
 
 from kvcore import __version__
-from kvcore.backends import Capability, IdentityTracker, Kind, Store
 from kvcore.backends.authenticator import Authenticator
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind
 from kvcore.backends.gateway import Gateway
+from kvcore.backends.identity import IdentityTracker
+from kvcore.backends.store import Store
 from kvcore.backends.tracer import Tracer
 from kvcore.backends.wrapper import StoreWrapper
 from kvcore.config import ResolvedSettings

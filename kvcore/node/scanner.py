@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from kvcore.backends import Capability, KeyRange, Listing, ScanPage, Store
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import Listing, ScanPage, Store
 from kvcore.errors import outcome_not_applied
 from kvcore.node.memory import CURRENT_CLAIM, take_memory
 from kvcore.node.tiers.tier import Tier
@@ -16,7 +18,7 @@ _ITEM_BYTES: Final = 512
 
 
 class Scanner:
-    """Calls `kvcore.backends.Listing.scan` through a tier. For `deadline_s`, see `Tier.guarded`.
+    """Calls `kvcore.plugin.Listing.scan` through a tier. For `deadline_s`, see `Tier.guarded`.
 
     A scan opens no circuit breaker, because one range of keys can be slow to list while the store serves all reads.
 

@@ -20,7 +20,8 @@ from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import cast
 
-from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import (
     Condition,
     DeletionPosition,
@@ -31,6 +32,8 @@ from kvcore.backends.operations import (
     Write,
     WriteResult,
 )
+from kvcore.backends.queue import Queue
+from kvcore.backends.store import ScanPage, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, NotInHistoryError, SettingsError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
@@ -206,7 +209,7 @@ class KeyValueService:
     async def scan(
         self, prefix: str, *, key_range: KeyRange | None = None, after: str | None = None, limit: int
     ) -> ScanPage:
-        """List keys as the store has them (see `kvcore.backends.Listing`), without writes that only the queue has.
+        """List keys as the store has them (see `kvcore.plugin.Listing`), without writes that only the queue has.
 
         `key_range` narrows the listing and sets its direction. To get the next page, pass the previous page's `after`.
 

@@ -18,7 +18,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from kvcore.backends import Channel, Delivery, Queue, Store
+from kvcore.backends.queue import Channel, Delivery, Queue
+from kvcore.backends.store import Store
 from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext, merge_contexts, should_sample, start_span
 from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError

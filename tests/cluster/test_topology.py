@@ -17,8 +17,10 @@ import psycopg
 import pytest
 
 from deploy.servers.process import wait_until
-from kvcore.backends import Capability, QueueAdministration, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
 from kvcore.backends.operations import ReadResult
+from kvcore.backends.queue import QueueAdministration
 from kvcore.client import Client
 from kvcore.config import resolve
 from kvcore.model import Entry, Mutation

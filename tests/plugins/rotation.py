@@ -6,7 +6,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from kvcore.backends import Cache, Queue
+from kvcore.backends.cache import Cache
+from kvcore.backends.queue import Queue
 from kvcore.errors import UnavailableError
 
 

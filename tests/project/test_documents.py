@@ -20,7 +20,7 @@ from typer.main import get_command
 import kvcore.plugin
 from deploy.nginx.__main__ import app as nginx_app
 from kvcore import client, hookspecs
-from kvcore.backends import Capability
+from kvcore.backends.capabilities import Capability
 from kvcore.cli._app import app as kvctl_app
 from kvcore.config import describe, resolve
 from kvcore.node.metrics.families import Metrics

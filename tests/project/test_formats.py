@@ -5,7 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from kvcore.backends import HighWatermarks, StoreIdentity, derive_store_id
+from kvcore.backends.changelog import HighWatermarks
+from kvcore.backends.identity import StoreIdentity, derive_store_id
 from kvcore.backends.operations import Check, Get, Patch, TransactionRequest, Write
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Mutation, Version

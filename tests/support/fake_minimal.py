@@ -9,21 +9,12 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from kvcore.backends import (
-    MAX_READ_BYTES,
-    BackendFactory,
-    Cache,
-    CacheStats,
-    Capability,
-    Channel,
-    Delivery,
-    InstallRequest,
-    Queue,
-    QueueStats,
-    RefreshRequest,
-    ReserveRequest,
-)
+from kvcore.backends.cache import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.queue import Channel, Delivery, Queue, QueueStats
 from kvcore.backends.slots import Reservation
+from kvcore.backends.store import MAX_READ_BYTES
 from kvcore.model import Entry, Mutation
 from kvcore_cache_memory import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory import MemoryQueue, MemoryQueueSettings

@@ -10,42 +10,30 @@ from typing import ClassVar, Final, Literal, NoReturn, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore.backends import (
+from kvcore.backends import slots
+from kvcore.backends.cache import (
     AcceptedWrites,
     Cache,
     CachePage,
     CacheStats,
-    Capability,
+    InstallRequest,
+    RefreshRequest,
+    ReserveRequest,
+)
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.changelog import (
     ChangeLog,
     ChangeRecord,
     ChangeRecordHeader,
-    Channel,
-    Commit,
-    DeadLetter,
     HighWatermarks,
-    InstallRequest,
-    KeyMetadata,
-    KeyRange,
-    Listing,
-    Message,
-    PrefixFences,
-    PurgeResult,
-    Queue,
-    QueueAdministration,
-    QueueStats,
     RecordId,
-    RefreshRequest,
-    ReserveRequest,
-    SavedResult,
-    ScanPage,
-    Snapshot,
-    Store,
-    Transaction,
     build_change_record,
-    oldest_write_ms,
-    slots,
 )
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.queue import Channel, DeadLetter, Message, Queue, QueueAdministration, QueueStats, oldest_write_ms
 from kvcore.backends.slots import Reservation, Slot
+from kvcore.backends.store import KeyMetadata, Listing, PrefixFences, PurgeResult, ScanPage, Store
+from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
 from kvcore.errors import OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version, evaluate_mutation
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable
 
-from kvcore.backends import KeyRange, Listing
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import Listing
 from kvcore.node.prefixes.folders import FolderRequest, scan_folder
 
 

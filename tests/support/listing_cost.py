@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from kvcore.backends import Capability, KeyRange, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import Store
 from kvcore.model import ZERO, Entry, Mutation
 from kvcore.node.prefixes.folders import FolderRequest, scan_folder
 from kvcore.testing.samples import version

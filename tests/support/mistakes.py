@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import BackendFactory
+from kvcore.backends.factory import BackendFactory
 
 T = TypeVar("T", bound=type[Any])
 

@@ -17,7 +17,8 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
-from kvcore.backends import BackendFactory, Store
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.store import Store
 from kvcore.client import Client
 from kvcore.hookspecs import hookimpl
 from kvcore.model import ApplyResult, ApplyStatus, Mutation

@@ -15,7 +15,7 @@ from deploy.servers import Database, NginxProxy, RabbitCluster, RedisServers, Se
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.production import connection_settings, migrate
 from deploy.servers.service import Flags, SettingValue
-from kvcore.backends import Queue
+from kvcore.backends.queue import Queue
 from kvcore.config import resolve
 from kvcore.registry import load_plugins
 

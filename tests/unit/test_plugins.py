@@ -18,8 +18,8 @@ from litestar import Router
 
 from kvcore import plugin as public
 from kvcore.asgi import Application
-from kvcore.backends import BackendFactory, LazyImport
 from kvcore.backends.authenticator import AuthenticatorFactory
+from kvcore.backends.factory import BackendFactory, LazyImport
 from kvcore.backends.tracer import TracerFactory
 from kvcore.config import resolve
 from kvcore.errors import PluginError, SettingsError

@@ -14,9 +14,12 @@ from unittest.mock import create_autospec
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import BackendFactory, Capability, KeyRange, Store, StoreWrapper, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory, require
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import Patch
-from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, iter_wrappers, strip_labels
+from kvcore.backends.store import Store
+from kvcore.backends.wrapper import StoreWrapper, find_unreadable, find_unreadable_result, iter_wrappers, strip_labels
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError, UnreadableValueError, unwrap
 from kvcore.hookspecs import hookimpl

@@ -15,8 +15,8 @@ from litestar.connection import ASGIConnection
 from litestar.handlers import BaseRouteHandler
 from msgspec import Raw
 
-from kvcore.backends import Channel, DeadLetter, QueueStats
 from kvcore.backends.authenticator import UNRESTRICTED, Grant
+from kvcore.backends.queue import Channel, DeadLetter, QueueStats
 from kvcore.config import describe
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError

@@ -11,8 +11,8 @@ import msgspec
 from litestar import Controller
 from litestar.types import ASGIApp, Receive, Send
 
-from kvcore.backends import ScanPage
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.store import ScanPage
 from kvcore.backends.wrapper import find_unreadable, strip_labels
 from kvcore.errors import KvcoreError, UnsupportedError, copy_error
 from kvcore.http.auth import RequestAuthorizer, extract_token, get_grant

@@ -11,9 +11,10 @@ from typing import Final
 import msgspec
 from litestar import Controller
 
-from kvcore.backends import KeyMetadata, KeyRange, ScanPage
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import DeletionPosition, ReadResult
+from kvcore.backends.store import KeyMetadata, ScanPage
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import OverloadedError, ResponseTooLargeError
 from kvcore.http.endpoint import endpoint

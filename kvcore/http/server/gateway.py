@@ -8,8 +8,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from functools import partial
 from typing import Any, Final
 
-from kvcore.backends import Capability
 from kvcore.backends.authenticator import UNRESTRICTED, Grant
+from kvcore.backends.capabilities import Capability
 from kvcore.backends.gateway import RequestKind
 from kvcore.backends.operations import Requester
 from kvcore.errors import AccessError, KvcoreError, RateLimitedError, SettingsError

@@ -8,7 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvcore.backends import Cache, CacheStats, Capability
+from kvcore.backends.cache import Cache, CacheStats
+from kvcore.backends.capabilities import Capability
 from kvcore.errors import UnavailableError
 from kvcore.node.metrics.families import CACHE_HITS, Metrics
 from kvcore.node.tiers.tier import Tier

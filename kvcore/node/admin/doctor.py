@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from kvcore.backends import Diagnosis, Finding, Kind
+from kvcore.backends.factory import Diagnosis, Finding, Kind
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
 from kvcore.registry import PluginRegistry

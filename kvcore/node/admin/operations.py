@@ -7,17 +7,11 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from kvcore.backends import (
-    Cache,
-    CacheStats,
-    Capability,
-    DeadLetter,
-    Kind,
-    Queue,
-    QueueAdministration,
-    QueueStats,
-)
+from kvcore.backends.cache import Cache, CacheStats
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind
 from kvcore.backends.hook_arguments import ProposedWrite
+from kvcore.backends.queue import DeadLetter, Queue, QueueAdministration, QueueStats
 from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied
 from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.clock import now_ms

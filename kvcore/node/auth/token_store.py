@@ -13,7 +13,8 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from kvcore.backends import Commit, Snapshot, Store, Transaction
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.config.settings import Settings
 from kvcore.errors import (
     DamagedStoreError,

@@ -24,7 +24,9 @@ from typing import Final, Literal, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore.backends import Cache, Capability, RefreshRequest, require
+from kvcore.backends.cache import Cache, RefreshRequest
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
 from kvcore.config.settings import NO_CACHE, LimitSettings
 from kvcore.errors import BackendError, OverloadedError, UnavailableError
 from kvcore.model import ZERO

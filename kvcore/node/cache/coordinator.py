@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from kvcore.backends import Cache, Capability, Store
+from kvcore.backends.cache import Cache
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.invalidator import Invalidator

@@ -44,7 +44,10 @@ from collections import deque
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from kvcore.backends import MAX_READ_BYTES, Cache, Capability, HighWatermarks, RefreshRequest, Store
+from kvcore.backends.cache import Cache, RefreshRequest
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.changelog import HighWatermarks
+from kvcore.backends.store import MAX_READ_BYTES, Store
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
 from kvcore.model import ZERO, Version, just_above, version_stamp

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from kvcore.backends import Cache, RefreshRequest
+from kvcore.backends.cache import Cache, RefreshRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Version
 from kvcore.node.cache.calls import background_refresh

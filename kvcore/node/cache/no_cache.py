@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvcore.backends import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.cache import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.backends.slots import Reservation
 from kvcore.model import Entry
 

@@ -9,7 +9,8 @@ from enum import Enum, auto
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from kvcore.backends import MAX_READ_BYTES, InstallRequest, ReserveRequest
+from kvcore.backends.cache import InstallRequest, ReserveRequest
+from kvcore.backends.store import MAX_READ_BYTES
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Entry, Version
 from kvcore.node.cache.calls import CacheCalls

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
-from kvcore.backends import RefreshRequest
+from kvcore.backends.cache import RefreshRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version, just_above
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, CacheCalls, background_refresh, refresh_slots

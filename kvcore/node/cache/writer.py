@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Final
 
-from kvcore.backends import InstallRequest, ReserveRequest
+from kvcore.backends.cache import InstallRequest, ReserveRequest
 from kvcore.backends.slots import Reservation
 from kvcore.errors import KvcoreError
 from kvcore.model import Version

@@ -21,7 +21,8 @@ from typing import Final
 
 import msgspec
 
-from kvcore.backends import HighWatermarks, Store
+from kvcore.backends.changelog import HighWatermarks
+from kvcore.backends.store import Store
 from kvcore.backends.transactions import read_versions
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, outcome_not_applied

@@ -1,4 +1,4 @@
-"""Reads and trims the change log of a store. `kvcore.backends.ChangeLog` explains partitions and records."""
+"""Reads and trims the change log of a store. `kvcore.plugin.ChangeLog` explains partitions and records."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from typing import Final, NamedTuple, cast
 
 from msgspec.structs import replace
 
-from kvcore.backends import MAX_READ_BYTES, ChangeLog, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId, Store
+from kvcore.backends.changelog import ChangeLog, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId
+from kvcore.backends.store import MAX_READ_BYTES, Store
 from kvcore.errors import CursorExpiredError, RequestError
 from kvcore.model import RESERVED_PREFIX, Version
 from kvcore.node.tiers.tier import Tier

@@ -14,7 +14,9 @@ from typing import Any, Final
 import msgspec
 
 from kvcore import __version__
-from kvcore.backends import Capability, Kind, Reports, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind, require
+from kvcore.backends.reports import Reports
 from kvcore.backends.wrapper import iter_wrappers
 from kvcore.errors import UnavailableError
 from kvcore.node.auth.usage import TokenUsage

@@ -13,7 +13,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvcore.backends import Capability, Kind, QueueStats, SavedReport, ServerState
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind
+from kvcore.backends.queue import QueueStats
+from kvcore.backends.reports import SavedReport
+from kvcore.backends.status import ServerState
 from kvcore.errors import UnavailableError
 from kvcore.node.cluster.causes import describe_cluster_impact, find_cluster_problems
 from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up

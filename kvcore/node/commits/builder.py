@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from kvcore.backends import SavedResult, Snapshot
+from kvcore.backends.transactions import SavedResult, Snapshot
 from kvcore.backends.wrapper import find_unreadable
 from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version
 from kvcore.node.clock import HybridClock

@@ -16,7 +16,8 @@ from typing import Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from kvcore.backends import Commit, Snapshot, Store, Transaction
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.config.settings import HistorySettings, Settings
 from kvcore.errors import (
     BackendError,

@@ -22,7 +22,8 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Final
 
-from kvcore.backends import KeyRange, Store
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
 from kvcore.errors import DamagedStoreError, HistoryFullError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, TOKENS_ROW

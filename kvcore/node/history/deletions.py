@@ -14,7 +14,7 @@ change that: it does not find `a/1`, so the tombstone stays.
 
 The purge must not remove these tombstones. A key without an entry may have been written, deleted and purged since, so
 an undo could not tell whether to bring it back. The tombstones therefore get the expiry time of the deletion, and the
-purge keeps them until then: see `kvcore.backends.Store.purge`.
+purge keeps them until then: see `kvcore.plugin.Store.purge`.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ from zlib import crc32
 
 import msgspec
 
-from kvcore.backends import KeyMetadata, KeyRange, SavedResult, ScanPage
-from kvcore.backends.store import MAX_KEY_BYTES
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import MAX_KEY_BYTES, KeyMetadata, ScanPage
+from kvcore.backends.transactions import SavedResult
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
 from kvcore.errors import (
     DiskFullError,

@@ -16,7 +16,8 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
-from kvcore.backends import Capability, KeyRange
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.key_range import KeyRange
 from kvcore.errors import UnreadableValueError, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.commits.builder import CommitBuilder

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, TypeVar
 
-from kvcore.backends import Capability, Store, Transaction
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Transaction
 from kvcore.config.settings import Settings
 from kvcore.node.commits.builder import CommitBuilder, SnapshotReader
 from kvcore.node.commits.committer import Committer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from kvcore.backends import KeyRange
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.wrapper import is_damaged
 from kvcore.config.settings import MAX_VERSIONS, LimitSettings
 from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from itertools import product
 from typing import Final, get_args
 
-from kvcore.backends import Kind
+from kvcore.backends.factory import Kind
 from kvcore.node.metrics.types import MetricFamilies
 from kvcore.wire.cluster import PROCESS_STATUSES, ROLES, SERVER_STATUSES, Cluster
 

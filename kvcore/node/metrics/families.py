@@ -15,7 +15,10 @@ from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 
 from kvcore import __version__
-from kvcore.backends import Capability, Channel, Kind, QueueStats, Status, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind, require
+from kvcore.backends.queue import Channel, QueueStats
+from kvcore.backends.status import Status
 from kvcore.errors import ConditionFailedError, RequestError
 from kvcore.model import ApplyStatus, Version, version_ms
 from kvcore.node.metrics.cluster import ClusterGauges

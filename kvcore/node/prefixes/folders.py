@@ -18,7 +18,8 @@ from typing import Final
 
 import msgspec
 
-from kvcore.backends import KeyMetadata, KeyRange, ScanPage
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import KeyMetadata, ScanPage
 
 _MAX_PAGE_S: Final = 1.0
 """After this time, a page starts no further scan."""
@@ -54,7 +55,7 @@ class FolderPage(msgspec.Struct, frozen=True):
 
 
 async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], request: FolderRequest) -> FolderPage:
-    """Return a page of keys and folders. `scan` lists the store, as `kvcore.backends.Listing.scan` does."""
+    """Return a page of keys and folders. `scan` lists the store, as `kvcore.plugin.Listing.scan` does."""
     loop = asyncio.get_running_loop()
     deadline_at = loop.time() + _MAX_PAGE_S
     rest = request.key_range.with_prefix(request.prefix)

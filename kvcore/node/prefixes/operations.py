@@ -26,9 +26,12 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
-from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
 from kvcore.backends.hook_arguments import ProposedWrite
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import DeletionPosition, DeletionResult, Write, WriteResult
+from kvcore.backends.store import ScanPage, Store
 from kvcore.errors import KvcoreError, RequestError, UnavailableError, outcome_not_applied, outcome_unknown_if
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator

@@ -24,7 +24,8 @@ from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore.backends import Capability, Kind, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind, require
 from kvcore.backends.tracer import REQUEST_CONTEXT, Tracer, is_sampled, start_span
 from kvcore.config.settings import StoreSettings, TierSettings
 from kvcore.errors import (

@@ -17,9 +17,9 @@ from typing import Final
 import msgspec
 from msgspec import UNSET
 
-from kvcore.backends import Transaction
 from kvcore.backends.hook_arguments import ProposedWrite
 from kvcore.backends.operations import Check, Draft, Get, Patch, TransactionRequest, Write
+from kvcore.backends.transactions import Transaction
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, is_damaged
 from kvcore.errors import (
     ClockSkewError,

@@ -15,9 +15,10 @@ from typing import Any, Final
 
 from msgspec import UNSET
 
-from kvcore.backends import Store, Transaction
 from kvcore.backends.operations import Check, Patch, TransactionRequest, Write, WriteResult
+from kvcore.backends.store import Store
 from kvcore.backends.tracer import REQUEST_CONTEXT
+from kvcore.backends.transactions import Transaction
 from kvcore.config.settings import Settings
 from kvcore.errors import (
     BackendError,

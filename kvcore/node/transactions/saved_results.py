@@ -20,8 +20,8 @@ from typing import Final
 import msgspec
 from msgspec import UNSET
 
-from kvcore.backends import SavedResult
 from kvcore.backends.operations import Check, Get, Patch, TransactionRequest
+from kvcore.backends.transactions import SavedResult
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from kvcore.backends import Store
+from kvcore.backends.store import Store
 from kvcore.errors import BackendError, KvcoreError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version
 from kvcore.node.changes.feed import Feed

@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from kvcore.backends import Capability, Store
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
 from kvcore.errors import outcome_not_applied, unwrap
 from kvcore.model import ZERO, Mutation, Version

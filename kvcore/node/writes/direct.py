@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
-from kvcore.backends import Store
 from kvcore.backends.operations import Requester
+from kvcore.backends.store import Store
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, copy_error
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Mutation

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
-from kvcore.backends import Queue
 from kvcore.backends.operations import WriteResult
+from kvcore.backends.queue import Queue
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator

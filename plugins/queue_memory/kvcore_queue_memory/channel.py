@@ -88,7 +88,7 @@ class ChannelQueue:
 
 
 class MemoryDelivery:
-    """Received messages: see `kvcore.backends.Delivery`."""
+    """Received messages: see `kvcore.plugin.Delivery`."""
 
     def __init__(self, consumer: MemoryConsumer, pending: Sequence[PendingMessage]) -> None:
         self._consumer = consumer

@@ -72,7 +72,7 @@ MutationRef = tuple[UnackedMessage, int]
 
 
 class RabbitDelivery:
-    """Mutations of one or more messages: see `kvcore.backends.Delivery`."""
+    """Mutations of one or more messages: see `kvcore.plugin.Delivery`."""
 
     def __init__(self, consumer: RabbitConsumer, refs: Sequence[MutationRef]) -> None:
         self._consumer = consumer
@@ -109,7 +109,7 @@ class RabbitDelivery:
 
 
 class RabbitConsumer:
-    """A consumer of a queue: see `kvcore.backends.Queue.consume`.
+    """A consumer of a queue: see `kvcore.plugin.Queue.consume`.
 
     RabbitMQ can lose a subscription without telling the client, so a consumer that receives nothing for `idle_s`
     subscribes again. If a queue is deleted and declared again, messages can also get stuck on the old subscription

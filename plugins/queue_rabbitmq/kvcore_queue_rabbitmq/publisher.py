@@ -92,7 +92,7 @@ class Publisher:
         return self
 
     async def publish(self, queue: str, mutations: Sequence[Mutation]) -> None:
-        """Publish mutations. Raises the same errors as `kvcore.backends.Queue.publish`."""
+        """Publish mutations. Raises the same errors as `kvcore.plugin.Queue.publish`."""
         if mutations:
             await self._publish(queue, pack(mutations))
 

@@ -13,7 +13,7 @@ _MAX_FENCE_AHEAD_MS: Final = 60_000
 
 
 async def fence(database: Database, prefix: str, version: Version) -> None:
-    """Add a fence: see `kvcore.backends.PrefixFences.add_prefix_fence`."""
+    """Add a fence: see `kvcore.plugin.PrefixFences.add_prefix_fence`."""
     server = await database.get_server()
     ((server_ms,),) = await database.run("now")
     ahead_ms = version_ms(version) - server_ms

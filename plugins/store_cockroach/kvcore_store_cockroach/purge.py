@@ -28,7 +28,7 @@ class _LowerBounds(NamedTuple):
 
 
 class Purger:
-    """Purges a database: see `kvcore.backends.Store.purge`.
+    """Purges a database: see `kvcore.plugin.Store.purge`.
 
     On PostgreSQL, a tombstone must not be removed right after raising the purge horizon. A write reads the horizon from
     the snapshot that it takes at its start, but looks for the row of its key later. For example:

@@ -25,7 +25,7 @@ _LONG_KEY_ROWS: Final = 128
 
 
 async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
-    """List keys: see `kvcore.backends.Listing.scan`."""
+    """List keys: see `kvcore.plugin.Listing.scan`."""
     deadline_at = time.monotonic() + _MAX_CALL_S
     now_ms = time.time_ns() // 1_000_000
 

@@ -57,7 +57,7 @@ class TransactionRunner:
         }
 
     async def run(self) -> None:
-        """Run the transaction. See `kvcore.backends.Store.transact` for its errors."""
+        """Run the transaction. See `kvcore.plugin.Store.transact` for its errors."""
         if self._transaction.read_only:
             snapshot = self._parse_snapshot(await self._database.run("snapshot", self._snapshot_parameters))
             self._decide(snapshot)

@@ -105,7 +105,7 @@ async def open_sqlite(settings: SqliteSettings, tracker: IdentityTracker | None 
 
 
 class SqliteStore(Store, Status):
-    """The store: see `kvcore.backends.Store`."""
+    """The store: see `kvcore.plugin.Store`."""
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 

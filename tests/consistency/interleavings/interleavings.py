@@ -21,7 +21,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Literal, NamedTuple, TypeVar
 
-from kvcore.backends import RefreshRequest, slots
+from kvcore.backends import slots
+from kvcore.backends.cache import RefreshRequest
 from kvcore.backends.slots import Lease, Reservation, Slot
 from kvcore.model import (
     ZERO,

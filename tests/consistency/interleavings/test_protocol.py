@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvcore.backends import RefreshRequest, slots
+from kvcore.backends import slots
+from kvcore.backends.cache import RefreshRequest
 from kvcore.backends.slots import Lease, Slot
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.node.cache.ttl_policy import TtlPolicy

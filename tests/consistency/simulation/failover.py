@@ -19,7 +19,7 @@ from typing import Any, Self, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore.backends import STORE_UNKNOWN, IdentityTracker, StoreIdentity, derive_store_id
+from kvcore.backends.identity import STORE_UNKNOWN, IdentityTracker, StoreIdentity, derive_store_id
 from kvcore.errors import UnavailableError
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore

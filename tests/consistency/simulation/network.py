@@ -11,7 +11,10 @@ from functools import partial
 from types import MethodType
 from typing import Any, Literal, TypeVar
 
-from kvcore.backends import Capability, Channel, Commit, Delivery, Message, Snapshot, Store, Transaction
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.queue import Channel, Delivery, Message
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, Mutation
 

@@ -15,7 +15,7 @@ import random
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from kvcore.backends import Kind
+from kvcore.backends.factory import Kind
 from kvcore.backends.operations import ReadResult
 from kvcore.model import Entry, Mutation, version_at
 from tests.consistency.simulation.network import Link, run_sync

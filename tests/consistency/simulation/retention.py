@@ -24,7 +24,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvcore.backends import Kind
+from kvcore.backends.factory import Kind
 from kvcore.backends.operations import ABSENT, Condition, ReadResult, Write, WriteResult
 from kvcore.errors import ClockSkewError, ConditionFailedError, KvcoreError, NotInHistoryError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, ZERO, Ack, ApplyResult, Entry, Mutation, Version, version_ms

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import QueueStats, Snapshot
+from kvcore.backends.queue import QueueStats
+from kvcore.backends.transactions import Snapshot
 from kvcore.model import ZERO, evaluate_mutation
 from kvcore.node import retention, worker
 from kvcore.node.cache import invalidator, refresher

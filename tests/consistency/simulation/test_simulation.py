@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import IdentityTracker
+from kvcore.backends.identity import IdentityTracker
 from kvcore.errors import ConditionFailedError
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.cache.leases import Leases

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import Commit, Snapshot, Transaction
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.node.commits.committer import Committer
 from kvcore.node.transactions import evaluation, groups
 from kvcore.node.transactions.evaluation import Evaluation

@@ -7,7 +7,8 @@ from typing import ClassVar
 
 import pytest
 
-from kvcore.backends import BackendFactory, Cache, InstallRequest, ReserveRequest
+from kvcore.backends.cache import Cache, InstallRequest, ReserveRequest
+from kvcore.backends.factory import BackendFactory
 from kvcore.model import ZERO, Entry
 from kvcore.testing import CacheConformance
 from kvcore.testing.samples import version

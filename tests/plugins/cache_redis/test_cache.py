@@ -12,7 +12,8 @@ from redis import exceptions
 
 from deploy.servers import ServerProcess
 from deploy.servers.redis import redis_command
-from kvcore.backends import InstallRequest, PoolStats, RefreshRequest, ReserveRequest
+from kvcore.backends.cache import InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.status import PoolStats
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Entry
 from kvcore.system.secret import Secret

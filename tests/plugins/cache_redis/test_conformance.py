@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from deploy.servers import ServerProcess
-from kvcore.backends import BackendFactory, Cache
+from kvcore.backends.cache import Cache
+from kvcore.backends.factory import BackendFactory
 from kvcore.system.secret import Secret
 from kvcore.testing import CacheConformance
 from kvcore.testing.backend import RelayTarget

@@ -12,7 +12,8 @@ import pytest
 from deploy.servers import RedisServers, ServerProcess
 from deploy.servers.ports import free_port
 from deploy.servers.redis import redis_command
-from kvcore.backends import Finding, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.cache import InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.factory import Finding
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry
 from kvcore.system.secret import Secret

@@ -12,7 +12,7 @@ import pytest
 
 from deploy.servers import RedisServers, ServerProcess
 from deploy.servers.redis import redis_command
-from kvcore.backends import InstallRequest, ReserveRequest
+from kvcore.backends.cache import InstallRequest, ReserveRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry
 from kvcore.testing.samples import version

@@ -9,7 +9,7 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from kvcore.backends import InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.cache import InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Version
 from kvcore.testing.waiting import read_all

@@ -10,7 +10,7 @@ import pytest
 from deploy.servers import ServerProcess
 from deploy.servers.ports import free_port
 from deploy.servers.redis import redis_command
-from kvcore.backends import RefreshRequest, ReserveRequest
+from kvcore.backends.cache import RefreshRequest, ReserveRequest
 from kvcore.node.runtime import Node
 from kvcore.system.secret import Secret
 from kvcore.testing.waiting import eventually

@@ -7,7 +7,8 @@ from typing import ClassVar
 
 import pytest
 
-from kvcore.backends import BackendFactory, Queue
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.queue import Queue
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.testing import QueueConformance

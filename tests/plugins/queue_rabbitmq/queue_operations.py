@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from kvcore.backends import Delivery, Message
+from kvcore.backends.queue import Delivery, Message
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.testing.samples import version

@@ -7,7 +7,8 @@ from typing import ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, Queue
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.queue import Queue
 from kvcore.system.secret import Secret
 from kvcore.testing import QueueConformance
 from kvcore.testing.backend import RelayTarget

@@ -16,7 +16,7 @@ import pytest
 
 from deploy.servers import RabbitCluster
 from deploy.servers.ports import free_port
-from kvcore.backends import Finding
+from kvcore.backends.factory import Finding
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.system.secret import Secret
 from kvcore.testing.waiting import eventually

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import Channel, Delivery
+from kvcore.backends.queue import Channel, Delivery
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Mutation
 from kvcore_queue_rabbitmq import FACTORY

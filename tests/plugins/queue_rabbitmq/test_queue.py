@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from pamqp.commands import Basic
 
 from deploy.servers import RabbitCluster
-from kvcore.backends import Channel
+from kvcore.backends.queue import Channel
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus
 from kvcore.testing.waiting import eventually

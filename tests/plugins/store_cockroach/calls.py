@@ -10,7 +10,8 @@ import pytest
 from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
-from kvcore.backends import Commit, KeyRange, Transaction
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.transactions import Commit, Transaction
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version

@@ -11,7 +11,7 @@ import msgspec
 import psycopg
 import pytest
 
-from kvcore.backends import Commit
+from kvcore.backends.transactions import Commit
 from kvcore.errors import RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.testing.samples import version

@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from deploy.servers import PostgresServer
-from kvcore.backends import Finding, RecordId
+from kvcore.backends.changelog import RecordId
+from kvcore.backends.factory import Finding
 from kvcore.system.secret import Secret
 from kvcore.testing import eventually
 from kvcore_store_cockroach import CockroachSettings

@@ -16,7 +16,10 @@ from msgspec.structs import replace
 from psycopg.types.numeric import Int8
 
 from deploy.servers import Database
-from kvcore.backends import Commit, IdentityTracker, KeyRange, RecordId, Snapshot
+from kvcore.backends.changelog import RecordId
+from kvcore.backends.identity import IdentityTracker
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.transactions import Commit, Snapshot
 from kvcore.errors import NotReadyError, UnavailableError
 from kvcore.model import ZERO
 from kvcore.testing import eventually

@@ -8,7 +8,8 @@ from typing import ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, Store
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.store import Store
 from kvcore.testing import StoreConformance
 from kvcore.testing.backend import RelayTarget
 from kvcore_store_cockroach import CockroachSettings, kvcore_stores

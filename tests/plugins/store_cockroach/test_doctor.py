@@ -12,7 +12,7 @@ import pytest
 
 from deploy.servers import Database, PostgresServer
 from deploy.servers.ports import free_port
-from kvcore.backends import Finding
+from kvcore.backends.factory import Finding
 from kvcore.errors import UnavailableError
 from kvcore.system.secret import Secret
 from kvcore_store_cockroach import CockroachSettings

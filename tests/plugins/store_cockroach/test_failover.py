@@ -14,7 +14,9 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.servers import Database, PgBouncer, ReplicatedPostgres
-from kvcore.backends import Commit, IdentityTracker, ServerState, StoreIdentity
+from kvcore.backends.identity import IdentityTracker, StoreIdentity
+from kvcore.backends.status import ServerState
+from kvcore.backends.transactions import Commit
 from kvcore.errors import ReadOnlyError, UnavailableError
 from kvcore.system.secret import Secret
 from kvcore.testing import eventually

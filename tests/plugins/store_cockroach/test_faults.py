@@ -14,7 +14,7 @@ import pytest
 
 from deploy.servers import Database
 from deploy.servers.ports import free_port
-from kvcore.backends import PoolStats
+from kvcore.backends.status import PoolStats
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import Mutation
 from kvcore.testing import eventually

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import Commit, KeyRange
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.transactions import Commit
 from kvcore.errors import ClockSkewError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, successor
 from kvcore.testing import eventually

@@ -6,7 +6,9 @@ import random
 
 import pytest
 
-from kvcore.backends import Commit, KeyRange, RecordId
+from kvcore.backends.changelog import RecordId
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.transactions import Commit
 from kvcore.model import ZERO, Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, purge, scan

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import Commit, Snapshot, Transaction
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Limits
 from kvcore.testing.waiting import read_all

@@ -11,7 +11,9 @@ import psycopg
 import pytest
 
 from deploy.servers import Database, PgBouncer
-from kvcore.backends import BackendFactory, Commit, Store
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Commit
 from kvcore.model import Entry, Mutation
 from kvcore.system.secret import Secret
 from kvcore.testing import StoreConformance

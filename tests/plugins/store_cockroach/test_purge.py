@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import Commit, PurgeResult
+from kvcore.backends.store import PurgeResult
+from kvcore.backends.transactions import Commit
 from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, version_at
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import read_snapshot, to_save, transact

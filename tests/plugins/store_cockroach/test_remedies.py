@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from deploy.servers import PostgresServer
 from deploy.servers.process import wait_until
-from kvcore.backends import Finding
+from kvcore.backends.factory import Finding
 from kvcore.system.secret import Secret
 from kvcore.testing import eventually
 from kvcore_store_cockroach import CockroachSettings, PostgresSettings

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvcore.backends import KeyRange
+from kvcore.backends.key_range import KeyRange
 from kvcore.model import Entry, Mutation, Version
 from kvcore_store_cockroach import CockroachSettings, scan
 from kvcore_store_cockroach.connection import Connection, connect

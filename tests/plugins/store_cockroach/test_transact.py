@@ -13,7 +13,8 @@ import msgspec
 import pytest
 
 from deploy.servers import Database, PgBouncer
-from kvcore.backends import Commit, RecordId, Snapshot
+from kvcore.backends.changelog import RecordId
+from kvcore.backends.transactions import Commit, Snapshot
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO
 from kvcore.testing import eventually

@@ -12,7 +12,8 @@ from typing import ClassVar
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import BackendFactory, Store
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.store import Store
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError, RequestError, SettingsError

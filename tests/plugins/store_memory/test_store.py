@@ -6,7 +6,9 @@ from typing import ClassVar
 
 import pytest
 
-from kvcore.backends import BackendFactory, KeyRange, Store
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import Store
 from kvcore.model import Entry, Mutation
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version

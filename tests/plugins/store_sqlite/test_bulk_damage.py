@@ -12,7 +12,7 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
-from kvcore.backends import KeyRange
+from kvcore.backends.key_range import KeyRange
 from kvcore.errors import DamagedStoreError
 from kvcore.model import Entry, Mutation
 from kvcore.node.commits.history_rows import VERSIONS

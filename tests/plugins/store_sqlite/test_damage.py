@@ -11,7 +11,8 @@ import httpx
 import pytest
 
 from deploy.servers.nodes import running_node
-from kvcore.backends import KeyRange, RecordId
+from kvcore.backends.changelog import RecordId
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.wrapper import is_damaged
 from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, version_at
 from kvcore_store_sqlite import SqliteSettings

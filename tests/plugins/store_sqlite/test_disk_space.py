@@ -15,7 +15,7 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
-from kvcore.backends import Snapshot
+from kvcore.backends.transactions import Snapshot
 from kvcore.errors import DiskFullError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version

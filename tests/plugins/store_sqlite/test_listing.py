@@ -7,7 +7,7 @@ import itertools
 import apsw
 import pytest
 
-from kvcore.backends import KeyRange
+from kvcore.backends.key_range import KeyRange
 from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries

@@ -19,7 +19,10 @@ import msgspec
 import pytest
 
 from deploy.servers.nodes import running_node
-from kvcore.backends import BackendFactory, KeyRange, RecordId, Store
+from kvcore.backends.changelog import RecordId
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import Store
 from kvcore.errors import ReadOnlyError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing import StoreConformance, eventually

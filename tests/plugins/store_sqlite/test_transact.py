@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvcore.backends import RecordId, Snapshot
+from kvcore.backends.changelog import RecordId
+from kvcore.backends.transactions import Snapshot
 from kvcore.errors import ResponseTooLargeError, UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
@@ -101,7 +102,7 @@ async def test_many_fences_do_not_slow_a_create_down(store: SqliteStore, databas
 
 WRITER = """
 import asyncio, itertools, sys
-from kvcore.backends import Commit, SavedResult, Transaction
+from kvcore.backends.transactions import Commit, SavedResult, Transaction
 from kvcore.model import Entry, Mutation
 from kvcore_store_sqlite.store import SqliteSettings, open_sqlite
 

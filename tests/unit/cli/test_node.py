@@ -16,7 +16,7 @@ from tests.support.kvctl import kvctl
 
 # The queue in memory claims to be shared, so that a worker in its own process accepts it.
 WORKER = """
-from kvcore.backends import Capability
+from kvcore.backends.capabilities import Capability
 from kvcore.cli import main
 from kvcore_queue_memory import FACTORY
 

@@ -12,7 +12,8 @@ import httpx
 import pytest
 
 import kvcore_queue_memory
-from kvcore.backends import BackendFactory, DeadLetter
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.queue import DeadLetter
 from kvcore.hookspecs import hookimpl
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.node.runtime import Node

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.backends import Capability
+from kvcore.backends.capabilities import Capability
 from kvcore.model import Entry, Version
 from kvcore.node.runtime import Node
 from kvcore.node.tuning import TierTuning, Tuning

@@ -11,7 +11,9 @@ from typing import Any, NamedTuple
 import httpx
 import pytest
 
-from kvcore.backends import Capability, ChangeRecord, ChangeRecordHeader, HighWatermarks, KeyRange, RecordId
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.changelog import ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId
+from kvcore.backends.key_range import KeyRange
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.changes.log import ChangeLogReader

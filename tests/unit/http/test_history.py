@@ -14,8 +14,9 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import KeyRange, ScanPage
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import PRESENT, Patch, Requester, Write
+from kvcore.backends.store import ScanPage
 from kvcore.errors import DiskFullError, OverloadedError, RequestError, SettingsError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
 from kvcore.node.commits.builder import row_bytes

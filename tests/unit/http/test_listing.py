@@ -11,7 +11,8 @@ import httpx
 import pytest
 from hypothesis import strategies as st
 
-from kvcore.backends import KeyRange, ScanPage
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import ScanPage
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.prefixes import folders
 from kvcore.node.prefixes.folders import FolderRequest, scan_folder

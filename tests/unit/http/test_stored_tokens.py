@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 import httpx
 import pytest
 
-from kvcore.backends import Capability
+from kvcore.backends.capabilities import Capability
 from kvcore.client import AsyncClient
 from kvcore.errors import DamagedStoreError, RequestError, UnauthenticatedError
 from kvcore.http import auth

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import DeadLetter, QueueStats
+from kvcore.backends.queue import DeadLetter, QueueStats
 from kvcore.errors import UnavailableError, UnsupportedError
 from kvcore.model import Entry, Mutation, Version
 from kvcore.node.admin.operations import Administration

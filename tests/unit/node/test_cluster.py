@@ -10,7 +10,10 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, Kind, SavedReport, ServerState, Status
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind
+from kvcore.backends.reports import SavedReport
+from kvcore.backends.status import ServerState, Status
 from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.cluster.causes import find_tier_problems
 from kvcore.node.cluster.reporter import Reporter

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
-from kvcore.backends import Capability
+from kvcore.backends.capabilities import Capability
 from kvcore.backends.operations import ReadResult, Write, WriteResult
 from kvcore.config import resolve
 from kvcore.errors import PluginError, UnavailableError, UnsupportedError

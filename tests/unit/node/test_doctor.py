@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvcore.backends import Diagnosis, Finding
+from kvcore.backends.factory import Diagnosis, Finding
 from kvcore.config import resolve
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.hookspecs import hookimpl

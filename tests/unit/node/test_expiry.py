@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
 
-from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.backends.operations import Get, Patch
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import KeyNotFoundError, unwrap
 from kvcore.model import Entry

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import Channel
+from kvcore.backends.queue import Channel
 from kvcore.errors import OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.metrics.families import Metrics

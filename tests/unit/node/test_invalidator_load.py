@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import ChangeRecord, RecordId, RefreshRequest
+from kvcore.backends.cache import RefreshRequest
+from kvcore.backends.changelog import ChangeRecord, RecordId
 from kvcore.model import version_at
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.changes.log import ReadLimits

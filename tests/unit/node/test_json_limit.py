@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.backends.operations import ABSENT, Check, Patch, Write
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import (
     ConditionFailedError,

@@ -12,8 +12,11 @@ from typing import Any, ClassVar
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import Capability, Message, PoolStats, QueueStats, ReserveRequest, Status
+from kvcore.backends.cache import ReserveRequest
+from kvcore.backends.capabilities import Capability
 from kvcore.backends.operations import PRESENT
+from kvcore.backends.queue import Message, QueueStats
+from kvcore.backends.status import PoolStats, Status
 from kvcore.config import resolve
 from kvcore.config.settings import StoreSettings
 from kvcore.errors import KvcoreError

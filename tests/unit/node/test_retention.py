@@ -10,7 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, PurgeResult, SavedReport
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.reports import SavedReport
+from kvcore.backends.store import PurgeResult
 from kvcore.config.settings import StoreSettings
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, version_at
 from kvcore.node.cluster.report import Report

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from kvcore.backends import SavedResult
 from kvcore.backends.operations import ABSENT, PRESENT, Check, Get, Patch, TransactionRequest, Write
+from kvcore.backends.transactions import SavedResult
 from kvcore.errors import ConditionFailedError, WrongTypeError
 from kvcore.model import Entry
 from kvcore.node.transactions.operations import Operation

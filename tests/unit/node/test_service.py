@@ -11,8 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvcore.backends import Channel, KeyRange, Message
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import ABSENT, PRESENT, Condition, ReadResult
+from kvcore.backends.queue import Channel, Message
 from kvcore.backends.slots import Lease
 from kvcore.config.settings import HistorySettings, LimitSettings, StoreSettings
 from kvcore.errors import (

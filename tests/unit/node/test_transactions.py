@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.backends.operations import ABSENT, Check, Get, Patch, TransactionRequest, Write
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import (
     ClockSkewError,

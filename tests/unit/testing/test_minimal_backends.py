@@ -19,7 +19,11 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import BackendFactory, Cache, Capability, Queue, Store
+from kvcore.backends.cache import Cache
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.queue import Queue
+from kvcore.backends.store import Store
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
 from kvcore.hookspecs import hookimpl

@@ -15,34 +15,18 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 import kvcore.testing
-from kvcore.backends import (
-    BackendFactory,
-    Cache,
-    CachePage,
-    Capability,
-    ChangeRecord,
-    ChangeRecordHeader,
-    Channel,
-    Commit,
-    InstallRequest,
-    KeyRange,
-    PoolStats,
-    PurgeResult,
-    Queue,
-    RecordId,
-    RefreshRequest,
-    ReserveRequest,
-    SavedReport,
-    ScanPage,
-    ServerState,
-    Snapshot,
-    Status,
-    Store,
-    Transaction,
-    build_change_record,
-    slots,
-)
+from kvcore.backends import slots
+from kvcore.backends.cache import Cache, CachePage, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.changelog import ChangeRecord, ChangeRecordHeader, RecordId, build_change_record
+from kvcore.backends.factory import BackendFactory
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.queue import Channel, Queue
+from kvcore.backends.reports import SavedReport
 from kvcore.backends.slots import Reservation, Slot
+from kvcore.backends.status import PoolStats, ServerState, Status
+from kvcore.backends.store import PurgeResult, ScanPage, Store
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.errors import RejectedByStoreError
 from kvcore.model import (
     ZERO,
