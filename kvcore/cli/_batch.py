@@ -133,7 +133,7 @@ def _parse_operation(record: Record) -> Operation:
     try:
         if record.problem:
             raise RequestError(record.problem)
-        operation = json_decoder(wire.Operation).decode(record.text)
+        operation = json_decoder(wire.BatchOperation).decode(record.text)
         if isinstance(operation, wire.GetOperation):
             return client.Get(operation.key)
         if isinstance(operation, wire.DeleteOperation):

@@ -165,7 +165,7 @@ def build_patch(patch: Patch) -> dict[str, Any]:
     return members | {"merge": build_embedded_value(patch.key, body.strip(), JSON)["json_value"]}
 
 
-def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.Operation:
+def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.BatchOperation:
     """Return an operation in the form that `POST /batch` takes."""
     members: dict[str, Any] = {"key": key, "if_match": to_optional_str("if_match", operation.if_match)}
     if not isinstance(operation, (Delete, Expire)) and operation.if_absent:

@@ -30,7 +30,7 @@ from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.kv import Value
 
 
-class _Item(msgspec.Struct):
+class _PendingOperation(msgspec.Struct):
     """An operation with its JSON. `result` is from its last response, and `may_have_applied` covers all attempts."""
 
     operation: Operation
@@ -93,7 +93,7 @@ class BatchSender(msgspec.Struct):
 
         return results
 
-    def _run_chunk(self, chunk: list[_Item]) -> Steps[list[Result]]:
+    def _run_chunk(self, chunk: list[_PendingOperation]) -> Steps[list[Result]]:
         """Send a chunk, retry its failed operations, and repeat alone each read whose result is not usable."""
         # `_send` retries a request that fails as a whole. `rounds` limits how often the operations that have failed
         # inside a response are sent again. `window` ends both before the store may forget their idempotency keys.
@@ -127,7 +127,7 @@ class BatchSender(msgspec.Struct):
 
         return [item.cover(item.result) for item in chunk]
 
-    def _send(self, items: list[_Item], call: Call[list[Result]]) -> Steps[None]:
+    def _send(self, items: list[_PendingOperation], call: Call[list[Result]]) -> Steps[None]:
         """Send a request until a response arrives, and give each item its result."""
         attempts = self.retrier.begin(call)
         results = yield from self.retrier.run(call, attempts)
@@ -137,7 +137,7 @@ class BatchSender(msgspec.Struct):
             if attempts.may_have_applied or (isinstance(result, UnavailableError) and result.outcome == "unknown"):
                 item.may_have_applied = True
 
-    def _build_call(self, items: list[_Item], window: RetryWindow) -> Call[list[Result]]:
+    def _build_call(self, items: list[_PendingOperation], window: RetryWindow) -> Call[list[Result]]:
         operations = [item.operation for item in items]
         parse = partial(parse_results, operations, exact_values=True)
         return replace(
@@ -148,9 +148,11 @@ class BatchSender(msgspec.Struct):
         )
 
 
-def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Iterator[list[_Item]]:
+def _split_into_chunks(
+    operations: Iterable[Operation], max_operations: int, max_bytes: int
+) -> Iterator[list[_PendingOperation]]:
     """Divide operations into requests. A request has each key only once, so operations on a key keep their order."""
-    chunk: dict[str, _Item] = {}
+    chunk: dict[str, _PendingOperation] = {}
     size = 0
     for operation in map(_prepare, operations):
         payload = encode_operation(operation)
@@ -160,7 +162,7 @@ def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max
             chunk = {}
             size = 0
 
-        chunk[operation.key] = _Item(operation, payload)
+        chunk[operation.key] = _PendingOperation(operation, payload)
         size += len(payload) + 1  # with the comma between operations
 
     if chunk:

@@ -89,7 +89,7 @@ async def wait_for_memory(size_bytes: int) -> None:
         await claim.wait_for(size_bytes)
 
 
-class _Waiter(NamedTuple):
+class _WaitingClaim(NamedTuple):
     """A claim that waits until it may grow by `size_bytes`."""
 
     claim: MemoryClaim
@@ -125,7 +125,7 @@ class MemoryBudget:
         self.count_limit_hit = partial(metrics.http.count_limit_hit, "buffered-bytes")
         self._refused_at = -math.inf
 
-        self._queue: deque[_Waiter] = deque()
+        self._queue: deque[_WaitingClaim] = deque()
         # A waiting request may count as in progress, so the queue must leave a part of that limit to small requests.
         self._max_waiters = max(1, min(self.max_bytes // _BUDGET_PER_WAITER, limits.concurrent_requests * 3 // 4))
         self._wait_s = limits.read_deadline_s
@@ -189,7 +189,7 @@ class MemoryBudget:
         if len(self._queue) >= self._max_waiters and not claim.is_rationed:
             raise self.refuse()
 
-        waiter = _Waiter(claim, size_bytes, asyncio.get_running_loop().create_future())
+        waiter = _WaitingClaim(claim, size_bytes, asyncio.get_running_loop().create_future())
         self._queue.insert(0 if claim.is_rationed else len(self._queue), waiter)
         try:
             await asyncio.wait([waiter.admitted], timeout=self._wait_s)

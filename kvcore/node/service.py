@@ -53,7 +53,7 @@ from kvcore.node.prefixes.operations import PrefixOperations
 from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.groups import TransactionPath
-from kvcore.node.transactions.operations import Operation, RefusedWrite, RevertRequest, TransactionResult
+from kvcore.node.transactions.operations import RefusedWrite, RevertRequest, TransactionOperation, TransactionResult
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
@@ -262,7 +262,7 @@ class KeyValueService:
         )
 
     async def transact(
-        self, operations: Sequence[Operation], *, idempotency_key: bytes = b"", caller: str = ""
+        self, operations: Sequence[TransactionOperation], *, idempotency_key: bytes = b"", caller: str = ""
     ) -> list[Entry | None]:
         """Run operations in order on one snapshot, and store all their writes or none.
 

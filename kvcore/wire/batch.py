@@ -106,7 +106,7 @@ class CheckOperation(
     if_none_match: IfNoneMatch = None
 
 
-Operation = Annotated[
+BatchOperation = Annotated[
     PutOperation | GetOperation | DeleteOperation | PatchOperation | CheckOperation, Meta(title="BatchOperation")
 ]
 
@@ -120,7 +120,7 @@ class BatchHeaders(BulkReadHeaders, frozen=True):
 class Batch(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
     """The body of `POST /batch`."""
 
-    operations: Annotated[list[Operation], Meta(min_length=1)]
+    operations: Annotated[list[BatchOperation], Meta(min_length=1)]
     atomic: Annotated[bool, Meta(description="Run the operations in order, as one transaction. Default: false.")] = (
         False
     )

@@ -10,7 +10,7 @@ from random import Random
 
 from kvcore.backends.operations import ABSENT, PRESENT, Condition, Get, Patch, Write
 from kvcore.model import ZERO, Version
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from tests.consistency import checker
 
 MAX_ATTEMPTS = 3
@@ -59,7 +59,10 @@ class TransactionClient:
     """
 
     def __init__(
-        self, send: Callable[[Sequence[Operation], bytes], Awaitable[Outcome]], rng: Random, now: Callable[[], float]
+        self,
+        send: Callable[[Sequence[TransactionOperation], bytes], Awaitable[Outcome]],
+        rng: Random,
+        now: Callable[[], float],
     ) -> None:
         self.rng = rng
         self.counts: Counter[str] = Counter()
@@ -75,7 +78,7 @@ class TransactionClient:
         """Read one snapshot."""
         return await self.run("snapshots", [Get(key) for key in keys], may_retry=False)
 
-    async def run(self, name: str, operations: Sequence[Operation], *, may_retry: bool = True) -> Outcome:
+    async def run(self, name: str, operations: Sequence[TransactionOperation], *, may_retry: bool = True) -> Outcome:
         """Return the outcome of all attempts together, and count it under `name`."""
         idempotency_key = self.rng.randbytes(8).hex().encode() if may_retry and self.rng.random() < 0.6 else b""
         start, outcome = self._now(), Outcome("not-applied")
@@ -110,13 +113,13 @@ async def record_transaction(
     if rng.random() < 0.3 and (snapshot := await client.read(keys)).is_ok:
         history += _to_history([Get(key) for key in keys], snapshot, decode)
         conditions = dict(zip(keys, map(unchanged, snapshot.versions), strict=True))
-    operations: list[Operation] = []
+    operations: list[TransactionOperation] = []
     for key in keys:
         condition = conditions.get(key, rng.choice((None, None, None, PRESENT, ABSENT)))
         value = client.new_value()
         write = Write(key, value if condition == ABSENT or rng.random() < 0.75 else None, condition=condition)
         # A merge patch that is not an object replaces the value.
-        choices: list[list[Operation]] = [
+        choices: list[list[TransactionOperation]] = [
             [Get(key)],
             [write],
             [Get(key), write],
@@ -127,7 +130,7 @@ async def record_transaction(
 
 
 def _to_history(
-    operations: Sequence[Operation], outcome: Outcome, decode: Callable[[bytes], Hashable]
+    operations: Sequence[TransactionOperation], outcome: Outcome, decode: Callable[[bytes], Hashable]
 ) -> list[checker.Operation]:
     history: list[checker.Operation] = []
     start, end = outcome.start, outcome.end

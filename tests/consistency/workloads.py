@@ -15,7 +15,7 @@ from typing import Final
 
 from kvcore.backends.operations import ABSENT, PRESENT, Check, Patch, Write
 from kvcore.model import Version
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from kvcore.testing.waiting import eventually
 from tests.consistency.transactions import MAX_ATTEMPTS, Outcome, TransactionClient, unchanged
 
@@ -57,7 +57,7 @@ class Transfers(Workload):
             return
         self._snapshots.append(snapshot)
         amount = rng.randint(1, 1000)
-        operations: list[Operation] = []
+        operations: list[TransactionOperation] = []
         for index, change in zip(rng.sample(range(len(self._accounts)), 2), (-amount, amount), strict=True):
             key, balance = self._accounts[index], snapshot.numbers[index] + change
             if rng.random() < 0.5:
@@ -123,7 +123,7 @@ class Counters(Workload):
         counter, digit = divmod(next(self._numbers), self._DIGITS)
         key, amount = f"{self._prefix}/{counter}", self._BASE**digit
         condition = self._rng.choice((None, None, None, PRESENT, ABSENT))
-        operations: list[Operation] = [Patch(key, increment=amount, condition=condition)]
+        operations: list[TransactionOperation] = [Patch(key, increment=amount, condition=condition)]
         if self._rng.random() < 0.3:
             operations.append(Check(f"{self._prefix}/missing", self._rng.choice((PRESENT, ABSENT))))
         self._increments[key][amount] = await self._client.run("increments", operations)

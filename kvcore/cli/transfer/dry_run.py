@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 
-from kvcore.cli.transfer.entries import Item
+from kvcore.cli.transfer.entries import ImportItem
 from kvcore.cli.transfer.importer import Result
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry, Limits, Version, to_unix_ms
@@ -24,11 +24,11 @@ class DryRunWriter:
         self._keep_versions = keep_versions
         self._now_s = now_s
 
-    def __call__(self, items: Sequence[Item]) -> list[Result]:
+    def __call__(self, items: Sequence[ImportItem]) -> list[Result]:
         """Check items and return the result of each."""
         return [self._check_item(item) for item in items]
 
-    def _check_item(self, item: Item) -> Result:
+    def _check_item(self, item: ImportItem) -> Result:
         """Return the error with which the node would refuse an item, or else "written". Nothing is written."""
         now_ms = int(self._now_s() * 1000)
         expires_at_ms = to_unix_ms(item.expires_at)

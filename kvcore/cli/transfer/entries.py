@@ -23,7 +23,7 @@ from kvcore.wire.decoding import convert, json_decoder
 OCTET_STREAM: Final = "application/octet-stream"
 
 
-class Item(msgspec.Struct, frozen=True, gc=False):
+class ImportItem(msgspec.Struct, frozen=True, gc=False):
     """A key to be imported.
 
     `version` and `expires_at` come from the file. `dropped` names what kvcore cannot store, such as "leases".
@@ -87,7 +87,7 @@ def encode_line(key: str, value: Value) -> bytes:
     return _encode(line) + b"\n"
 
 
-def parse_item(entry: str, media_type: str = OCTET_STREAM) -> Item:
+def parse_item(entry: str, media_type: str = OCTET_STREAM) -> ImportItem:
     """Return the key in an entry. Values from etcd and Consul have no media type, so they get `media_type`.
 
     Raises:
@@ -106,7 +106,7 @@ def parse_item(entry: str, media_type: str = OCTET_STREAM) -> Item:
         raise RequestError(str(error)) from None
 
 
-def _line_to_item(line: ExportLine) -> Item:
+def _line_to_item(line: ExportLine) -> ImportItem:
     if isinstance(line.value, Raw):
         if line.value_base64 is not UNSET or (line.media_type or JSON) != JSON:
             raise RequestError(f"value is always {JSON}; give a value of another type as value_base64 only")
@@ -120,10 +120,10 @@ def _line_to_item(line: ExportLine) -> Item:
     else:
         raise RequestError("value or value_base64 is missing")
 
-    return Item(line.key, value, media_type, line.version or None, line.expires_at)
+    return ImportItem(line.key, value, media_type, line.version or None, line.expires_at)
 
 
-def _parse_etcd_or_consul(entry: Any, media_type: str) -> Item | None:
+def _parse_etcd_or_consul(entry: Any, media_type: str) -> ImportItem | None:
     """Return the key in an entry of etcd or Consul, or None if it is neither."""
     if not isinstance(entry, dict):
         return None
@@ -131,18 +131,18 @@ def _parse_etcd_or_consul(entry: Any, media_type: str) -> Item | None:
     members = {name.lower(): member for name, member in entry.items()}  # the API of Consul writes "Key", not "key"
     if members.keys() >= _ETCD_MEMBERS:
         etcd = convert(members, EtcdEntry)
-        return Item(etcd.key.decode(), etcd.value, media_type, dropped=("leases",) if int(etcd.lease) else ())
+        return ImportItem(etcd.key.decode(), etcd.value, media_type, dropped=("leases",) if int(etcd.lease) else ())
 
     # Other programs have `flags` too, as memcached does. Decoding their values from base64 would change them.
     has_consul_members = _CONSUL_MEMBERS <= members.keys() <= _ALL_CONSUL_MEMBERS
     has_consul_types = type(members.get("flags")) is int and isinstance(members.get("value"), str | None)
     if has_consul_members and has_consul_types:
         consul = convert(members, ConsulEntry)
-        return Item(consul.key, consul.value or b"", media_type, dropped=("flags",) if consul.flags else ())
+        return ImportItem(consul.key, consul.value or b"", media_type, dropped=("flags",) if consul.flags else ())
     return None
 
 
-def _parse_other_object(data: bytes) -> Item:
+def _parse_other_object(data: bytes) -> ImportItem:
     """Return the key in an object that has more members than a line of an export. The item names them as dropped."""
     members = json_decoder(dict[str, Raw]).decode(data)
     known = {name: raw for name, raw in members.items() if name in ExportLine.__struct_fields__}

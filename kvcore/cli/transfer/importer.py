@@ -20,7 +20,7 @@ from typing import IO, Final, Literal, TypeVar
 import msgspec
 
 from kvcore.cli.files import fsync_path, is_stream, open_output, replace_file, translate_write_errors
-from kvcore.cli.transfer.entries import OCTET_STREAM, Item, parse_item
+from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem, parse_item
 from kvcore.cli.transfer.reader import Record, Source, read_records
 from kvcore.client import Client, EntryToRestore, Put
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
@@ -36,9 +36,9 @@ _MAX_DROPPED_KINDS: Final = 10
 
 Result = Literal["written", "expired", "newer"] | KvcoreError
 """What happened to an entry. "newer": the node has a newer version. An error: it cannot be written as it is."""
-BatchWriter = Callable[[Sequence[Item]], list[Result]]
+BatchWriter = Callable[[Sequence[ImportItem]], list[Result]]
 """Writes items and returns their results. Raises KvcoreError if the node is unavailable or refuses everything."""
-Batch = list[tuple[Origin, Item | Result]]
+Batch = list[tuple[Origin, ImportItem | Result]]
 """Records of a file or names in Redis, each with the item to send, or with its result if there is nothing to send."""
 
 
@@ -72,14 +72,14 @@ class ImportSummary(msgspec.Struct, kw_only=True):
     bytes: int = 0
     seconds: float = 0.0
 
-    def count_entry(self, item: Item | Result, result: Result) -> None:
+    def count_entry(self, item: ImportItem | Result, result: Result) -> None:
         """Count an entry of a batch with its result."""
         self.read += 1
         if result == "expired":
             self.skipped.expired += 1
         elif result == "newer":
             self.skipped.newer += 1
-        elif isinstance(item, Item) and result == "written":
+        elif isinstance(item, ImportItem) and result == "written":
             self.written += 1
             self.bytes += len(item.key.encode()) + len(item.value)
             self._count_dropped(item.dropped)
@@ -110,7 +110,7 @@ class ItemWriter:
         self._client = client
         self._keep_versions = keep_versions
 
-    def __call__(self, items: Sequence[Item]) -> list[Result]:
+    def __call__(self, items: Sequence[ImportItem]) -> list[Result]:
         """Write items and return the result of each.
 
         If the node rejects the batch, bisect it to find the invalid items.
@@ -132,7 +132,7 @@ class ItemWriter:
         middle = len(items) // 2
         return self(items[:middle]) + self(items[middle:])
 
-    def _put(self, items: Sequence[Item]) -> list[Result]:
+    def _put(self, items: Sequence[ImportItem]) -> list[Result]:
         operations = [
             Put(item.key, item.value, media_type=item.media_type, expires_at=item.expires_at) for item in items
         ]
@@ -144,7 +144,7 @@ class ItemWriter:
                 raise result
         return [result if isinstance(result, KvcoreError) else "written" for result in results]
 
-    def _restore(self, items: Sequence[Item]) -> list[Result]:
+    def _restore(self, items: Sequence[ImportItem]) -> list[Result]:
         entries = [
             EntryToRestore(item.key, item.value, item.media_type, item.version or "", item.expires_at) for item in items
         ]
@@ -180,7 +180,7 @@ def write_batches(
         failures = []
         for origin, item in batch:
             # Only items were sent. Other entries, such as invalid or expired ones, are already their own result.
-            result = next(results) if isinstance(item, Item) else item
+            result = next(results) if isinstance(item, ImportItem) else item
             summary.count_entry(item, result)
             if isinstance(result, KvcoreError):
                 failures.append((origin, result))
@@ -194,7 +194,7 @@ def write_batches(
     pool = ThreadPoolExecutor(_MAX_CONCURRENT_BATCHES)
     try:
         for batch in batches:
-            items = [item for _, item in batch if isinstance(item, Item)]
+            items = [item for _, item in batch if isinstance(item, ImportItem)]
             keys = {item.key for item in items}
 
             # If a key comes twice, wait for its earlier batch, because the last value must win.
@@ -298,7 +298,7 @@ class Importer:
         if batch:
             yield batch
 
-    def _prepare(self, record: Record) -> tuple[Record, Item | Result]:
+    def _prepare(self, record: Record) -> tuple[Record, ImportItem | Result]:
         """Return a record with the item to write, or with its final result if it is invalid or has expired."""
         # The file of failed entries from an earlier import wraps each entry together with its reason.
         if record.text.startswith('{"failed_line"'):

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvcore.cli.transfer.entries import OCTET_STREAM, Item
+from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem
 from kvcore.cli.transfer.importer import Batch, Result
 from kvcore.cli.transfer.redis_connection import RedisConnection, ReplyError
 from kvcore.errors import RequestError, SettingsError, unwrap
@@ -214,7 +214,9 @@ class RedisReader:
         if changed:
             yield from self._read_keys(changed, reads + 1)
 
-    def _build_item(self, name: bytes, value: bytes | list[bytes] | None, expiry: int, now_ms: int) -> Item | Result:
+    def _build_item(
+        self, name: bytes, value: bytes | list[bytes] | None, expiry: int, now_ms: int
+    ) -> ImportItem | Result:
         """Return the item for a key of Redis, or "expired", or the error that prevents its import."""
         # If the key is gone, the reply for a string is None, and the reply for a hash is an empty list.
         if value is None or value == [] or expiry == _NO_KEY:
@@ -235,7 +237,7 @@ class RedisReader:
             return RequestError("the name of a key must be UTF-8")
         except RequestError as error:
             return error
-        return Item(key, data, media_type, expires_at=to_datetime(expires_at_ms))
+        return ImportItem(key, data, media_type, expires_at=to_datetime(expires_at_ms))
 
     def _convert_string(self, value: bytes) -> tuple[bytes, str]:
         """Return the value to store and its media type. JSON is never encoded again, so numbers keep all digits."""

@@ -39,10 +39,11 @@ from kvcore.node.auth.usage import TokenUsage
 from kvcore.node.memory import NoMemoryError
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from kvcore.wire.batch import (
     Batch,
     BatchHeaders,
+    BatchOperation,
     BatchResult,
     BatchResults,
     CheckOperation,
@@ -51,7 +52,6 @@ from kvcore.wire.batch import (
     PatchOperation,
     PutOperation,
 )
-from kvcore.wire.batch import Operation as WireOperation
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import WriteQuery
 from kvcore.wire.validation.entries import parse_embedded_value
@@ -127,7 +127,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
         return parsed.idempotency_key
 
     async def run(
-        self, operations: Sequence[Operation], is_atomic: bool, idempotency_key: bytes, headers: RawHeaders
+        self, operations: Sequence[TransactionOperation], is_atomic: bool, idempotency_key: bytes, headers: RawHeaders
     ) -> Response:
         """Run a parsed batch of either kind. Raises the errors of `build_transaction`."""
         if not is_atomic:
@@ -136,7 +136,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
         return self.build_transaction_response(operations, result)
 
     def build_transaction(
-        self, operations: Sequence[Operation], idempotency_key: bytes, requester: Requester | None = None
+        self, operations: Sequence[TransactionOperation], idempotency_key: bytes, requester: Requester | None = None
     ) -> TransactionRequest:
         """Return a transaction for the service.
 
@@ -156,14 +156,14 @@ class BatchRunner(msgspec.Struct, frozen=True):
         return TransactionRequest(operations, idempotency_key, self.grant.name, requester)
 
     def build_transaction_response(
-        self, operations: Sequence[Operation], result: Sequence[Entry | None] | KvcoreError
+        self, operations: Sequence[TransactionOperation], result: Sequence[Entry | None] | KvcoreError
     ) -> Response:
         """Return the response to a transaction, and count its operations if it has committed."""
         if isinstance(result, KvcoreError):
             return problem_response(result)
         return self._respond(operations, list(map(_build_result, operations, result)))
 
-    async def run_independently(self, operations: Sequence[Operation], headers: RawHeaders) -> Response:
+    async def run_independently(self, operations: Sequence[TransactionOperation], headers: RawHeaders) -> Response:
         """Run a batch that is not atomic, with one call to the service for each kind of operation."""
         # Sort the allowed operations by kind. Each is kept under its position in the batch, where its result belongs.
         results: list[Entry | WriteResult | KvcoreError | None] = [None] * len(operations)
@@ -205,14 +205,14 @@ class BatchRunner(msgspec.Struct, frozen=True):
         refusal = _refuse_without_memory(results)
         return refusal or self._respond(operations, list(map(_build_result, operations, results)))
 
-    def _authorize(self, operation: Operation) -> None:
+    def _authorize(self, operation: TransactionOperation) -> None:
         kind = type(operation)
         if kind is not Write:
             self.grant.check("read", operation.key)
         if kind is Write or kind is Patch:
             self.grant.check("write", operation.key)
 
-    def _respond(self, operations: Sequence[Operation], results: Sequence[BatchResult]) -> Response:
+    def _respond(self, operations: Sequence[TransactionOperation], results: Sequence[BatchResult]) -> Response:
         """Count the operations in the metrics, by kind and status, and return the response with their results."""
         counts: dict[tuple[str, int], int] = {}  # creating a Counter would take longer than counting a small batch
         for operation, result in zip(operations, results, strict=True):
@@ -247,7 +247,7 @@ def _refuse_without_memory(results: Collection[object]) -> Response | None:
     return problem_response(cast("NoMemoryError", first)) if is_refused else None
 
 
-def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:
+def _build_result(operation: TransactionOperation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:
     """Return what the response says about one operation. A `result` of None means that the key does not exist."""
     key = operation.key
     if isinstance(result, KvcoreError):
@@ -281,7 +281,9 @@ def _build_error_result(key: str, response: Response) -> BatchResult:
 # --- parsing ----------------------------------------------------------------------------------------------------------
 
 
-def parse_batch(body: bytes, limits: LimitSettings, idempotency_key: bytes = b"") -> tuple[list[Operation], bool]:
+def parse_batch(
+    body: bytes, limits: LimitSettings, idempotency_key: bytes = b""
+) -> tuple[list[TransactionOperation], bool]:
     """Return the operations of a batch, and True if it is atomic. `idempotency_key` is from the header.
 
     Raises:
@@ -293,13 +295,13 @@ def parse_batch(body: bytes, limits: LimitSettings, idempotency_key: bytes = b""
             'Idempotency-Key needs "atomic": true; in other batches, each operation can have an idempotency_key'
         )
 
-    def convert(operation: WireOperation) -> Operation:
+    def convert(operation: BatchOperation) -> TransactionOperation:
         return _parse_operation(operation, is_atomic=batch.atomic)
 
     return convert_many("operations", batch.operations, convert, unique_keys=not batch.atomic), batch.atomic
 
 
-def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
+def _parse_operation(operation: BatchOperation, *, is_atomic: bool) -> TransactionOperation:
     """Convert an operation from its JSON form to the form that the service takes, or raise InvalidRequestError."""
     # This uses `type(…) is`, because an `isinstance` that fails takes five times as long for a Struct, and a batch has
     # up to thousands of operations.

@@ -42,7 +42,7 @@ BACKGROUND_DEADLINE_S: Final = 1.0
 _MAX_STALL_S: Final = 1.0
 """No request waits longer for a silent cache, however long its own deadline is."""
 
-Item = TypeVar("Item")
+ItemT = TypeVar("ItemT")
 Result = TypeVar("Result")
 
 
@@ -67,12 +67,12 @@ class CacheCalls:
     def with_patience(
         self,
         operation: str,
-        call: BulkCall[Item, Result],
+        call: BulkCall[ItemT, Result],
         *,
         results_for: Literal["all", "first"] = "all",
         is_repeatable: bool = True,
         ignores_open_breaker: bool = False,
-    ) -> BulkCall[Item, Result]:
+    ) -> BulkCall[ItemT, Result]:
         """Return `call`, an operation of the backend, so that it outlasts a short stall of the cache.
 
         Args:
@@ -100,7 +100,7 @@ class CacheCalls:
         # While the breaker is open, this call fails at once, unless it is time to test whether the cache is back.
         trial = tier.guarded(operation, call, results_for=results_for)
 
-        async def call_cache(items: Sequence[Item]) -> Sequence[Result]:
+        async def call_cache(items: Sequence[ItemT]) -> Sequence[Result]:
             if breaker.state is not BreakerState.CLOSED:
                 attempt = short_attempt if ignores_open_breaker else trial
                 results = await attempt(items)

@@ -34,7 +34,7 @@ _PENDING: Final[Any] = object()
 _get_argument: Final = attrgetter("argument")
 _get_item_and_reply: Final = attrgetter("item", "reply")
 
-Item = TypeVar("Item")
+ItemT = TypeVar("ItemT")
 Reply = TypeVar("Reply")
 
 
@@ -58,12 +58,12 @@ class _Ticket(msgspec.Struct, eq=False, gc=False):
     item: Any
     argument: Any
     size_bytes: int
-    waiter: _Waiter
+    waiter: _WaitingTask
     reply: Any = _PENDING
 
 
 @dataclass(slots=True, eq=False)
-class _Waiter:
+class _WaitingTask:
     """A task that waits for the replies to its tickets. `crash` is an unexpected exception, which the task raises."""
 
     context: RequestContext
@@ -109,7 +109,7 @@ class _Waiter:
         return list(map(_get_item_and_reply, ready))
 
 
-class Batcher(Generic[Item, Reply]):
+class Batcher(Generic[ItemT, Reply]):
     """Passes the items of many tasks, the *waiters*, to `call` together, in their order and in a task of its own.
 
     A waiter that leaves never cancels a bulk call. Its items are left out of further calls.
@@ -136,7 +136,7 @@ class Batcher(Generic[Item, Reply]):
         limits: TierTuning,
         *,
         size_of: Callable[[Any], int],
-        argument_of: Callable[[Item], object] | None = None,
+        argument_of: Callable[[ItemT], object] | None = None,
         recover: Recover[Any, Reply | KvcoreError] = split_on_bug,
         coalesce: bool = False,
         drops_abandoned: bool = False,
@@ -162,8 +162,8 @@ class Batcher(Generic[Item, Reply]):
         self._running_calls = 0
 
     async def send(
-        self, items: Sequence[Item], deadline_at: float | None = None
-    ) -> list[tuple[Item, Reply | KvcoreError]]:
+        self, items: Sequence[ItemT], deadline_at: float | None = None
+    ) -> list[tuple[ItemT, Reply | KvcoreError]]:
         """Return the items in order, each with its reply.
 
         The reply is `BatcherFullError` if too many items wait, and `UnavailableError` if there is no reply by
@@ -184,12 +184,12 @@ class Batcher(Generic[Item, Reply]):
 
     async def stream(
         self,
-        items: Sequence[Item],
+        items: Sequence[ItemT],
         deadline_at: float | None = None,
         check_reply: Callable[[Reply], None] | None = None,
         *,
         inline: bool = False,
-    ) -> AsyncGenerator[list[tuple[Item, Reply | KvcoreError]], None]:
+    ) -> AsyncGenerator[list[tuple[ItemT, Reply | KvcoreError]], None]:
         """Like `send`, but yield the replies after each bulk call, so that large values do not pile up.
 
         Args:
@@ -232,11 +232,11 @@ class Batcher(Generic[Item, Reply]):
 
     # --- in the task of a waiter --------------------------------------------------------------------------------------
 
-    def _enter(self, items: Sequence[Item], deadline_at: float | None) -> _Waiter:
+    def _enter(self, items: Sequence[ItemT], deadline_at: float | None) -> _WaitingTask:
         """Put items on the waiting list, and return their waiter. Items that do not fit get `BatcherFullError`."""
         arguments = items if self._argument_of is None else list(map(self._argument_of, items))
         sizes = list(map(self._size_of, arguments))
-        waiter = _Waiter(REQUEST_CONTEXT.get(), len(items))
+        waiter = _WaitingTask(REQUEST_CONTEXT.get(), len(items))
         waiter.tickets = list(map(_Ticket, items, arguments, sizes, repeat(waiter)))
         if deadline_at is not None:
             self._deadlines.add(waiter, deadline_at)
@@ -254,7 +254,7 @@ class Batcher(Generic[Item, Reply]):
 
         return waiter
 
-    def _leave(self, waiter: _Waiter) -> None:
+    def _leave(self, waiter: _WaitingTask) -> None:
         waiter.is_waiting = False
         waiter.tickets.clear()  # they refer to the waiter, and the garbage collector cannot see that cycle
         self._deadlines.pop(waiter, None)
@@ -365,9 +365,9 @@ class Batcher(Generic[Item, Reply]):
         return batch, replies
 
 
-def _set_replies(batch: list[_Ticket], replies: Sequence[Any]) -> Iterable[_Waiter]:
+def _set_replies(batch: list[_Ticket], replies: Sequence[Any]) -> Iterable[_WaitingTask]:
     """Give each ticket its reply. Return the waiters that have got replies."""
-    waiters: dict[_Waiter, None] = {}
+    waiters: dict[_WaitingTask, None] = {}
     for ticket, reply in zip(batch, replies):  # noqa: B905 - the lengths were checked, and a keyword is slow
         waiter = ticket.waiter
         if waiter.is_waiting:

@@ -26,14 +26,14 @@ PROBE: Final = Mutation("kvcore.probe", Entry(ZERO))
 _MAX_FAILED_CALLS: Final = 24
 """After so many failed calls, the backend counts as broken. They suffice to find two bad items among a thousand."""
 
-Item = TypeVar("Item")
+ItemT = TypeVar("ItemT")
 Result = TypeVar("Result")
 
 
-class Failure(NamedTuple, Generic[Item]):
+class Failure(NamedTuple, Generic[ItemT]):
     """A bulk call that has failed. `failed_calls` also counts the earlier calls of the same bisection."""
 
-    items: Sequence[Item]
+    items: Sequence[ItemT]
     error: KvcoreError
     failed_calls: int = 1
 
@@ -45,15 +45,17 @@ class Retry(Enum):
     IN_HALVES = auto()
 
 
-BulkCall = Callable[[Sequence[Item]], Awaitable[Sequence[Result]]]
-Recover = Callable[[Failure[Item]], Awaitable[Sequence[Result] | Retry]]
+BulkCall = Callable[[Sequence[ItemT]], Awaitable[Sequence[Result]]]
+Recover = Callable[[Failure[ItemT]], Awaitable[Sequence[Result] | Retry]]
 """Returns the results of the failed items, or says how to try them again. If it raises an error, the bisection ends."""
 
 
-async def bisect(call: BulkCall[Item, Result], failure: Failure[Item], recover: Recover[Item, Result]) -> list[Result]:
+async def bisect(
+    call: BulkCall[ItemT, Result], failure: Failure[ItemT], recover: Recover[ItemT, Result]
+) -> list[Result]:
     """Return the results for the items of a failed call. Like the call, this may return only the first results."""
     results: list[Result] = []
-    untried_parts: list[Sequence[Item]] = []
+    untried_parts: list[Sequence[ItemT]] = []
     part, _, failed_calls = failure
     outcome = await recover(failure)
 
@@ -96,7 +98,7 @@ async def split_on_damage(failure: Failure[Any]) -> Sequence[KvcoreError] | Retr
     return [copy_error(error) for _ in items]
 
 
-async def probe(call: BulkCall[Item, Any], harmless_item: Item) -> None:
+async def probe(call: BulkCall[ItemT, Any], harmless_item: ItemT) -> None:
     """Raise `UnavailableError` if a call fails even for a harmless item."""
     try:
         await call([harmless_item])

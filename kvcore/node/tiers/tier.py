@@ -133,7 +133,7 @@ class Tier(Generic[B]):
     ) -> Callable[P, Awaitable[Result]]:
         """Return `call`, an operation of the backend, behind the circuit breaker and with a deadline.
 
-        The returned function is `_Operation.call`. It only raises `UnavailableError` and `refusals`.
+        The returned function is `_GuardedMethod.call`. It only raises `UnavailableError` and `refusals`.
 
         Args:
             operation: The name for metrics and traces.
@@ -145,7 +145,7 @@ class Tier(Generic[B]):
             refusals: The errors by which the contract lets the backend refuse this operation.
         """
         timeout_s = max(deadline_s, self.settings.deadline_s)
-        guarded = _Operation(self, operation, call, self.breaker_for_calls, timeout_s, results_for, refusals)
+        guarded = _GuardedMethod(self, operation, call, self.breaker_for_calls, timeout_s, results_for, refusals)
         return guarded.call if self.tracer is None else partial(guarded.call_in_span, self.tracer)
 
     def describe_deadline(self, timeout_s: float) -> str:
@@ -182,7 +182,7 @@ class Tier(Generic[B]):
 
 
 @dataclass
-class _Operation:
+class _GuardedMethod:
     """A method of a backend, and how to call it. `Tier.guarded` explains the fields."""
 
     tier: Tier[Any]

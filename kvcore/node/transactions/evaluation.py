@@ -40,7 +40,7 @@ from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.draft import TransactionDraft
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
-from kvcore.node.transactions.operations import Operation, RefusedWrite, TransactionResult, conditions_error
+from kvcore.node.transactions.operations import RefusedWrite, TransactionOperation, TransactionResult, conditions_error
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import check_write
@@ -543,7 +543,7 @@ class Evaluation:
     def _live_or_none(self, entry: Entry | None) -> Entry | None:
         return entry if entry is not None and entry.is_live(self._now_ms) else None
 
-    def _condition_holds(self, operation: Operation, current: Entry | None) -> bool:
+    def _condition_holds(self, operation: TransactionOperation, current: Entry | None) -> bool:
         if isinstance(operation, Get):
             return True
         if isinstance(operation, Check) and operation.value is not None:
@@ -557,7 +557,11 @@ class Evaluation:
         return entry.media_type == JSON and self._json.is_same(entry.value or b"", value)
 
     def _run_operation(
-        self, pending: PendingTransaction, operation: Operation, current: Entry | None, own_writes: dict[str, Entry]
+        self,
+        pending: PendingTransaction,
+        operation: TransactionOperation,
+        current: Entry | None,
+        own_writes: dict[str, Entry],
     ) -> Entry | None:
         """Return the result of an operation whose condition holds. Add its write to `own_writes`."""
         if isinstance(operation, Get):

@@ -51,7 +51,7 @@ from kvcore.node.transactions.evaluation import (
     response_too_large_error,
 )
 from kvcore.node.transactions.json_values import COUNTER_RANGE
-from kvcore.node.transactions.operations import Operation, TransactionResult
+from kvcore.node.transactions.operations import TransactionOperation, TransactionResult
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import check_ttl, check_write
@@ -257,7 +257,7 @@ class TransactionPath:
             except RequestError as error:
                 raise operation_error(error, index, is_batch=is_batch) from None
 
-    def _check_operation(self, operation: Operation, *, is_batch: bool) -> None:
+    def _check_operation(self, operation: TransactionOperation, *, is_batch: bool) -> None:
         """Raise `RequestError` if an operation is invalid, whatever the store has."""
         if is_batch and isinstance(operation, (Write, Patch)) and operation.idempotency_key:
             raise RequestError("a transaction has one idempotency key for all operations: send Idempotency-Key")
@@ -429,7 +429,7 @@ def _reduce_history(group: _Group, error: KvcoreError) -> bool:
     return False
 
 
-def _is_put(operation: Operation) -> bool:
+def _is_put(operation: TransactionOperation) -> bool:
     return isinstance(operation, Patch) or (isinstance(operation, Write) and operation.value is not None)
 
 

@@ -8,7 +8,7 @@ from kvcore.backends.operations import Check, Get, Patch, TransactionRequest, Wr
 from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError, RequestError
 from kvcore.model import Entry
 
-Operation = Get | Check | Write | Patch
+TransactionOperation = Get | Check | Write | Patch
 
 
 class RefusedWrite(Write, frozen=True, kw_only=True):

@@ -37,7 +37,7 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import JSON, Entry, Version
-from kvcore.node.transactions.operations import Operation, RevertRequest, TransactionResult, conditions_error
+from kvcore.node.transactions.operations import RevertRequest, TransactionOperation, TransactionResult, conditions_error
 from kvcore.wire.decoding import msgpack_decoder
 from kvcore.wire.idempotency import result_ttl_s
 
@@ -112,7 +112,7 @@ def _hash(parts: tuple[object, ...]) -> bytes:
     return hashlib.sha256(msgspec.msgpack.encode(parts)).digest()
 
 
-def _describe(operation: Operation) -> tuple[object, ...]:
+def _describe(operation: TransactionOperation) -> tuple[object, ...]:
     """Return the fields of an operation that go into the fingerprint of its request."""
     if isinstance(operation, Get):
         return "get", operation.key
@@ -153,7 +153,7 @@ def encode_result(result: TransactionResult, request: TransactionRequest, finger
     return SavedResult(fingerprint + encoded, result_ttl_s(request.idempotency_key))
 
 
-def _save_entries(entries: Sequence[Entry | None], operations: Sequence[Operation]) -> _Success:
+def _save_entries(entries: Sequence[Entry | None], operations: Sequence[TransactionOperation]) -> _Success:
     """Return the entries of a result in their saved form. Values that do not fit leave only a size and a checksum."""
     saved: list[_SavedEntry | None] = []
     omitted: list[Entry] = []
@@ -229,7 +229,9 @@ def decode_result(
     return error_type(saved.message)
 
 
-def _load_entries(saved: _Success, operations: Sequence[Operation], read: Callable[[str], Entry]) -> list[Entry | None]:
+def _load_entries(
+    saved: _Success, operations: Sequence[TransactionOperation], read: Callable[[str], Entry]
+) -> list[Entry | None]:
     """Return the entries of a saved result. `read` finds the values that were left out, if none has changed."""
     entries: list[Entry | None] = []
     candidates: dict[int, Entry] = {}  # the current values in place of the omitted ones, by index

@@ -30,7 +30,7 @@ class _StampedWrite(NamedTuple):
     requester: Requester
 
 
-Item = TypeVar("Item", WriteItem, _StampedWrite)
+ItemT = TypeVar("ItemT", WriteItem, _StampedWrite)
 
 
 class DirectWriter:
@@ -71,7 +71,7 @@ class DirectWriter:
         await self._batcher.aclose()
         await self._large_value_batcher.aclose()
 
-    def store(self, items: Sequence[Item], deadline_at: float) -> Awaitable[list[tuple[Item, StoreReply]]]:
+    def store(self, items: Sequence[ItemT], deadline_at: float) -> Awaitable[list[tuple[ItemT, StoreReply]]]:
         """Add writes to the next call of `_BatchWriter.write_batch`, and return each with the store's reply."""
         for item in items:
             if len(item.mutation.entry.value or b"") > LARGE_VALUE_BYTES:

@@ -46,7 +46,7 @@ class MemoryCacheSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     ] = 100 << 20
 
 
-class _Item(msgspec.Struct, gc=False):
+class _StoredSlot(msgspec.Struct, gc=False):
     """A slot, when it expires, and its size."""
 
     slot: Entry | slots.Lease
@@ -65,7 +65,7 @@ class MemoryCache(Cache, AcceptedWrites):
         self._max_bytes = settings.max_bytes
         self._clock_s = clock_s
         # The least recently used slot comes first. A plain `dict` gets slow when items are removed from its front.
-        self._items: OrderedDict[str, _Item] = OrderedDict()
+        self._items: OrderedDict[str, _StoredSlot] = OrderedDict()
         self._bytes = 0
         self._hits = 0
         self._misses = 0
@@ -198,7 +198,7 @@ class MemoryCache(Cache, AcceptedWrites):
                 self._remove(key)
             return
 
-        self._items[key] = _Item(slot, now_s + ttl_ms / 1000, size_bytes)
+        self._items[key] = _StoredSlot(slot, now_s + ttl_ms / 1000, size_bytes)
         self._bytes += size_bytes
         if old_item is not None:
             self._bytes -= old_item.size_bytes

@@ -5,7 +5,7 @@ A command passes through these modules:
 1. `connection` receives bytes, and `parser` splits them into commands.
 2. `rounds` collects the connections that have commands, and checks their token.
 3. `session` finds each command in the table of `commands`, and checks the grant.
-4. `strings`, `keys` or `scripts` turns the arguments into an `Operation`: the keys, and a function that does the work.
+4. `strings`, `keys` or `scripts` turns the arguments into a `KeyOperation`: the keys, and a function to do the work.
 5. `storage` runs operations on entries from the cache or in a transaction, and `replies` encodes the results.
 
 While the store is unavailable, `outage` decides whether a command waits.

@@ -10,7 +10,7 @@ import msgspec
 
 from kvcore.plugin import RequestKind
 from kvcore_resp import handshake, keys, listings, strings, transactions
-from kvcore_resp.operations import Operation
+from kvcore_resp.operations import KeyOperation
 from kvcore_resp.replies import CommandError, Reply
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
@@ -29,7 +29,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
 
     arity: int
     kind: RequestKind
-    build: Callable[..., Operation]
+    build: Callable[..., KeyOperation]
     needs_read_and_write: bool = False
     prepare: Callable[[State, Caller, bytes], Awaitable[object]] | None = None
 

@@ -9,7 +9,7 @@ from kvcore.plugin import Draft, Write
 from kvcore_resp.operations import (
     MISSING_CONDITIONS,
     Database,
-    Operation,
+    KeyOperation,
     arity_error,
     build_put,
     now_ms,
@@ -19,22 +19,22 @@ from kvcore_resp.operations import (
 from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply, quote
 
 
-def delete(database: Database, *names: bytes) -> Operation:
+def delete(database: Database, *names: bytes) -> KeyOperation:
     """`DEL key [key …]` and `UNLINK`."""
     return _delete_all([database.key(name) for name in dict.fromkeys(names)])
 
 
-def _delete_all(keys: Sequence[str]) -> Operation:
+def _delete_all(keys: Sequence[str]) -> KeyOperation:
     def apply(draft: Draft) -> Reply:
         # Even a missing key gets a tombstone, which stops an older write that is still on its way to the store.
         count = sum(map(draft.exists, keys))
         draft.write(*map(Write, keys))
         return count
 
-    return Operation(keys, apply, is_blind=True, for_part=_delete_all)
+    return KeyOperation(keys, apply, is_blind=True, for_part=_delete_all)
 
 
-def delex(database: Database, name: bytes, *condition: bytes) -> Operation:
+def delex(database: Database, name: bytes, *condition: bytes) -> KeyOperation:
     """`DELEX key [IFEQ value]`."""
     if not condition:
         return delete(database, name)
@@ -55,22 +55,22 @@ def delex(database: Database, name: bytes, *condition: bytes) -> Operation:
         draft.write(Write(key))
         return 1
 
-    return Operation([key], apply, [key])
+    return KeyOperation([key], apply, [key])
 
 
-def exists(database: Database, *names: bytes) -> Operation:
+def exists(database: Database, *names: bytes) -> KeyOperation:
     """`EXISTS key [key …]`."""
     keys = list(map(database.key, names))
-    return Operation(keys, lambda draft: sum(draft.get(key) is not None for key in keys))
+    return KeyOperation(keys, lambda draft: sum(draft.get(key) is not None for key in keys))
 
 
-def type_(database: Database, name: bytes) -> Operation:
+def type_(database: Database, name: bytes) -> KeyOperation:
     """`TYPE key`."""
     key = database.key(name)
-    return Operation([key], lambda draft: "none" if draft.get(key) is None else "string")
+    return KeyOperation([key], lambda draft: "none" if draft.get(key) is None else "string")
 
 
-def rename(database: Database, old_name: bytes, new_name: bytes) -> Operation:
+def rename(database: Database, old_name: bytes, new_name: bytes) -> KeyOperation:
     """`RENAME key newkey`."""
     source = database.key(old_name)
     target = database.key(new_name)
@@ -83,10 +83,10 @@ def rename(database: Database, old_name: bytes, new_name: bytes) -> Operation:
             draft.write(build_put(target, current, current.expires_at_ms, draft.now_ms), Write(source))
         return OK
 
-    return Operation([source, target], apply, [source])
+    return KeyOperation([source, target], apply, [source])
 
 
-def expire(command: str, unit: bytes, database: Database, name: bytes, time: bytes, *words: bytes) -> Operation:
+def expire(command: str, unit: bytes, database: Database, name: bytes, time: bytes, *words: bytes) -> KeyOperation:
     """`EXPIRE key s [NX | XX | GT | LT]`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`."""
     key = database.key(name)
     options = _parse_expire_options(words)
@@ -107,7 +107,7 @@ def expire(command: str, unit: bytes, database: Database, name: bytes, time: byt
         draft.write(build_put(key, current, new_ms, draft.now_ms))
         return 1
 
-    return Operation([key], apply, [key], hides_values=True)
+    return KeyOperation([key], apply, [key], hides_values=True)
 
 
 def _parse_expire_options(words: Sequence[bytes]) -> set[bytes]:
@@ -123,7 +123,7 @@ def _parse_expire_options(words: Sequence[bytes]) -> set[bytes]:
     return options
 
 
-def persist(database: Database, name: bytes) -> Operation:
+def persist(database: Database, name: bytes) -> KeyOperation:
     """`PERSIST key`."""
     key = database.key(name)
 
@@ -134,10 +134,10 @@ def persist(database: Database, name: bytes) -> Operation:
         draft.write(build_put(key, current, None, draft.now_ms))
         return 1
 
-    return Operation([key], apply, [key], hides_values=True)
+    return KeyOperation([key], apply, [key], hides_values=True)
 
 
-def ttl(unit_ms: int, database: Database, name: bytes) -> Operation:
+def ttl(unit_ms: int, database: Database, name: bytes) -> KeyOperation:
     """`TTL key` and `PTTL key`. The reply is -2 for a missing key, and -1 for a key that does not expire."""
     key = database.key(name)
 
@@ -151,4 +151,4 @@ def ttl(unit_ms: int, database: Database, name: bytes) -> Operation:
         remaining_ms = max(0, current.expires_at_ms - draft.now_ms)
         return (remaining_ms + unit_ms // 2) // unit_ms
 
-    return Operation([key], apply)
+    return KeyOperation([key], apply)

@@ -23,7 +23,7 @@ _MAX_TTL_MS: Final = 100 * 366 * 86_400_000
 _is_integer: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
 
 
-class Operation(msgspec.Struct):
+class KeyOperation(msgspec.Struct):
     """A command whose arguments are checked.
 
     Attributes:
@@ -41,7 +41,7 @@ class Operation(msgspec.Struct):
     value_keys: Sequence[str] = ()
     hides_values: bool = False
     is_blind: bool = False
-    for_part: Callable[[Sequence[str]], Operation] | None = None
+    for_part: Callable[[Sequence[str]], KeyOperation] | None = None
     script: bytes | None = None
 
 

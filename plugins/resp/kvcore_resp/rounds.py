@@ -10,7 +10,7 @@ commands on keys, as many as can go together.
 A connection without a run, for example because its next command is `KEYS`, gets a task of its own.
 
 Most clients send one `GET`, and wait for its reply. If the cache has the key, such a *lone* `GET` needs no `Call` and
-no `Operation`, which saves half of its CPU time.
+no `KeyOperation`, which saves half of its CPU time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import msgspec
 
 from kvcore.plugin import Grant, KvcoreError
 from kvcore_resp.connection import Connection
-from kvcore_resp.operations import Operation
+from kvcore_resp.operations import KeyOperation
 from kvcore_resp.outage import is_outage
 from kvcore_resp.replies import Reply, reply_bytes
 from kvcore_resp.session import NO_TOKEN
@@ -49,7 +49,7 @@ _FEW_KEYS: Final = 10
 
 class _Run(msgspec.Struct):
     connection: Connection
-    operations: list[Operation]
+    operations: list[KeyOperation]
 
 
 class Scheduler:

@@ -13,7 +13,7 @@ from kvcore.plugin import ZERO, Draft, Entry, RequestError, UnreadableValueError
 from kvcore_resp.allowance import Allowance
 from kvcore_resp.commands import COMMANDS, Command, KeyCommand, SessionCommand, has_arity
 from kvcore_resp.handshake import subcommand_error
-from kvcore_resp.operations import Database, Operation, arity_error, parse_integer
+from kvcore_resp.operations import Database, KeyOperation, arity_error, parse_integer
 from kvcore_resp.replies import OK, CommandError, MissingFeatureError, NoScriptError, Reply, quote
 from kvcore_resp.sandbox import Sandbox
 from kvcore_resp.state import State
@@ -46,7 +46,7 @@ class _Scripts:
         self._sources: dict[bytes, bytes] = {}  # by digest, the least recently used first
         self._lock = threading.Lock()  # a large command is built in a thread
 
-    def eval(self, database: Database, source: bytes, *words: bytes) -> Operation:
+    def eval(self, database: Database, source: bytes, *words: bytes) -> KeyOperation:
         """`EVAL script count [key …] [argument …]`."""
         _check_source(source)
         digest = _hash(source)
@@ -54,7 +54,7 @@ class _Scripts:
         self._keep(digest, source)
         return operation
 
-    def evalsha(self, database: Database, digest: bytes, *words: bytes) -> Operation:
+    def evalsha(self, database: Database, digest: bytes, *words: bytes) -> KeyOperation:
         """`EVALSHA digest count [key …] [argument …]`."""
         digest = digest.lower()
         source = self._sources.get(digest)
@@ -101,7 +101,7 @@ class _Scripts:
 
         _check_source(source)
         # As an operation, the compiler takes turns with other work.
-        error = await state.storage.write(Operation((), compile_source, script=source), caller)
+        error = await state.storage.write(KeyOperation((), compile_source, script=source), caller)
         if error is not None:
             return error
 
@@ -117,7 +117,9 @@ class _Scripts:
             if len(self._sources) > _MAX_KEPT_SCRIPTS:
                 del self._sources[next(iter(self._sources))]
 
-    def _build(self, database: Database, source: bytes, digest: bytes, count_word: bytes, *words: bytes) -> Operation:
+    def _build(
+        self, database: Database, source: bytes, digest: bytes, count_word: bytes, *words: bytes
+    ) -> KeyOperation:
         count = parse_integer(count_word)
         if count < 0:
             raise CommandError("Number of keys can't be negative")
@@ -133,7 +135,7 @@ class _Scripts:
             draft.write(*own_draft.writes.values())
             return reply
 
-        return Operation(keys, apply, keys, script=source)
+        return KeyOperation(keys, apply, keys, script=source)
 
 
 class _ScriptDraft:

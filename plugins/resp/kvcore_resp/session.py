@@ -12,7 +12,7 @@ import msgspec
 
 from kvcore.plugin import Grant, KvcoreError, RequestError, UnauthenticatedError
 from kvcore_resp.commands import Command, KeyCommand, SessionCommand, has_arity
-from kvcore_resp.operations import Operation, arity_error, key_bytes
+from kvcore_resp.operations import KeyOperation, arity_error, key_bytes
 from kvcore_resp.replies import CommandError, MissingFeatureError, NoScriptError, Reply, quote
 from kvcore_resp.state import Multi, State, authorize
 from kvcore_resp.storage import Caller
@@ -44,7 +44,7 @@ class Call(msgspec.Struct):
     command: Command | None
     words: list[bytes]
     size_bytes: int
-    operation: Operation | None = None
+    operation: KeyOperation | None = None
     is_admitted: bool = False
     refusal: KvcoreError | None = None
     runs_alone: bool = False
@@ -59,13 +59,13 @@ class Session:
         self._storage = state.storage
         self._thread = thread
 
-    def admit_run(self, calls: Sequence[Call], grant: Grant) -> tuple[list[Operation], bool]:
+    def admit_run(self, calls: Sequence[Call], grant: Grant) -> tuple[list[KeyOperation], bool]:
         """Return the operations of the first calls that can run together, and whether they need a transaction.
 
         If the first call is a read, the run ends before the first write. Otherwise it includes reads too, because a
         transaction keeps the order. If the run is empty, `execute` the first call.
         """
-        operations: list[Operation] = []
+        operations: list[KeyOperation] = []
         has_writes = False
         key_count = 0
         read_keys: set[str] = set()
@@ -108,7 +108,7 @@ class Session:
 
         return operations, has_writes
 
-    def _has_history(self, operation: Operation) -> bool:
+    def _has_history(self, operation: KeyOperation) -> bool:
         """Return True if a key keeps its versions. Of several writes in one transaction, it keeps only the last."""
         history = self._storage.history
         return bool(history.prefixes) and any(map(history.covers, operation.keys))
@@ -224,7 +224,7 @@ class Session:
                 call.size_bytes, key_bytes(operation.keys), len(operation.script or b"")
             )
 
-    async def _build(self, call: Call, command: KeyCommand, caller: Caller) -> Operation:
+    async def _build(self, call: Call, command: KeyCommand, caller: Caller) -> KeyOperation:
         if command.prepare is not None:
             await command.prepare(self.state, caller, call.words[1])
 
@@ -238,5 +238,5 @@ class Session:
         return operation
 
 
-def _replying(reply: Reply) -> Operation:
-    return Operation((), lambda _: reply)
+def _replying(reply: Reply) -> KeyOperation:
+    return KeyOperation((), lambda _: reply)

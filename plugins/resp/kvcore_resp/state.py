@@ -6,7 +6,7 @@ import msgspec
 
 from kvcore.plugin import Grant, Version
 from kvcore_resp.metrics import Metrics
-from kvcore_resp.operations import Database, Operation
+from kvcore_resp.operations import Database, KeyOperation
 from kvcore_resp.storage import Client, Storage
 
 
@@ -26,7 +26,7 @@ class Multi(msgspec.Struct):
     is_open: bool = False
     has_failed: bool = False
     has_lost_watch: bool = False
-    queued: list[tuple[Operation, bool]] = []
+    queued: list[tuple[KeyOperation, bool]] = []
     keys: set[str] = set()
     watched: dict[str, Version | None] = {}
     size_bytes: int = 0
@@ -47,7 +47,7 @@ class State(msgspec.Struct):
     has_quit: bool = False
 
 
-def authorize(grant: Grant, operation: Operation, is_write: bool) -> None:
+def authorize(grant: Grant, operation: KeyOperation, is_write: bool) -> None:
     """Raise `ForbiddenError` unless a grant allows an operation."""
     for key in operation.keys:
         grant.check("write" if is_write else "read", key)

@@ -35,7 +35,7 @@ from kvcore.plugin import (
     unwrap,
 )
 from kvcore_resp.allowance import MAX_S, QUICK_S, Allowance, ScriptTimeoutError
-from kvcore_resp.operations import Database, Operation, now_ms
+from kvcore_resp.operations import Database, KeyOperation, now_ms
 from kvcore_resp.outage import Outage, is_outage
 from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
 
@@ -119,7 +119,7 @@ class Batch:
     _requester: Client
 
     def __init__(
-        self, operations: Sequence[Operation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
+        self, operations: Sequence[KeyOperation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
     ) -> None:
         self.replies: list[Reply] = []
         self.spare_bytes = SMALL_BYTES
@@ -211,7 +211,9 @@ class Storage:
         """Return a database by its number."""
         return Database(number, f"{self._prefix}{number}/", self.gateway.check_entry)
 
-    async def read(self, operations: Sequence[Operation], caller: Caller, *, from_store: bool = False) -> list[Reply]:
+    async def read(
+        self, operations: Sequence[KeyOperation], caller: Caller, *, from_store: bool = False
+    ) -> list[Reply]:
         """Return the replies of operations that only read."""
         keys = list({key for operation in operations for key in operation.keys})
         value_keys = {key for operation in operations for key in operation.value_keys}
@@ -346,7 +348,7 @@ class Storage:
                 return batch.replies
             failure = None
 
-    async def write(self, operation: Operation, caller: Caller) -> Reply:
+    async def write(self, operation: KeyOperation, caller: Caller) -> Reply:
         """Run an operation that writes, in parts if it has too many keys and allows that."""
         parts = [operation] if operation.for_part is None else map(operation.for_part, self._split(operation.keys))
         replies: list[Reply] = []

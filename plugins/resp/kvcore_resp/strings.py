@@ -13,7 +13,7 @@ from kvcore_resp.operations import (
     INTEGERS,
     MISSING_CONDITIONS,
     Database,
-    Operation,
+    KeyOperation,
     arity_error,
     build_put,
     now_ms,
@@ -35,40 +35,40 @@ _SET_OPTIONS: Final[dict[bytes, set[bytes]]] = {
 _OPTIONS_WITH_ARGUMENT: Final = {b"IFEQ", *EXPIRY_UNITS}
 
 
-def get(database: Database, name: bytes) -> Operation:
+def get(database: Database, name: bytes) -> KeyOperation:
     """`GET key`."""
     key = database.key(name)
-    return Operation([key], partial(_get_value, key), [key])
+    return KeyOperation([key], partial(_get_value, key), [key])
 
 
-def mget(database: Database, *names: bytes) -> Operation:
+def mget(database: Database, *names: bytes) -> KeyOperation:
     """`MGET key [key …]`."""
     keys = list(map(database.key, names))
-    return Operation(keys, lambda draft: [_get_value(key, draft) for key in keys], keys)
+    return KeyOperation(keys, lambda draft: [_get_value(key, draft) for key in keys], keys)
 
 
-def strlen(database: Database, name: bytes) -> Operation:
+def strlen(database: Database, name: bytes) -> KeyOperation:
     """`STRLEN key`."""
     key = database.key(name)
-    return Operation([key], lambda draft: len(_get_value(key, draft) or b""), [key])
+    return KeyOperation([key], lambda draft: len(_get_value(key, draft) or b""), [key])
 
 
-def set_(database: Database, name: bytes, value: bytes, *words: bytes) -> Operation:
+def set_(database: Database, name: bytes, value: bytes, *words: bytes) -> KeyOperation:
     """`SET key value [NX | XX | IFEQ value] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`."""
     return _set("set", database.build_write(name, value), _parse_options(words, _SET_OPTIONS))
 
 
-def setex(command: str, unit: bytes, database: Database, name: bytes, duration: bytes, value: bytes) -> Operation:
+def setex(command: str, unit: bytes, database: Database, name: bytes, duration: bytes, value: bytes) -> KeyOperation:
     """`SETEX key s value` and `PSETEX key ms value`."""
     return _set(command, database.build_write(name, value), {unit: duration})
 
 
-def getset(database: Database, name: bytes, value: bytes) -> Operation:
+def getset(database: Database, name: bytes, value: bytes) -> KeyOperation:
     """`GETSET key value`."""
     return set_(database, name, value, b"GET")
 
 
-def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
+def _set(command: str, write: Write, options: dict[bytes, bytes]) -> KeyOperation:
     key = write.key
     is_blind = options.keys() <= EXPIRY_UNITS.keys()
 
@@ -91,24 +91,24 @@ def _set(command: str, write: Write, options: dict[bytes, bytes]) -> Operation:
 
     parse_expiry(command, options, now_ms())  # so that `MULTI` refuses an expiry beyond kvcore's limit
     needs_value = b"GET" in options or b"IFEQ" in options
-    return Operation([key], apply, [key] if needs_value else [], is_blind=is_blind)
+    return KeyOperation([key], apply, [key] if needs_value else [], is_blind=is_blind)
 
 
-def mset(database: Database, *words: bytes) -> Operation:
+def mset(database: Database, *words: bytes) -> KeyOperation:
     """`MSET key value [key value …]`."""
     writes = _parse_pairs("mset", database, words)
     return _write_all(writes, list(writes))
 
 
-def _write_all(writes: Mapping[str, Write], keys: Sequence[str]) -> Operation:
+def _write_all(writes: Mapping[str, Write], keys: Sequence[str]) -> KeyOperation:
     def apply(draft: Draft) -> Reply:
         draft.write(*(writes[key] for key in keys))
         return OK
 
-    return Operation(keys, apply, is_blind=True, for_part=partial(_write_all, writes))
+    return KeyOperation(keys, apply, is_blind=True, for_part=partial(_write_all, writes))
 
 
-def msetnx(database: Database, *words: bytes) -> Operation:
+def msetnx(database: Database, *words: bytes) -> KeyOperation:
     """`MSETNX key value [key value …]` and `SETNX key value`."""
     writes = _parse_pairs("msetnx", database, words)
 
@@ -118,10 +118,10 @@ def msetnx(database: Database, *words: bytes) -> Operation:
         draft.write(*writes.values())
         return 1
 
-    return Operation(list(writes), apply)
+    return KeyOperation(list(writes), apply)
 
 
-def getdel(database: Database, name: bytes) -> Operation:
+def getdel(database: Database, name: bytes) -> KeyOperation:
     """`GETDEL key`."""
     key = database.key(name)
 
@@ -131,10 +131,10 @@ def getdel(database: Database, name: bytes) -> Operation:
             draft.write(Write(key))
         return value
 
-    return Operation([key], apply, [key])
+    return KeyOperation([key], apply, [key])
 
 
-def getex(database: Database, name: bytes, *words: bytes) -> Operation:
+def getex(database: Database, name: bytes, *words: bytes) -> KeyOperation:
     """`GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`."""
     key = database.key(name)
     options = _parse_options(words, _GETEX_OPTIONS)
@@ -152,15 +152,15 @@ def getex(database: Database, name: bytes, *words: bytes) -> Operation:
             draft.write(build_put(key, current, expires_at_ms, draft.now_ms))
         return current.value
 
-    return Operation([key], apply, [key])
+    return KeyOperation([key], apply, [key])
 
 
-def incrby(database: Database, name: bytes, amount: bytes = b"1") -> Operation:
+def incrby(database: Database, name: bytes, amount: bytes = b"1") -> KeyOperation:
     """`INCRBY key amount` and `INCR key`."""
     return _add(database.key(name), parse_integer(amount))
 
 
-def decrby(database: Database, name: bytes, amount: bytes = b"1") -> Operation:
+def decrby(database: Database, name: bytes, amount: bytes = b"1") -> KeyOperation:
     """`DECRBY key amount` and `DECR key`."""
     increment = -parse_integer(amount)
     if increment not in INTEGERS:
@@ -168,7 +168,7 @@ def decrby(database: Database, name: bytes, amount: bytes = b"1") -> Operation:
     return _add(database.key(name), increment)
 
 
-def _add(key: str, amount: int) -> Operation:
+def _add(key: str, amount: int) -> KeyOperation:
     def apply(draft: Draft) -> Reply:
         current = draft.get(key)
         count = amount if current is None else amount + parse_integer(current.value or b"")
@@ -178,7 +178,7 @@ def _add(key: str, amount: int) -> Operation:
         draft.write(Write(key, b"%d" % count, expires_at_ms=None if current is None else current.expires_at_ms))
         return count
 
-    return Operation([key], apply, [key])
+    return KeyOperation([key], apply, [key])
 
 
 def _get_value(key: str, draft: Draft) -> bytes | None:

@@ -10,13 +10,13 @@ from typing import Any
 
 from kvcore.backends.operations import Check, Condition, Get, Patch, Write
 from kvcore.model import ZERO, Version
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from tests.consistency.transactions import Outcome
 from tests.support.connection import Connection, NoResponseError, Response
 
 
 async def send_transaction(
-    urls: Sequence[str], random: Random, operations: Sequence[Operation], idempotency_key: bytes
+    urls: Sequence[str], random: Random, operations: Sequence[TransactionOperation], idempotency_key: bytes
 ) -> Outcome:
     """Make one attempt on a random node."""
     headers = {"Content-Type": "application/json"}
@@ -54,7 +54,7 @@ def _patch_fields(patch: Patch) -> dict[str, Any]:
     return {"key": patch.key, "ttl": patch.ttl_s}
 
 
-def _encode(operation: Operation) -> dict[str, Any]:
+def _encode(operation: TransactionOperation) -> dict[str, Any]:
     if isinstance(operation, Get):
         return {"op": "get", "key": operation.key}
     fields: dict[str, Any] = {"key": operation.key}

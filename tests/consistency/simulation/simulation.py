@@ -50,7 +50,7 @@ from kvcore.node.runtime import open_node, open_worker
 from kvcore.node.service import KeyValueService
 from kvcore.node.tiers import tier
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
-from kvcore.node.transactions import operations as transactions
+from kvcore.node.transactions.operations import TransactionOperation
 from kvcore.node.tuning import Tuning
 from kvcore.registry import KINDS, load_plugins
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
@@ -580,7 +580,7 @@ class _Clients:
         both = [writes for writes in self.rivals if all(write.value in seen for write in writes)]
         return [f"two requests with one idempotency key took effect: {writes}" for writes in both]
 
-    async def _send_transaction(self, operations: Sequence[transactions.Operation], idempotency_key: bytes) -> Outcome:
+    async def _send_transaction(self, operations: Sequence[TransactionOperation], idempotency_key: bytes) -> Outcome:
         node = await self._node()
         response: object
         match operations:

@@ -10,7 +10,7 @@ import pytest
 from kvcore.backends.operations import ABSENT, PRESENT, Condition, Patch, TransactionRequest, Write, WriteResult
 from kvcore.errors import ConditionFailedError, IdempotencyKeyReusedError, KvcoreError, RequestError, UnavailableError
 from kvcore.model import Version
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fakes import Fault
 
@@ -191,7 +191,7 @@ async def test_a_value_that_triggers_a_bug_in_the_store_fails_alone() -> None:
     assert [isinstance(result, WriteResult) for result in results] == [True, False, True, True]
 
 
-async def send(node: SingleKeyService, request: Write | Patch | list[Operation], caller: str = "") -> Any:
+async def send(node: SingleKeyService, request: Write | Patch | list[TransactionOperation], caller: str = "") -> Any:
     """Send a conditional write, a patch or a transaction, and return its result or its error."""
     if isinstance(request, Write):
         return (await node.batch.write([request], caller=caller))[0]
@@ -200,7 +200,7 @@ async def send(node: SingleKeyService, request: Write | Patch | list[Operation],
     return (await node.batch.transact_many([TransactionRequest(request, IDEMPOTENCY_KEY, caller)]))[0]
 
 
-REQUESTS: dict[str, Write | Patch | list[Operation]] = {
+REQUESTS: dict[str, Write | Patch | list[TransactionOperation]] = {
     "put": Write("a", b'{"x":1,"y":2}', condition=ABSENT, idempotency_key=IDEMPOTENCY_KEY),
     "other order": Write("a", b'{"y":2,"x":1}', condition=ABSENT, idempotency_key=IDEMPOTENCY_KEY),
     "other key": Write("b", b'{"x":1,"y":2}', condition=ABSENT, idempotency_key=IDEMPOTENCY_KEY),

@@ -24,7 +24,7 @@ from kvcore.http.routes.batch import parse_batch
 from kvcore.model import LARGE_VALUE_BYTES, Entry
 from kvcore.node.transactions import evaluation, groups
 from kvcore.node.transactions.json_values import JsonWork, increment_counter
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import FakeStore
 
@@ -89,7 +89,9 @@ async def serve(store: CountingStore, **values: bytes) -> Any:
         pytest.param(b"{}", [Patch("a", merge=json.dumps({n: {} for n in range(70_000)}).encode())], id="objects"),
     ],
 )
-async def test_too_much_work_is_refused(store: CountingStore, value: bytes, operations: list[Operation]) -> None:
+async def test_too_much_work_is_refused(
+    store: CountingStore, value: bytes, operations: list[TransactionOperation]
+) -> None:
     """The work stops at the limit, nothing changes, and a retry gets the saved refusal."""
     service = await serve(store, a=value)
     for _ in range(2):

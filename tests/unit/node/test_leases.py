@@ -12,7 +12,7 @@ from kvcore.backends.operations import ABSENT, PRESENT, Check, Get, Patch, Write
 from kvcore.backends.slots import Lease
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fakes import FakeStore, Fault
 
@@ -96,7 +96,7 @@ async def test_a_failed_read_keeps_the_lease_of_a_writer() -> None:
     ids=["get", "check", "check and write another key"],
 )
 async def test_a_transaction_does_not_cancel_the_fill_of_a_key_that_it_only_reads(
-    operations: list[Operation], idempotency_key: bytes
+    operations: list[TransactionOperation], idempotency_key: bytes
 ) -> None:
     """Otherwise a key that transactions read often would never be cached."""
     cluster = FakeCluster(store=SlowStore())

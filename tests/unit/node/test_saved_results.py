@@ -11,7 +11,7 @@ from kvcore.backends.operations import ABSENT, PRESENT, Check, Get, Patch, Trans
 from kvcore.backends.transactions import SavedResult
 from kvcore.errors import ConditionFailedError, WrongTypeError
 from kvcore.model import Entry
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from kvcore.wire.idempotency import generate_idempotency_key
 from tests.support.fake_cluster import FakeCluster
 from tests.unit.node.test_idempotency import describe
@@ -31,7 +31,7 @@ def saved(cluster: FakeCluster) -> SavedResult:
 LARGE, OTHER = text(50_000), text(50_000, 1)
 LONG_TYPE = "text/" + text(252).decode().strip('"')
 KEYS = [f"{number}/{text(500, number).decode()}" for number in range(1000)]
-CASES: dict[str, tuple[list[Write], list[Operation], int]] = {
+CASES: dict[str, tuple[list[Write], list[TransactionOperation], int]] = {
     "increment": ([], [Patch("a", increment=1)], 48),
     "renewal": ([Write("a", LARGE)], [Patch("a", ttl_s=60)], 80),
     "merge": ([Write("a", b'{"x":%s}' % LARGE)], [Patch("a", merge=b'{"y":1}')], 80),
@@ -70,7 +70,12 @@ async def test_a_retry_gets_no_large_value_that_has_changed(change: Write) -> No
     cluster = FakeCluster(with_queue=False)
     service = cluster.service.batch
     await service.write([Write("a", LARGE), Write("small", text(512))])
-    operations: list[Operation] = [Patch("a", ttl_s=60), Get("small"), Patch("n", increment=5), Write("b", b"1")]
+    operations: list[TransactionOperation] = [
+        Patch("a", ttl_s=60),
+        Get("small"),
+        Patch("n", increment=5),
+        Write("b", b"1"),
+    ]
     renewed, *others = await service.transact(operations, idempotency_key=b"once")
     await service.write([change, Write("small"), Write("n", b"7")])
     history = list(cluster.store.history)
@@ -92,7 +97,7 @@ async def test_a_retry_gets_a_value_that_others_have_only_renewed() -> None:
 async def test_a_retry_gets_no_later_value_with_the_same_version() -> None:
     """A transaction gives all its writes of a key one version."""
     service = FakeCluster().service.batch
-    operations: list[Operation] = [Write("a", LARGE), Get("a"), Write("a", OTHER)]
+    operations: list[TransactionOperation] = [Write("a", LARGE), Get("a"), Write("a", OTHER)]
     written, read, _ = await service.transact(operations, idempotency_key=b"once")
     assert read is not None
     assert read.value == LARGE
@@ -103,7 +108,7 @@ async def test_a_retry_succeeds_although_its_values_have_outgrown_a_transaction(
     """A new request would get `ResponseTooLargeError`, which says that nothing was changed."""
     service, keys = FakeCluster(with_queue=False).service.batch, "abcdefghij"
     await service.write([Write(key, LARGE) for key in keys])
-    operations: list[Operation] = [Patch("n", increment=1), *map(Get, keys)]
+    operations: list[TransactionOperation] = [Patch("n", increment=1), *map(Get, keys)]
     first = await service.transact(operations, idempotency_key=b"once")
     for key in keys:
         await service.write([Write(key, bytes(1_000_000), "text/plain")])

@@ -28,7 +28,7 @@ from kvcore.errors import (
 )
 from kvcore.model import Entry
 from kvcore.node.clock import HybridClock
-from kvcore.node.transactions.operations import Operation
+from kvcore.node.transactions.operations import TransactionOperation
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import FakeStore, loop_ms
 
@@ -107,7 +107,7 @@ async def test_concurrent_requests_share_a_commit() -> None:
         ([Check("a", ABSENT), Patch("a", 1)], False),  # the failed condition comes before the error that it prevents
     ],
 )
-async def test_a_check_tells_empty_missing_and_text_apart(operations: list[Operation], holds: bool) -> None:
+async def test_a_check_tells_empty_missing_and_text_apart(operations: list[TransactionOperation], holds: bool) -> None:
     """Only JSON is compared by its content."""
     service = FakeCluster().service.batch
     await service.transact([Write("a", b"[]")])
@@ -127,7 +127,7 @@ async def test_a_check_tells_empty_missing_and_text_apart(operations: list[Opera
     ],
 )
 async def test_a_write_replaces_the_expiry_and_an_update_keeps_it(
-    old_ttl_s: int | None, operation: Operation, ttl_s: int | None
+    old_ttl_s: int | None, operation: TransactionOperation, ttl_s: int | None
 ) -> None:
     """This also holds for a key that never expires."""
     cluster = FakeCluster()
@@ -148,7 +148,7 @@ async def test_a_counter_keeps_its_expiry() -> None:
 
 
 @pytest.mark.parametrize("operation", [Get("a"), Patch("a", 0)])
-async def test_a_transaction_sees_accepted_writes(operation: Operation) -> None:
+async def test_a_transaction_sees_accepted_writes(operation: TransactionOperation) -> None:
     """It needs no worker, and a reader locks nothing."""
     cluster = FakeCluster(store=(store := ScriptedStore()))
     await cluster.service.put("a", b"7", ack="accepted")
@@ -198,7 +198,9 @@ async def test_an_unknown_outcome_is_not_repeated(error: Exception) -> None:
         (b"1" * 60, [Get("a"), Get("a")], ResponseTooLargeError),
     ],
 )
-async def test_a_failure_is_saved(value: bytes | None, operations: list[Operation], error_type: type) -> None:
+async def test_a_failure_is_saved(
+    value: bytes | None, operations: list[TransactionOperation], error_type: type
+) -> None:
     """A retry gets the same error, even if it could succeed now."""
     service = FakeCluster(settings=SMALL_LIMITS).service.batch
     await service.transact([Write("a", value)])
@@ -317,7 +319,7 @@ def test_forks_of_a_clock_stamp_unique_versions() -> None:
         Write("a", condition=ABSENT, idempotency_key=b"x"),
     ],
 )
-async def test_an_invalid_operation_does_not_reach_the_store(operation: Operation) -> None:
+async def test_an_invalid_operation_does_not_reach_the_store(operation: TransactionOperation) -> None:
     """The error names the operation."""
     service = FakeCluster(store=(store := ScriptedStore())).service.batch
     with pytest.raises(RequestError, match="operation 1: "):

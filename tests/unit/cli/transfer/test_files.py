@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 import pytest
 
 from kvcore.cli.transfer import reader
-from kvcore.cli.transfer.entries import Item, encode_line, parse_item
+from kvcore.cli.transfer.entries import ImportItem, encode_line, parse_item
 from kvcore.cli.transfer.reader import Record, open_text, read_records, zstd
 from kvcore.client import Value
 from kvcore.errors import RequestError
@@ -183,7 +183,7 @@ def test_a_key_round_trips_through_its_line(key: str, data: bytes, media_type: s
     for expires_at in (None, datetime(2030, 1, 2, 3, 4, 5, 678000, UTC)):
         line = encode_line(key, Value(data=data, media_type=media_type, version=VERSION, expires_at=expires_at))
         assert line.index(b"\n") == len(line) - 1
-        assert parse_item(line[:-1].decode()) == Item(key, data, media_type, VERSION, expires_at)
+        assert parse_item(line[:-1].decode()) == ImportItem(key, data, media_type, VERSION, expires_at)
 
 
 def test_a_line_has_the_documented_format() -> None:
@@ -191,8 +191,8 @@ def test_a_line_has_the_documented_format() -> None:
     value = Value(data=b'{ "b": 1.0e0 }', media_type=JSON, version=VERSION)
     line = f'{{"key":"k","value":{{ "b": 1.0e0 }},"media_type":"{JSON}","version":"{VERSION}","expires_at":null}}\n'
     assert encode_line("k", value).decode() == line
-    assert parse_item(' { "value" : [1, 2] , "key" : "k" } ') == Item("k", b"[1, 2]", JSON)
-    assert parse_item('{"key":"k","value_base64":"AP8="}') == Item("k", b"\x00\xff", "application/octet-stream")
+    assert parse_item(' { "value" : [1, 2] , "key" : "k" } ') == ImportItem("k", b"[1, 2]", JSON)
+    assert parse_item('{"key":"k","value_base64":"AP8="}') == ImportItem("k", b"\x00\xff", "application/octet-stream")
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from kvcore.cli.transfer.dry_run import DryRunWriter
-from kvcore.cli.transfer.entries import Item
+from kvcore.cli.transfer.entries import ImportItem
 from kvcore.cli.transfer.importer import Importer, ImportOptions, ImportSummary, ItemWriter
 from kvcore.cli.transfer.reader import Source
 from kvcore.client import Limits
@@ -252,7 +252,7 @@ def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: Impor
 def test_a_dry_run_refuses_what_a_node_would() -> None:
     """Limits, keys, values, media types, expiry and versions are checked as a node does."""
     limits = Limits(max_key_bytes=10, max_value_bytes=100)
-    good = Item("k", b"1", JSON, version=OLD)
+    good = ImportItem("k", b"1", JSON, version=OLD)
     replace = msgspec.structs.replace
     bad = [
         replace(good, key=""),
