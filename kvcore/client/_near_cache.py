@@ -16,6 +16,7 @@ from kvcore.client._batch_operations import Delete, Get, Operation, Result, Writ
 from kvcore.client._near_memory import (
     FRESH_S,
     MAX_AGE_S,
+    MISSING,
     NEVER_SEEN,
     Confirmation,
     Fill,
@@ -58,7 +59,7 @@ _MAX_READS_AT_ONCE: Final = 1000
 _MAX_SILENCE_S: Final = 30.0
 """A follower that has not polled for this long is replaced. It may never have started, or its loop may be stopped."""
 _RECOVERY_S: Final = 60.0
-"""Reads can fail while the feed works. Such an outage has ended when no read has needed a fallback for this long."""
+"""Reads can fail while the feed works. Such an outage has ended when no stale value was served for this long."""
 _MAX_VERSION_DIGITS: Final = 48
 
 _logger: Final = logging.getLogger("kvcore.client")
@@ -158,7 +159,7 @@ class NearCache:
     # --- reads --------------------------------------------------------------------------------------------------------
 
     def find(self, key: object) -> NearEntry | None:
-        """Return the entry of a key if it may be served. Return None if `read` is due to let other tasks run."""
+        """Return the entry of a key if it may be served at once, without `read` and its pauses for other tasks."""
         self._reads += 1
         if type(key) is str and self._reads < _MAX_READS_AT_ONCE:
             return self._memory.get().find(key)
@@ -167,7 +168,7 @@ class NearCache:
     def read(self, keys: Sequence[str], wait_s: float, is_too_old: _IsTooOld) -> Steps[_Values]:
         """Return the values of distinct keys that have one of the prefixes: from memory, the store, or the node.
 
-        If kvcore is unavailable, return their fallbacks, unless `is_too_old` says that the caller cannot use them.
+        If kvcore is unavailable, return stale values, unless `is_too_old` says that the caller cannot use them.
         """
         memory = self._memory.get()
         self._reads += 1
@@ -197,7 +198,7 @@ class NearCache:
         """Return True if a read should get no retries, and obey the circuit breakers.
 
         A breaker can stay open for 10 s after one slow response. If the feed shows that kvcore works, a key without a
-        fallback must not fail for that long.
+        stale value must not fail for that long.
         """
         if not self._stale_if_error_s:
             return False
@@ -205,14 +206,14 @@ class NearCache:
         for key in keys:
             feed = memory.get_feed(key)
             is_down = feed.is_in_outage and not feed.is_fresh()
-            if not is_down and memory.find_fallback(key, self._stale_if_error_s) is None:
+            if not is_down and memory.find_stale(key, self._stale_if_error_s) is None:
                 return False
         return True
 
     def _read_missed(
         self, memory: NearMemory, keys: Sequence[str], wait_s: float, is_too_old: _IsTooOld
     ) -> Steps[_Values]:
-        """Return each key from the first source that has it: the store, the node, or its fallback."""
+        """Return each key from the first source that has it: the store, the node, or a stale entry."""
         values: _Values = {}
         try:
             values = yield from self._find_or_fill(memory, keys)
@@ -244,11 +245,11 @@ class NearCache:
                         values[key] = reply
         finally:
             # Another thread may have deleted the prefix while a response was on its way. That deletion has no version
-            # to compare with, so the response must not become a fallback.
+            # to compare with, so the response must not be kept for stale reads.
             with memory.lock:
                 if self._stale_if_error_s and memory.unversioned_changes == unversioned_changes:
                     for key in values.keys() & keys:
-                        memory.keep_fallback(key, values[key], confirmation)
+                        memory.keep_stale(key, values[key], confirmation)
 
         if errors:
             raise next(iter(errors.values()))
@@ -279,13 +280,13 @@ class NearCache:
     def _serve_stale(
         self, memory: NearMemory, keys: Sequence[str], is_too_old: _IsTooOld, error: UnavailableError
     ) -> _Values:
-        """Return the fallbacks of keys. If a key has no fallback, raise `error`."""
+        """Return the stale values of keys. If a key has none, raise `error`."""
         values: _Values = {}
         for key in keys:
-            entry = memory.find_fallback(key, self._stale_if_error_s)
+            entry = memory.find_stale(key, self._stale_if_error_s)
             if entry is None or is_too_old(key, entry.value):
                 raise error.with_message(f"{error}; the near cache has no stale value that it may serve") from None
-            values[key] = None if entry.value is None else replace(entry.value, is_stale=True)
+            values[key] = MISSING if entry.value is MISSING else replace(entry.value, is_stale=True)
 
         memory.stale_hits += len(values)
         for feed in set(map(memory.get_feed, keys)):
@@ -355,7 +356,7 @@ class NearCache:
 
         try:
             value = yield from self._operations.get(key, min_version=seen.version or None, wait_s=wait_s)
-            if value is not None and not seen.admits(value, from_store=False):
+            if value is not MISSING and not seen.admits(value, from_store=False):
                 value = yield from self._confirm(key, value, seen, wait_s)
         except VersionNotReachedError:
             # Short waits add up. For example, twenty reads of 0.5 s give a queued write the usual 10 s.
@@ -380,11 +381,11 @@ class NearCache:
         if value.version != seen.version:
             with suppress(UnavailableError):  # if the store is down, trust the value: it may be an accepted write
                 stored = yield from self._operations.get(key, from_store=True)
-                return None if stored is None else value
+                return MISSING if stored is MISSING else value
             return value
 
         if get_expiry_unix_s(value) < time.time() + FRESH_S:  # the key was missing because a node saw it as expired
-            return None
+            return MISSING
 
         # This very version was deleted, so ask for the smallest version that sorts after it.
         version_number = int(value.version.ljust(_MAX_VERSION_DIGITS, "0"), 16)
@@ -423,13 +424,13 @@ class NearCache:
         """Return True if a key with this prefix can be in the near cache."""
         return prefix.startswith(self.prefixes) or any(own.startswith(prefix) for own in self.prefixes)
 
-    def track_prefix(self, prefix: str | None, steps: Steps[T]) -> Steps[T]:
+    def track_prefix(self, prefix: str, steps: Steps[T], *, is_undo: bool = False) -> Steps[T]:
         """Run a deletion by prefix, and invalidate its keys, unless it was certainly not applied.
 
-        For an undo, `prefix` is None. That invalidates all keys, because the responses to an undo name no prefix.
+        For an undo, pass the prefix "" to invalidate all keys, because the responses to an undo name no prefix.
         """
         memory = self._memory.get()
-        last_seen = {} if prefix is None else memory.list_last_seen(prefix)
+        last_seen = {} if is_undo else memory.list_last_seen(prefix)
 
         may_have_applied = True
         try:
@@ -439,7 +440,7 @@ class NearCache:
             raise
         finally:
             if may_have_applied:
-                memory.invalidate_prefix(prefix or "")
+                memory.invalidate_prefix(prefix)
 
         for key, seen in last_seen.items():  # after the deletion, no earlier write is still waiting for the store
             memory.replace_last_seen(key, seen, replace(seen, is_stored=True))
@@ -466,7 +467,7 @@ class NearCache:
 
             wait_s = follower.started_at + min(_FIRST_POLL_WAIT_S, self._deadline_s / 2) - self._clock()
             if wait_s > 0:
-                with suppress(UnavailableError):  # the caller has no time left, but may still get a fallback
+                with suppress(UnavailableError):  # the caller has no time left, but may still get a stale value
                     yield Wait(follower.first_poll, wait_s)
 
     def _follow(self, memory: NearMemory, feed: PrefixFeed, follower: Follower) -> Steps[None]:
@@ -495,7 +496,7 @@ class NearCache:
             if self._is_inherited(memory):
                 return
 
-            # Hits do not set `read_at`, to be fast. But fallbacks need their polls as long as the application reads.
+            # Hits do not set `read_at`, to be fast. But stale reads need the polls as long as the application reads.
             if self._stale_if_error_s and memory.hits != hits:
                 hits = memory.hits
                 feed.read_at = self._clock()
@@ -598,8 +599,8 @@ def _may_be_outdated(entry: NearEntry | None, operation: Operation, result: obje
     if isinstance(result, UnavailableError):
         return not is_read and result.outcome == "unknown"
 
-    if isinstance(result, ConditionFailedError) and entry is not None and entry.value is not None:
+    if isinstance(result, ConditionFailedError) and entry is not None and entry.value is not MISSING:
         return result.version != entry.value.version
 
-    confirms_absence = is_read and result is None and entry is not None and entry.value is None
+    confirms_absence = is_read and result is MISSING and entry is not None and entry.value is MISSING
     return not confirms_absence

@@ -9,8 +9,8 @@ the feed then reports every later write. Three rules keep an outdated entry from
   changes. The time at which the response arrived would prove nothing, because a proxy can delay a response.
 * If the feed has a gap, its entries give no more hits, and all its fills are cancelled.
 
-With `stale_if_error_s`, each entry is also the *fallback* of its key: the state to serve while kvcore is unavailable.
-Entries that give no hits are then worth keeping: those from before a gap, and those from the node's cache.
+With `stale_if_error_s`, any entry may be served as stale while kvcore is unavailable. Entries that give no hits are
+then worth keeping: those from before a gap, and those from the node's cache.
 """
 
 from __future__ import annotations
@@ -38,6 +38,9 @@ _OVERHEAD_BYTES: Final = 400
 _MAX_LAST_SEEN_BYTES: Final = 16 << 20
 _NEVER: Final = float("-inf")
 
+MISSING: Final = None
+"""The value of a key that does not exist, as `get` returns it. A plain None says that the near cache has no entry."""
+
 
 class LastSeen(msgspec.Struct, frozen=True):
     """The newest state of a key that the client has seen. No later read may return an older one.
@@ -54,7 +57,7 @@ class LastSeen(msgspec.Struct, frozen=True):
 
     def admits(self, value: Value | None, *, from_store: bool) -> bool:
         """Return True if the result of a read is not older than this state."""
-        if value is None:
+        if value is MISSING:
             # A miss has no version. After the client has seen a value, a miss is known to be newer only if it comes
             # from the store, and the store had that value too.
             return self.is_missing or not self.version or (from_store and self.is_stored)
@@ -118,7 +121,7 @@ class PrefixFeed:
 
 
 class NearEntry(msgspec.Struct):
-    """A value, or None for a missing key."""
+    """What the near cache knows about a key: its value, or `MISSING`."""
 
     value: Value | None
     feed: PrefixFeed
@@ -171,9 +174,9 @@ class NearMemory:
         self.hits += 1
         return entry
 
-    # --- fallbacks ----------------------------------------------------------------------------------------------------
+    # --- stale reads --------------------------------------------------------------------------------------------------
 
-    def find_fallback(self, key: str, max_age_s: float) -> NearEntry | None:
+    def find_stale(self, key: str, max_age_s: float) -> NearEntry | None:
         """Return the entry of a key if it was confirmed within `max_age_s`, and its value has not expired."""
         with self.lock:
             entry = self.entries.get(key)
@@ -184,11 +187,13 @@ class NearMemory:
             age_s = max(self._clock() - entry.confirmation.at, time.time() - entry.confirmation.at_unix_s)
             return entry if age_s < max_age_s else None
 
-    def keep_fallback(self, key: str, value: Value | None, confirmation: Confirmation) -> None:
+    def keep_stale(self, key: str, value: Value | None, confirmation: Confirmation) -> None:
         """Keep what the node has returned, unless the client has seen a newer state, or the key is a hit by now."""
         with self.lock:
             seen = self.get_last_seen(key)
-            is_last_seen = seen.is_missing if value is None else (not seen.is_missing and seen.version == value.version)
+            is_last_seen = (
+                seen.is_missing if value is MISSING else (not seen.is_missing and seen.version == value.version)
+            )
 
             entry = self.entries.get(key)
             is_hit = entry is not None and entry.feed.is_fresh() and time.time() < entry.hits_until_unix_s
@@ -312,7 +317,7 @@ class NearMemory:
     def record_read(self, key: str, value: Value | None, seen: LastSeen, *, from_store: bool) -> bool:
         """Note a read that began with the last seen state `seen`. Return False if the read must be repeated."""
         with self.lock:
-            if value is None:
+            if value is MISSING:
                 return self._record_miss(key, seen, from_store=from_store)
 
             if value.version == seen.version:
@@ -392,7 +397,7 @@ class NearMemory:
             self.invalidate_prefix(feed.prefix)
 
     def detach(self, feed: PrefixFeed) -> None:
-        """Do the same as `reset`, but keep the entries as fallbacks, which later polls do not confirm."""
+        """Do the same as `reset`, but keep the entries for stale reads. Later polls do not confirm them."""
         with self.lock:
             feed.confirmation = Confirmation()
             feed.confirm(_NEVER, _NEVER)

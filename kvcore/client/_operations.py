@@ -564,7 +564,7 @@ class Operations:
             NotInHistoryError: the deletion does not exist, has expired, or was erased.
         """
         steps = self._undo(_check_deletion_id(deletion_id), bool(dry_run), progress)
-        return steps if self._near_cache is None else self._near_cache.track_prefix(None, steps)
+        return steps if self._near_cache is None else self._near_cache.track_prefix("", steps, is_undo=True)
 
     def _undo(self, deletion_id: str, dry_run: bool, progress: Callable[[int], object] | None) -> Steps[UndoCounts]:
         cursor = None
