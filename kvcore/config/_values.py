@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import logging
 from collections.abc import Container, Iterable, Mapping
-from typing import Any, get_args
+from typing import Any, Final, get_args
 
 import msgspec
 
@@ -19,6 +19,9 @@ from kvcore.system.secret import HIDDEN, Secret, as_secret, format_without_value
 from kvcore.wire.decoding import convert, json_decoder
 
 logger = logging.getLogger(__name__)
+
+_FORMER_SETTINGS: Final = {("http", "min_bytes_per_s"): 1024, ("store", "in_flight"): 2}
+"""Settings of earlier releases that are now constants, with their values."""
 
 
 def drop_unknown_plugin_tables(
@@ -171,6 +174,9 @@ def _may_contain_secret(type_: Any) -> bool:
 
 def _suggest_setting(schema: dict[str, Any], path: SettingPath, name: str, table: dict[str, Any]) -> str:
     """Return a hint for an unknown setting."""
+    if path in _FORMER_SETTINGS:
+        return f"remove it, because the value is now always {_FORMER_SETTINGS[path]}"
+
     candidates = _find_by_suffix("_".join(path), schema)  # for a mistake such as KVCORE_HTTP_PORT
     if candidates:
         return f"did you mean {' or '.join(candidates[:3])}?"

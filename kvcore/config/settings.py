@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import datetime
-from typing import Annotated, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -149,6 +149,9 @@ def is_origin(text: str) -> bool:
 class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The HTTP server of a node."""
 
+    min_bytes_per_s: ClassVar[int] = 1024
+    """The lowest speed of a request or a response. This constant is here because the ports of plugins read it too."""
+
     host: Annotated[str, Meta(min_length=1, description="Address to listen on.")] = "127.0.0.1"
     port: Annotated[int, Meta(ge=0, le=65_535, description="Port to listen on. 0: any free port.")] = 8000
     tls_cert_file: Annotated[
@@ -193,19 +196,16 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     body_timeout_s: Annotated[
         ClientTimeout,
         Meta(
-            description="Maximum time that a body may be slower than `http.min_bytes_per_s`. After it, the client gets 408."
+            description="Maximum time that a body may be slower than 1 KiB per second. After it, the client gets 408."
         ),
     ] = 10.0
     send_timeout_s: Annotated[
         ClientTimeout,
         Meta(
-            description="Maximum time that a client may read a response more slowly than `http.min_bytes_per_s`. After it, the"
+            description="Maximum time that a client may read a response more slowly than 1 KiB per second. After it, the"
             " connection is closed."
         ),
     ] = 30.0
-    min_bytes_per_s: Annotated[
-        Count, Meta(description="Lowest speed of a body or a response, in bytes per second.")
-    ] = 1024
     keep_alive_s: Annotated[
         ClientTimeout,
         Meta(
@@ -333,7 +333,6 @@ class QueueSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The store."""
 
-    in_flight: Annotated[Count, Meta(description="Calls of one operation that can run at once.")] = 2
     auto_migrate: Annotated[
         bool,
         Meta(

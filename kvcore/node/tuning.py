@@ -13,7 +13,7 @@ class TierTuning(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         failures: Failed calls in a row that open the circuit breaker.
         recovery_s: The time after which an open circuit breaker allows a trial call.
-        in_flight: Calls that can run at once. The store has the setting `store.in_flight` instead.
+        in_flight: Calls that can run at once.
         batch: The maximum number of items in a call.
         batch_bytes: The maximum number of bytes in a call. A single item may be larger.
         waiting: The maximum number of items that wait for a call. Further items get 503.

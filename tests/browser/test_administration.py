@@ -74,7 +74,6 @@ def test_settings_are_grouped_and_readable(open_console: ConsoleFactory, node: P
         ("Cache", "cache.ttl_s", "1 hour", "default"),
         ("Store", "store.backend", "rejecting", "flag"),
         ("HTTP", "http.keep_alive_s", "75 seconds", "default"),
-        ("HTTP", "http.min_bytes_per_s", "1 KiB per second", "default"),
         ("Limits", "limits.buffered_bytes", "192 MiB", "default"),
     ):
         name = page.locator("th > code").get_by_text(setting, exact=True)

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.factory import Kind, require
 from kvcore.backends.tracer import REQUEST_CONTEXT, Tracer, is_sampled, start_span
-from kvcore.config.settings import StoreSettings, TierSettings
+from kvcore.config.settings import TierSettings
 from kvcore.errors import (
     BackendError,
     DamagedStoreError,
@@ -174,10 +174,7 @@ class Tier(Generic[B]):
         self, call: BulkCall[Any, Result | KvcoreError], *, in_flight: int | None = None, **options: Any
     ) -> Batcher[Any, Result]:
         """Return a `Batcher` with this tier's limits. `in_flight` overrides how many calls run at once."""
-        if in_flight is None:
-            in_flight = self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight
-
-        limits = replace(self.tuning, in_flight=in_flight)
+        limits = self.tuning if in_flight is None else replace(self.tuning, in_flight=in_flight)
         return Batcher(call, self.name, limits, traced=self.tracer is not None, **options)
 
 

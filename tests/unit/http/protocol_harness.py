@@ -99,9 +99,7 @@ class ProtocolHarness:
         connections: int = 10,
         memory: MemoryBudget | int = 1 << 24,
     ) -> None:
-        http_settings = HttpSettings(
-            head_timeout_s=10, body_timeout_s=10, send_timeout_s=30, keep_alive_s=75, min_bytes_per_s=100
-        )
+        http_settings = HttpSettings(head_timeout_s=10, body_timeout_s=10, send_timeout_s=30, keep_alive_s=75)
         limits = LimitSettings(
             connections=connections, buffered_bytes=memory if isinstance(memory, int) else memory.max_bytes
         )
@@ -112,6 +110,7 @@ class ProtocolHarness:
         self.connections = ConnectionManager(
             make_settings(http=http_settings, limits=limits), self.metrics, self.memory
         )
+        self.connections.min_bytes_per_s = 100
         self.clock = FakeLoop()
         self.may_respond = asyncio.Event()
         if not paused:

@@ -19,6 +19,7 @@ from kvcore.backends.operations import Write
 from kvcore.hookspecs import hookimpl
 from kvcore.model import Entry, version_at, version_ms
 from kvcore.node.service import KeyValueService
+from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS, loop_ms
 from tests.unit.http.nodes import open_app
@@ -116,7 +117,7 @@ async def test_an_abandoned_write_gets_no_second_version() -> None:
 @pytest.mark.parametrize("kind", ["raw", "patch", "import"])
 async def test_a_write_that_waits_for_the_store_is_dropped(kind: str) -> None:
     """It is in a batcher, behind a call that hangs."""
-    async with open_server(store__in_flight="1") as server:
+    async with open_server(tuning=Tuning(store=TierTuning(in_flight=1))) as server:
         server.store.entries["a"], server.store.faults.always = OLD, "hang"
         server.send(WRITES[kind])
         await asyncio.sleep(0.1)  # virtual time

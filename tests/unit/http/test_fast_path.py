@@ -599,8 +599,8 @@ async def test_reads_without_the_cache_are_grouped_apart(in_process: bool) -> No
         assert server.store.faults.calls["get"] == 1
 
 
-@pytest.mark.parametrize("in_flight", ["1", "2"])
-async def test_a_read_without_the_cache_joins_no_earlier_call(in_flight: str) -> None:
+@pytest.mark.parametrize("in_flight", [1, 2])
+async def test_a_read_without_the_cache_joins_no_earlier_call(in_flight: int) -> None:
     """The store has read the old value for the first request, and its reply is slow. Then the key changes."""
     real_get, has_read = FakeStore.get, asyncio.Event()
 
@@ -612,7 +612,7 @@ async def test_a_read_without_the_cache_joins_no_earlier_call(in_flight: str) ->
 
     read = request("GET /kv/a", None, (HOST, NO_CACHE))
     with patch.object(FakeStore, "get", get_slowly):
-        async with open_server(store__in_flight=in_flight) as server:
+        async with open_server(tuning=Tuning(store=TierTuning(in_flight=in_flight))) as server:
             fill(server, "a")
             has_read.clear()
             (earlier,) = server.send(read)

@@ -113,8 +113,7 @@ function renderValue(setting, value) {
   if (typeof value !== "number")
     return element("code", {}, ...renderAddresses(typeof value === "string" ? value : JSON.stringify(value)));
   let text = String(value);
-  if (setting.endsWith("bytes_per_s")) text = `${formatBytes(value)} per second`;
-  else if (setting.endsWith("_per_s")) text = `${value.toLocaleString("en")} per second`;
+  if (setting.endsWith("_per_s")) text = `${value.toLocaleString("en")} per second`;
   else if (setting.endsWith("_bytes")) text = formatBytes(value);
   else if (setting.endsWith("_s")) text = formatTimeSpan(value);
   else if (!setting.endsWith("port") && Number.isInteger(value)) text = value.toLocaleString("en");
