@@ -6,13 +6,13 @@ import asyncio
 import concurrent.futures
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial, wraps
 from ssl import SSLContext
 from threading import Semaphore
-from types import TracebackType
+from types import TracebackType, coroutine
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -43,11 +43,22 @@ from kvcore.client._operations import Operations
 from kvcore.client._outages import FALLBACK_WAIT_S, Breakers, TimeBudget
 from kvcore.client._per_process import PerProcess
 from kvcore.client._responses import ReceivedResponse, is_foreign_outage, raise_for_status
-from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retrier, Retries, Steps, Wait, async_method, sync_method
+from kvcore.client._retry import (
+    MAX_ATTEMPT_S,
+    Attempt,
+    Call,
+    Retrier,
+    Retries,
+    Steps,
+    Wait,
+    async_method,
+    run_steps,
+    sync_method,
+)
 from kvcore.client._tracker import Tracker
 from kvcore.client._update import Updater, decode_or_default
 from kvcore.client._watch import OnRetry, Watch
-from kvcore.errors import KvcoreError, RequestError, SettingsError, UnauthenticatedError
+from kvcore.errors import RequestError, SettingsError, UnauthenticatedError
 from kvcore.system.secret import Secret
 from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
@@ -159,6 +170,16 @@ class _BaseClient(Generic[Pool]):
         for budget in self._budgets:
             steps = budget.run(steps)
         return steps
+
+    @coroutine
+    def _drive(self, steps: Steps[T], carry_out: Callable[[Any], Any]) -> Generator[Any, Any, T]:
+        """Call `run_steps`, and empty the near cache if the token is no longer valid."""
+        try:
+            return (yield from run_steps(steps, carry_out))
+        except UnauthenticatedError:
+            if self._near_cache:
+                self._near_cache.clear()
+            raise
 
     def near_cache_stats(self) -> NearCacheStats:
         """Return the hits, misses and size of the near cache in this process. It sends no request."""
@@ -577,7 +598,10 @@ class Client(_BaseClient[Connections]):
 
         threading.Thread(target=run, name="kvcore-near-cache", daemon=True).start()
 
-    def _pause(self, step: Wait | float) -> object:
+    def _carry_out(self, step: Attempt | Wait | float) -> Generator[None, None, object]:
+        yield from ()  # `run_steps` needs a generator
+        if isinstance(step, Attempt):
+            return self._connections.get().send(step)
         if isinstance(step, Wait):
             return concurrent.futures.wait([step.future], step.timeout_s)
         return (self._sleep or time.sleep)(step)
@@ -586,26 +610,12 @@ class Client(_BaseClient[Connections]):
         return self._run_without_budgets(self._limit(steps))
 
     def _run_without_budgets(self, steps: Steps[T]) -> T:
-        """Carry out each step of an operation, and pass the reply or the error back to it. Return its result."""
         try:
-            step = next(steps)
-            while True:
-                try:
-                    # A step is a request to send (`Attempt`), a future to wait for, or a pause in seconds.
-                    reply = self._connections.get().send(step) if isinstance(step, Attempt) else self._pause(step)
-                except KvcoreError as error:
-                    step = steps.throw(error)
-                else:
-                    step = steps.send(reply)
+            next(self._drive(steps, self._carry_out))
         except StopIteration as stop:
             result: T = stop.value
             return result
-        except UnauthenticatedError:
-            if self._near_cache:
-                self._near_cache.clear()
-            raise
-        finally:
-            steps.close()  # after an interrupt, this runs the cleanup of the steps, such as updating the near cache
+        raise AssertionError("`_carry_out` never yields")
 
 
 class AsyncClient(_BaseClient[AsyncConnections]):
@@ -791,6 +801,9 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     def _start_steps(self, steps: Steps[None]) -> None:
         self._connections.get().start_task(partial(self._run_steps, steps), name="kvcore-near-cache")
 
+    def _carry_out(self, step: Attempt | Wait | float) -> Coroutine[Any, Any, object]:
+        return self._connections.get().send(step) if isinstance(step, Attempt) else self._pause(step)
+
     async def _pause(self, step: Wait | float) -> None:
         if isinstance(step, Wait):
             with suppress(TimeoutError):
@@ -802,25 +815,4 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         return self._run_without_budgets(self._limit(steps))
 
     async def _run_without_budgets(self, steps: Steps[T]) -> T:
-        """Carry out each step of an operation, and pass the reply or the error back to it. Return its result."""
-        try:
-            step = next(steps)
-            while True:
-                try:
-                    # A step is a request to send (`Attempt`), a future to wait for, or a pause in seconds.
-                    reply = await (
-                        self._connections.get().send(step) if isinstance(step, Attempt) else self._pause(step)
-                    )
-                except KvcoreError as error:
-                    step = steps.throw(error)
-                else:
-                    step = steps.send(reply)
-        except StopIteration as stop:
-            result: T = stop.value
-            return result
-        except UnauthenticatedError:
-            if self._near_cache:
-                self._near_cache.clear()
-            raise
-        finally:
-            steps.close()  # after a cancellation, this runs the cleanup of the steps, such as updating the near cache
+        return await self._drive(steps, self._carry_out)

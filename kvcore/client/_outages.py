@@ -15,8 +15,8 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from kvcore.client._responses import ReceivedResponse, is_foreign_outage, unexpected_response_error
-from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Steps, Wait
-from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.client._retry import LET_OTHERS_RUN, Attempt, Steps, Wait, run_steps
+from kvcore.errors import UnavailableError
 
 T = TypeVar("T")
 
@@ -154,23 +154,11 @@ class TimeBudget:
         operation knows the outcome of its earlier attempts, and whether it has a stale value to return instead.
         """
         try:
-            step = next(steps)
-            while True:
-                try:
-                    reply = yield from self._spend(step)
-                except KvcoreError as error:
-                    step = steps.throw(error)
-                else:
-                    step = steps.send(reply)
-        except StopIteration as stop:
-            result: T = stop.value
-            return result
+            return (yield from run_steps(steps, self._spend))
         except UnavailableError as error:
             if self._breakers is not None:
                 self._breakers.warn(error)
             raise
-        finally:
-            steps.close()
 
     def _spend(self, step: Attempt | Wait | float) -> Steps[Any]:
         step = self._shorten(step)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import random
 import time
+import types
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from concurrent.futures import Future
 from functools import wraps
@@ -167,6 +168,29 @@ LET_OTHERS_RUN: Final = 0.0
 
 SEND_ALONE: Final = object()
 """The reply that tells a joined call to send its own request: the batch was refused, or its result is not usable."""
+
+
+@types.coroutine
+def run_steps(steps: Steps[T], carry_out: Callable[[Any], Any]) -> Generator[Any, Any, T]:
+    """Carry out each step of an operation, and pass the reply or the error back to it. Return its result.
+
+    `carry_out` returns a generator or a coroutine, whose result is the reply. This function waits the way that
+    `carry_out` does: a time budget yields further steps, `AsyncClient` awaits, and `Client` blocks without yielding.
+    """
+    try:
+        step = next(steps)
+        while True:
+            try:
+                reply = yield from carry_out(step)
+            except KvcoreError as error:
+                step = steps.throw(error)
+            else:
+                step = steps.send(reply)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    finally:
+        steps.close()  # after an interrupt or a cancellation, this runs their cleanup, such as updating the near cache
 
 
 class RetryState:
