@@ -8,7 +8,7 @@ A command passes through these modules:
 4. `strings`, `keys` or `scripts` turns the arguments into a `KeyOperation`: the keys, and a function to do the work.
 5. `storage` runs operations on entries from the cache or in a transaction, and `replies` encodes the results.
 
-While the store is unavailable, `outage` decides whether a command waits.
+While the store is unavailable, `outage` decides whether a command waits. `memory` estimates sizes for the budget.
 """
 
 from __future__ import annotations

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from kvcore.plugin import Grant, KvcoreError, OverloadedError, RequestError, UnauthenticatedError
 from kvcore_resp.commands import COMMANDS, Command
-from kvcore_resp.memory import TINY_BYTES, ConnectionMemory
+from kvcore_resp.memory import CALL_BYTES, SMALL_BYTES, UNCOUNTED_BYTES, ConnectionMemory
 from kvcore_resp.metrics import Metrics
 from kvcore_resp.parser import Parser
 from kvcore_resp.replies import Reply, encode
-from kvcore_resp.session import CALL_BYTES, NO_TOKEN, Call, Session
+from kvcore_resp.session import NO_TOKEN, Call, Session
 from kvcore_resp.state import Multi
-from kvcore_resp.storage import SMALL_BYTES, Client, Storage
+from kvcore_resp.storage import Client, Storage
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -120,7 +120,7 @@ class Connection(asyncio.Protocol):
 
         if not self.is_busy:
             self.proceed()
-        elif len(buffer) > TINY_BYTES:
+        elif len(buffer) > UNCOUNTED_BYTES:
             self._limit_input()
 
     def eof_received(self) -> bool:
@@ -179,7 +179,7 @@ class Connection(asyncio.Protocol):
                 hint = "; before AUTH, only short commands are allowed" if grant is NO_TOKEN else ""
                 self.close("protocol", error.with_message(f"{error}{hint}"))
 
-        if self._call_bytes > TINY_BYTES:
+        if self._call_bytes > UNCOUNTED_BYTES:
             self._limit_input()
 
     @property
@@ -278,7 +278,7 @@ class Connection(asyncio.Protocol):
             self._server.schedule(self)
 
         held_bytes = len(self._parser.buffer) + self._parser.partial_bytes + state.multi.size_bytes
-        if held_bytes > TINY_BYTES or self._memory.input.size_bytes or not self._is_reading:
+        if held_bytes > UNCOUNTED_BYTES or self._memory.input.size_bytes or not self._is_reading:
             self._limit_input()
 
     # --- memory -------------------------------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ class Connection(asyncio.Protocol):
 
         # Many clients send a whole pipeline before they read any reply. If the node stopped reading from such a client
         # because of the unread replies, both would wait for each other.
-        max_bytes = self._server.settings.limits.buffered_bytes // 8 if self._is_blocked else TINY_BYTES
+        max_bytes = self._server.settings.limits.buffered_bytes // 8 if self._is_blocked else UNCOUNTED_BYTES
         is_starved = self._needs_input and not self.is_busy
         self._set_reading(is_starved or buffered_bytes <= max_bytes)
 
@@ -317,7 +317,7 @@ class Connection(asyncio.Protocol):
             return
 
         self._transport.write(data)
-        if len(data) > TINY_BYTES and self._transport.get_write_buffer_size():
+        if len(data) > UNCOUNTED_BYTES and self._transport.get_write_buffer_size():
             self._is_blocked = True
             self._unread_bytes = self._transport.get_write_buffer_size()
             if self._gateway.is_memory_exhausted:
@@ -328,8 +328,7 @@ class Connection(asyncio.Protocol):
         self._parser = Parser()
         self.calls = []
         self.session.state.multi = Multi()
-        self._memory.input.release()
-        self._memory.upload.release()
+        self._memory.release_input()
 
     # --- closing ------------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,8 @@ from functools import partial
 from typing import Final
 
 from kvcore.plugin import DeletionPosition, DeletionResult, KvcoreError, RequestError, ScanPage
-from kvcore_resp.operations import key_bytes, parse_integer
+from kvcore_resp.memory import key_bytes
+from kvcore_resp.operations import parse_integer
 from kvcore_resp.parser import WORD_BYTES
 from kvcore_resp.patterns import Pattern
 from kvcore_resp.replies import OK, CommandError, Reply

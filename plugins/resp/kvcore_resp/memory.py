@@ -1,15 +1,49 @@
-"""Counts the buffers of one connection in the memory budget of the node."""
+"""Estimates the memory of commands, and counts the buffers of a connection in the memory budget of the node."""
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvcore.plugin import Gateway, OverloadedError
 
-TINY_BYTES: Final = 8 << 10
-"""A connection may hold this much input, and this much output, without counting it."""
+UNCOUNTED_BYTES: Final = 8 << 10
+"""A connection may hold this much input, and this much output, outside the budget.
+
+This is half of `TINY_BYTES` of the HTTP port, which counts such bytes too and only never refuses them.
+"""
+SMALL_BYTES: Final = 64 << 10
+"""The budget always has room for a request of this size, as `Claim` promises."""
+CALL_BYTES: Final = 512
+"""The memory of a call and its operation, without the words."""
+SHORT_CALL_BYTES: Final = 256
+"""`CALL_BYTES` covers the keys of a command of up to this size, whatever characters they have."""
+ENTRY_BYTES: Final = 256
+"""The memory of an entry, without its value."""
+_VERSION_BYTES: Final = 128
 _WORD_COPIES: Final = 2
 """Words are in memory twice: as they have arrived, and as keys or as what the store gets."""
+
+
+def key_bytes(keys: Iterable[str]) -> int:
+    """Return the memory of keys. With one emoji, a string takes 4 bytes for each of its characters."""
+    return sum(map(sys.getsizeof, keys))
+
+
+def watched_bytes(keys: Sequence[str]) -> int:
+    """Return the memory of watched keys with their versions."""
+    return key_bytes(keys) + _VERSION_BYTES * len(keys)
+
+
+def queued_bytes(command_bytes: int, keys: Sequence[str], script: bytes | None) -> int:
+    """Return the memory of a command that waits for `EXEC`."""
+    return CALL_BYTES + max(command_bytes, key_bytes(keys), len(script or b""))
+
+
+def has_wide_keys(command_bytes: int, keys: Sequence[str]) -> bool:
+    """Return True if the keys of a command need more than the second copy of its words, which the connection counts."""
+    return key_bytes(keys) > CALL_BYTES + command_bytes
 
 
 class ConnectionMemory:
@@ -27,16 +61,21 @@ class ConnectionMemory:
         self.output = gateway.new_claim()
         self._gateway = gateway
 
+    def release_input(self) -> None:
+        """Free the memory of all input, including an upload."""
+        self.input.release()
+        self.upload.release()
+
     async def reserve_upload(self, value_bytes: int) -> None:
         """Wait until a value and the rest of its command fit. Raise `OverloadedError` if that takes too long."""
-        await self.upload.wait_for(_WORD_COPIES * value_bytes + TINY_BYTES)
+        await self.upload.wait_for(_WORD_COPIES * value_bytes + UNCOUNTED_BYTES)
 
     def count_input(self, buffered_bytes: int, word_bytes: int) -> None:
         """Set the sizes of the unparsed and the parsed input. Raise `OverloadedError` if they do not fit."""
         size_bytes = buffered_bytes + _WORD_COPIES * word_bytes - self.upload.size_bytes
         growth_bytes = size_bytes - self.input.size_bytes
 
-        if size_bytes <= TINY_BYTES:
+        if size_bytes <= UNCOUNTED_BYTES:
             self.input.release()
         elif growth_bytes <= 0:
             self.input.add(growth_bytes)

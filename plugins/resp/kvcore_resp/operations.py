@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -72,11 +71,6 @@ def build_put(key: str, content: Entry | Write, expires_at_ms: int | None, at_ms
     if expires_at_ms is not None and expires_at_ms <= at_ms:
         return Write(key)
     return Write(key, content.value, content.media_type, expires_at_ms=expires_at_ms)
-
-
-def key_bytes(keys: Iterable[str]) -> int:
-    """Return the memory of keys. With one emoji, a string takes 4 bytes for each of its characters."""
-    return sum(map(sys.getsizeof, keys))
 
 
 def now_ms() -> int:

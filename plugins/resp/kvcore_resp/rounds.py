@@ -27,11 +27,12 @@ import msgspec
 
 from kvcore.plugin import Grant, KvcoreError
 from kvcore_resp.connection import Connection
+from kvcore_resp.memory import SMALL_BYTES
 from kvcore_resp.operations import KeyOperation
 from kvcore_resp.outage import is_outage
 from kvcore_resp.replies import Reply, reply_bytes
 from kvcore_resp.session import NO_TOKEN
-from kvcore_resp.storage import SMALL_BYTES, Batch, Caller, ReadEntries, Storage
+from kvcore_resp.storage import Batch, Caller, ReadEntries, Storage
 
 logger = logging.getLogger(__name__)
 

@@ -12,18 +12,15 @@ import msgspec
 
 from kvcore.plugin import Grant, KvcoreError, RequestError, UnauthenticatedError
 from kvcore_resp.commands import Command, KeyCommand, SessionCommand, has_arity
-from kvcore_resp.operations import KeyOperation, arity_error, key_bytes
+from kvcore_resp.memory import SHORT_CALL_BYTES, has_wide_keys, key_bytes, queued_bytes
+from kvcore_resp.operations import KeyOperation, arity_error
 from kvcore_resp.replies import CommandError, MissingFeatureError, NoScriptError, Reply, quote
 from kvcore_resp.state import Multi, State, authorize
 from kvcore_resp.storage import Caller
 
 NO_TOKEN: Final = Grant("", frozenset())
 """The grant of a connection without a valid token."""
-CALL_BYTES: Final = 512
-"""The memory of a call and its operation, without the words."""
 
-_SHORT_BYTES: Final = 256
-"""`CALL_BYTES` covers the keys of a command of up to this size, whatever characters they have."""
 _LARGE_BYTES: Final = 32 << 10
 """The arguments of a larger command are checked in a thread, because finding out if they are JSON can take long."""
 
@@ -91,10 +88,10 @@ class Session:
                 break
 
             key_count += len(operation.keys)
-            # The connection counts a second copy of the words. If the keys need more, `_run` must count them.
-            has_wide_keys = call.size_bytes > _SHORT_BYTES and key_bytes(operation.keys) > CALL_BYTES + call.size_bytes
-            if key_count > self._storage.max_keys or has_wide_keys or (has_writes and self._has_history(operation)):
-                call.operation = None if has_wide_keys else operation
+            if call.size_bytes > SHORT_CALL_BYTES and has_wide_keys(call.size_bytes, operation.keys):
+                call.operation = None  # `_run` builds the keys again, and counts them
+                break
+            if key_count > self._storage.max_keys or (has_writes and self._has_history(operation)):
                 break
 
             # After a read of its key, a write would be ordered like a conditional write: see `Draft.get`.
@@ -220,9 +217,7 @@ class Session:
             multi.keys.update(key for key in operation.keys if key not in multi.watched)
             self._storage.check_key_count(len(multi.keys) + len(multi.watched))
             multi.queued.append((operation, isinstance(command, KeyCommand) and command.kind != "read"))
-            multi.size_bytes += CALL_BYTES + max(
-                call.size_bytes, key_bytes(operation.keys), len(operation.script or b"")
-            )
+            multi.size_bytes += queued_bytes(call.size_bytes, operation.keys, operation.script)
 
     async def _build(self, call: Call, command: KeyCommand, caller: Caller) -> KeyOperation:
         if command.prepare is not None:

@@ -35,6 +35,7 @@ from kvcore.plugin import (
     unwrap,
 )
 from kvcore_resp.allowance import MAX_S, QUICK_S, Allowance, ScriptTimeoutError
+from kvcore_resp.memory import ENTRY_BYTES, SMALL_BYTES
 from kvcore_resp.operations import Database, KeyOperation, now_ms
 from kvcore_resp.outage import Outage, is_outage
 from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
@@ -42,10 +43,6 @@ from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-SMALL_BYTES: Final = 64 << 10
-"""The node's memory budget always has room for a request of this size."""
-_ENTRY_BYTES: Final = 256
-"""The memory of an entry, without its value."""
 _OWN_PREFIX: Final = "kvcore/resp/"
 _OWN_CALLER: Final = "plugin:resp"
 _NO_KEY: Final = _OWN_PREFIX + "none"
@@ -230,7 +227,7 @@ class Storage:
                     value_bytes += 0 if result is None else len(result.value or b"")
 
             _check_reply_size(value_bytes, self.max_reply_bytes)
-            caller.claim.take(_ENTRY_BYTES * len(part))
+            caller.claim.take(ENTRY_BYTES * len(part))
 
         draft = ReadEntries(entries)
         replies: list[Reply] = []

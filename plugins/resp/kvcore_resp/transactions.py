@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from kvcore.plugin import RequestError
-from kvcore_resp.operations import key_bytes
+from kvcore_resp.memory import watched_bytes
 from kvcore_resp.replies import OK, CommandError, NullArray, Reply
 from kvcore_resp.state import Multi, State, authorize
 from kvcore_resp.storage import Batch, Caller, WatchError
-
-_VERSION_BYTES: Final = 128
 
 
 async def multi(state: State, _: Caller) -> Reply:
@@ -65,7 +61,7 @@ async def watch(state: State, caller: Caller, *names: bytes) -> Reply:
     for key in keys:
         caller.grant.check("read", key)
 
-    size_bytes = key_bytes(keys) + _VERSION_BYTES * len(keys)
+    size_bytes = watched_bytes(keys)
     max_bytes = state.storage.max_command_bytes
     if prepared.size_bytes + size_bytes > max_bytes:
         raise RequestError(f"the watched keys may take {max_bytes} bytes of memory (limits.batch_bytes)")
