@@ -8,7 +8,8 @@ and then stamps the write with the time that it has read. Wherever the process p
 client has gone, or the version is from before the client left, and loses against `x = 2`.
 
 A task that serves one request has its client in `CURRENT_REQUESTER`. The requests in a group of the fast path share one
-task, so each of their writes names its client in `Write.requester`.
+task, so each of their writes names its client in `Write.requester`. Plugins rely on both ways. A batcher runs in yet
+another task, so the write path puts the client that applies into `WriteItem.requester`.
 """
 
 from __future__ import annotations
