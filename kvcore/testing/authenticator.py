@@ -12,8 +12,6 @@ import pytest
 
 from kvcore.backends.authenticator import Authenticator, Grant
 
-__all__ = ("AuthenticatorConformance",)
-
 _MALFORMED_TOKENS = (
     "",
     " ",

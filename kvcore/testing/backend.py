@@ -12,13 +12,13 @@ from typing import Any, ClassVar, get_args
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, Capability, Diagnosis, PoolStats, Status, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory, Diagnosis, require
+from kvcore.backends.status import PoolStats, Status
 from kvcore.backends.wrapper import StoreWrapper
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.testing.relay import FaultyRelay, outcome_of
 from kvcore.testing.requirements import needs, skip_without
-
-__all__ = ("BackendConformance", "OpenRelayed", "RelayTarget")
 
 RelayTarget = tuple[str, Callable[[str], msgspec.Struct]]
 OpenRelayed = Callable[[int], AbstractAsyncContextManager[tuple[Any, FaultyRelay]]]

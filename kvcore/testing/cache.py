@@ -11,18 +11,11 @@ from typing import ClassVar, Final
 import msgspec
 import pytest
 
-from kvcore.backends import (
-    MAX_READ_BYTES,
-    BackendFactory,
-    Cache,
-    CacheStats,
-    Capability,
-    InstallRequest,
-    RefreshRequest,
-    ReserveRequest,
-    require,
-)
+from kvcore.backends.cache import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory, require
 from kvcore.backends.slots import Lease, Reservation, Slot
+from kvcore.backends.store import MAX_READ_BYTES
 from kvcore.model import ZERO, Entry, Version, successor
 from kvcore.testing.backend import BackendConformance, OpenRelayed
 from kvcore.testing.cache_model import LONG_MS, Request, histories, perform, transition, with_prefix
@@ -30,8 +23,6 @@ from kvcore.testing.relay import FaultyRelay
 from kvcore.testing.requirements import needs, skip_without
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, shorten, version
 from kvcore.testing.waiting import cancel_midway, eventually, for_all, read_all
-
-__all__ = ("CacheConformance",)
 
 SHORT_MS: Final = 60
 

@@ -7,12 +7,11 @@ from collections.abc import Sequence
 import msgspec
 from hypothesis import strategies as st
 
-from kvcore.backends import Cache, InstallRequest, RefreshRequest, ReserveRequest, slots
+from kvcore.backends import slots
+from kvcore.backends.cache import Cache, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.model import Entry, successor
 from kvcore.testing.samples import version
-
-__all__ = ("LONG_MS", "Request", "histories", "perform", "transition", "with_prefix")
 
 LONG_MS = 600_000
 """A TTL that no test outlives."""

@@ -11,16 +11,9 @@ from typing import Any, ClassVar, TypeVar, get_args
 import msgspec
 import pytest
 
-from kvcore.backends import (
-    BackendFactory,
-    Capability,
-    Channel,
-    Delivery,
-    Message,
-    Queue,
-    QueueStats,
-    require,
-)
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import BackendFactory, require
+from kvcore.backends.queue import Channel, Delivery, Message, Queue, QueueStats
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor, version_at
 from kvcore.testing.backend import BackendConformance, OpenRelayed
@@ -28,8 +21,6 @@ from kvcore.testing.relay import FaultyRelay
 from kvcore.testing.requirements import needs, skip_without
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
 from kvcore.testing.waiting import cancel_midway, eventually
-
-__all__ = ("QueueConformance",)
 
 T = TypeVar("T")
 Nodes = tuple[Queue, Queue]

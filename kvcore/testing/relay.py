@@ -9,8 +9,6 @@ from typing import Final, Literal
 
 from kvcore.errors import UnavailableError
 
-__all__ = ("FaultyRelay", "Outcome", "Relay", "outcome_of")
-
 Outcome = Literal["applied", "not-applied", "unknown"]
 
 _HOST: Final = "127.0.0.1"

@@ -7,10 +7,8 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import pytest
 
-from kvcore.backends import Capability
+from kvcore.backends.capabilities import Capability
 from kvcore.testing.pytest_plugin import NOT_TESTED
-
-__all__ = ("needs", "skip_without")
 
 T = TypeVar("T")
 

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvcore.backends import MAX_KEY_BYTES
+from kvcore.backends.store import MAX_KEY_BYTES
 from kvcore.model import JSON, Version
-
-__all__ = ("MEDIA_TYPES", "VALUES", "edge_case_keys", "longest_keys", "make_key_of_size", "shorten", "version")
 
 _KEY_SUFFIXES: Final = (
     *("", "a", "A", "á", "a\u0301", "ß", "SS", "ss", "i", "I", "İ", "ı"),  # case and normal forms make no keys equal

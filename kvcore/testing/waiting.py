@@ -10,8 +10,6 @@ from typing import Any, TypeVar
 from hypothesis import HealthCheck, given, settings
 from hypothesis.strategies import SearchStrategy
 
-__all__ = ("cancel_midway", "eventually", "for_all", "now_ms", "read_all")
-
 T = TypeVar("T")
 
 

@@ -22,8 +22,6 @@ from kvcore.http.problems import problem
 from kvcore.node.service import KeyValueService
 from kvcore.registry import GROUP, load_plugins
 
-__all__ = ("BackgroundServer", "run_server")
-
 
 class _QueueByDefault:
     """A plugin that lets a node with a queue in memory respond as a node in production does.

@@ -12,15 +12,16 @@ from typing import Final
 import msgspec
 import pytest
 
-from kvcore.backends import MAX_KEY_BYTES, Capability, RecordId, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.changelog import RecordId
+from kvcore.backends.factory import require
+from kvcore.backends.store import MAX_KEY_BYTES, Store
 from kvcore.model import ZERO, Entry, Mutation, successor, version_at
 from kvcore.testing.requirements import needs
 from kvcore.testing.samples import edge_case_keys, version
 from kvcore.testing.store.fixtures import StoreFixtures, Write, follow_log, purge_all
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS
 from kvcore.testing.waiting import cancel_midway, now_ms
-
-__all__ = ("ChangeLogTests",)
 
 _LARGE_RECORDS: Final = 80
 _LARGE_RECORD_BYTES: Final = 512 << 10

@@ -6,15 +6,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
-from kvcore.backends import Capability, Commit, Snapshot, Store
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Commit, Snapshot
 from kvcore.model import Entry, Mutation
 from kvcore.testing.backend import OpenRelayed
 from kvcore.testing.relay import FaultyRelay, Outcome
 from kvcore.testing.requirements import needs
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import StoreFixtures, read_snapshot, transact
-
-__all__ = ("ConnectionTests",)
 
 _ALLOWED_COUNTS: Final[dict[Outcome, Sequence[int]]] = {"applied": [1], "not-applied": [0], "unknown": [0, 1]}
 """How often a call with each outcome may have taken effect."""

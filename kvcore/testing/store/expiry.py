@@ -7,15 +7,14 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, PurgeResult, Store
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.store import PurgeResult, Store
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, version_at
 from kvcore.testing.requirements import needs
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import StoreFixtures, Write, commit_entries, purge_all, purge_up_to
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS, SOON_MS
 from kvcore.testing.waiting import eventually, now_ms
-
-__all__ = ("ExpiryTests",)
 
 
 class ExpiryTests(StoreFixtures):

@@ -8,7 +8,9 @@ import itertools
 import msgspec
 import pytest
 
-from kvcore.backends import MAX_KEY_BYTES, Capability, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
+from kvcore.backends.store import MAX_KEY_BYTES, Store
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -24,8 +26,6 @@ from kvcore.testing.samples import edge_case_keys, longest_keys, version
 from kvcore.testing.store.fixtures import StoreFixtures, Write, purge_all, purge_up_to, read_snapshot, unique_version
 from kvcore.testing.store.model import NOW_MS, PAST_MS, SOON_MS, STORED_ENTRIES
 from kvcore.testing.waiting import eventually, now_ms
-
-__all__ = ("FenceTests",)
 
 
 def _old_write(key: str) -> Mutation:

@@ -9,34 +9,13 @@ from typing import ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import (
-    BackendFactory,
-    Capability,
-    ChangeLog,
-    Commit,
-    HighWatermarks,
-    PurgeResult,
-    RecordId,
-    SavedResult,
-    Snapshot,
-    Store,
-    Transaction,
-    require,
-)
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.changelog import ChangeLog, HighWatermarks, RecordId
+from kvcore.backends.factory import BackendFactory, require
+from kvcore.backends.store import PurgeResult, Store
+from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
 from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing.backend import BackendConformance
-
-__all__ = (
-    "StoreFixtures",
-    "Write",
-    "commit_entries",
-    "follow_log",
-    "purge_all",
-    "purge_up_to",
-    "read_snapshot",
-    "transact",
-    "unique_version",
-)
 
 Write = Callable[[Store, Mapping[str, Entry]], Awaitable[object]]
 """A function that writes entries to a store."""

@@ -7,15 +7,15 @@ import asyncio
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
+from kvcore.backends.store import Store
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, successor, version_at
 from kvcore.testing.requirements import needs
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import StoreFixtures, Write, commit_entries, purge_all, read_snapshot
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS
 from kvcore.testing.waiting import now_ms
-
-__all__ = ("HorizonTests",)
 
 _BOUND = version_at(PAST_MS)
 _STAMP = version_at(PAST_MS - 1000)

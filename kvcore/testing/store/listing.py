@@ -10,15 +10,16 @@ from typing import Final
 
 import pytest
 
-from kvcore.backends import Capability, KeyMetadata, KeyRange, Listing, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import KeyMetadata, Listing, Store
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.testing.requirements import needs
 from kvcore.testing.samples import VALUES, edge_case_keys, shorten, version
 from kvcore.testing.store.fixtures import StoreFixtures, Write
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS, SOON_MS, StoreModel, histories, with_prefix
 from kvcore.testing.waiting import eventually, for_all, now_ms
-
-__all__ = ("ListingTests",)
 
 DELETED_KEY_COUNT: Final = 12_000
 """Deleted keys: more than a store should look at in one call."""

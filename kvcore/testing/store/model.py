@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from hypothesis import strategies as st
 
-from kvcore.backends import KeyMetadata
+from kvcore.backends.store import KeyMetadata
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -19,8 +19,6 @@ from kvcore.model import (
     successor,
 )
 from kvcore.testing.samples import version
-
-__all__ = ("FUTURE_MS", "NOW_MS", "PAST_MS", "SOON_MS", "STORED_ENTRIES", "StoreModel", "histories", "with_prefix")
 
 PAST_MS = 1_000_000_000_000
 """In 2001: an entry that expires then has expired."""

@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 import pytest
 
-from kvcore.backends import MAX_READ_BYTES, Capability, Store
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.store import MAX_READ_BYTES, Store
 from kvcore.errors import RejectedByStoreError
 from kvcore.model import (
     ZERO,
@@ -43,8 +44,6 @@ from kvcore.testing.store.model import (
 )
 from kvcore.testing.store.transactions import TransactionTests
 from kvcore.testing.waiting import cancel_midway, for_all, now_ms, read_all
-
-__all__ = ("StoreConformance",)
 
 MAX_TESTED_VALUE_BYTES: Final = 16 << 20
 

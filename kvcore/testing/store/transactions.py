@@ -13,7 +13,10 @@ from typing import Final, TypeVar
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, Commit, Snapshot, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Commit, Snapshot
 from kvcore.errors import RejectedByStoreError, ResponseTooLargeError
 from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, successor, version_at
 from kvcore.testing.requirements import needs
@@ -31,8 +34,6 @@ from kvcore.testing.store.fixtures import (
 )
 from kvcore.testing.store.model import FUTURE_MS, STORED_ENTRIES
 from kvcore.testing.waiting import now_ms, read_all
-
-__all__ = ("TransactionTests",)
 
 T = TypeVar("T")
 
