@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Literal, Protocol, runtime_checkable
 
-from kvcore.backends import KeyRange, ScanPage
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.operations import (
     Check,
     DeletionPosition,
@@ -18,10 +18,9 @@ from kvcore.backends.operations import (
     Write,
     WriteResult,
 )
+from kvcore.backends.store import ScanPage
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry
-
-__all__ = ("Service",)
 
 
 @runtime_checkable  # Litestar checks the type of what it injects into a route

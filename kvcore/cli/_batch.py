@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from kvcore.client import Operation, Result
     from kvcore.wire.batch import PatchOperation
 
-__all__ = ("batch",)
-
 _BATCH_SIZE: Final = 1000
 _UNKNOWN_OUTCOME_HINT: Final = (
     f"{RETRY_HINT}, except for patches and conditional operations without an idempotency_key: read their keys first"
@@ -135,7 +133,7 @@ def _parse_operation(record: Record) -> Operation:
     try:
         if record.problem:
             raise RequestError(record.problem)
-        operation = json_decoder(wire.Operation).decode(record.text)
+        operation = json_decoder(wire.BatchOperation).decode(record.text)
         if isinstance(operation, wire.GetOperation):
             return client.Get(operation.key)
         if isinstance(operation, wire.DeleteOperation):

@@ -10,14 +10,12 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvcore.backends import Finding
+from kvcore.backends.factory import Finding
 from kvcore.cli._output import format_duration
 from kvcore.cli._snapshots import NodeSnapshot, find_processes
 from kvcore.client import Channel, ClusterProcess, Health, Plugins, ProcessMetrics, QueueStats
 from kvcore.errors import AccessError, KvcoreError, RequestError, UnavailableError, UnsupportedError
 from kvcore.system.environment import TOKEN_VARIABLE
-
-__all__ = ("NodeFindings", "diagnose")
 
 _HIGH_LAG_S: Final = 10.0
 _HIGH_SKEW_S: Final = 1.0

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
     from kvcore.registry import PluginRegistry
 
-__all__ = ("serve", "worker")
-
 
 def serve(
     host: Annotated[str | None, typer.Option(help="The address to listen on (http.host).")] = None,
@@ -110,7 +108,7 @@ def _handle_early_signals() -> Iterator[None]:
 
 def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     """Raise SettingsError if the nodes have no queue that another process could read."""
-    from kvcore.backends import Capability
+    from kvcore.backends.capabilities import Capability
     from kvcore.config.settings import NO_QUEUE
 
     name = resolved.settings.queue.backend

@@ -28,28 +28,6 @@ from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import Value
 from kvcore.wire.problems import Problem
 
-__all__ = (
-    "Check",
-    "Delete",
-    "Expire",
-    "Get",
-    "Increment",
-    "Merge",
-    "Operation",
-    "Patch",
-    "Put",
-    "Result",
-    "Written",
-    "build_batch_body",
-    "build_batch_call",
-    "build_patch",
-    "encode_json",
-    "encode_operation",
-    "needs_single_read",
-    "parse_results",
-    "value_gone_error",
-)
-
 T = TypeVar("T")
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -187,7 +165,7 @@ def build_patch(patch: Patch) -> dict[str, Any]:
     return members | {"merge": build_embedded_value(patch.key, body.strip(), JSON)["json_value"]}
 
 
-def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.Operation:
+def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.BatchOperation:
     """Return an operation in the form that `POST /batch` takes."""
     members: dict[str, Any] = {"key": key, "if_match": to_optional_str("if_match", operation.if_match)}
     if not isinstance(operation, (Delete, Expire)) and operation.if_absent:

@@ -76,8 +76,6 @@ from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.keys import DeletedCount, DeletedPage, KeyPage, ListedKey
 from kvcore.wire.kv import Data, PatchResponse, Value, WriteResponse
 
-__all__ = ("Operations",)
-
 T = TypeVar("T")
 
 MAX_WAIT_S: Final = 10.0
@@ -566,7 +564,7 @@ class Operations:
             NotInHistoryError: the deletion does not exist, has expired, or was erased.
         """
         steps = self._undo(_check_deletion_id(deletion_id), bool(dry_run), progress)
-        return steps if self._near_cache is None else self._near_cache.track_prefix(None, steps)
+        return steps if self._near_cache is None else self._near_cache.track_prefix("", steps, is_undo=True)
 
     def _undo(self, deletion_id: str, dry_run: bool, progress: Callable[[int], object] | None) -> Steps[UndoCounts]:
         cursor = None

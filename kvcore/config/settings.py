@@ -4,43 +4,17 @@ from __future__ import annotations
 
 import re
 from datetime import datetime
-from typing import Annotated, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
-from kvcore.backends import MAX_KEY_BYTES
 from kvcore.backends.agreement import MUST_AGREE, SHOULD_AGREE
 from kvcore.backends.authenticator import SYSTEM_PREFIX, Scope
+from kvcore.backends.store import MAX_KEY_BYTES
 from kvcore.model import Ack
 from kvcore.system.secret import Secret
 from kvcore.wire.tokens import check_token_name
-
-__all__ = (
-    "AUTH_NONE",
-    "AUTH_TOKENS",
-    "DEFAULT_PROFILE",
-    "MAX_VERSIONS",
-    "NO_CACHE",
-    "NO_QUEUE",
-    "ORIGIN_RULE",
-    "PROFILES",
-    "AuthSettings",
-    "CacheSettings",
-    "ClockSettings",
-    "HistorySettings",
-    "HttpSettings",
-    "LimitSettings",
-    "LogSettings",
-    "QueueSettings",
-    "Settings",
-    "StoreSettings",
-    "TierSettings",
-    "Token",
-    "TracingSettings",
-    "WorkerSettings",
-    "is_origin",
-)
 
 PROFILES: Final = ("memory", "embedded", "production")
 DEFAULT_PROFILE: Final = "embedded"
@@ -175,6 +149,9 @@ def is_origin(text: str) -> bool:
 class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The HTTP server of a node."""
 
+    min_bytes_per_s: ClassVar[int] = 1024
+    """The lowest speed of a request or a response. This constant is here because the ports of plugins read it too."""
+
     host: Annotated[str, Meta(min_length=1, description="Address to listen on.")] = "127.0.0.1"
     port: Annotated[int, Meta(ge=0, le=65_535, description="Port to listen on. 0: any free port.")] = 8000
     tls_cert_file: Annotated[
@@ -219,19 +196,16 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     body_timeout_s: Annotated[
         ClientTimeout,
         Meta(
-            description="Maximum time that a body may be slower than `http.min_bytes_per_s`. After it, the client gets 408."
+            description="Maximum time that a body may be slower than 1 KiB per second. After it, the client gets 408."
         ),
     ] = 10.0
     send_timeout_s: Annotated[
         ClientTimeout,
         Meta(
-            description="Maximum time that a client may read a response more slowly than `http.min_bytes_per_s`. After it, the"
+            description="Maximum time that a client may read a response more slowly than 1 KiB per second. After it, the"
             " connection is closed."
         ),
     ] = 30.0
-    min_bytes_per_s: Annotated[
-        Count, Meta(description="Lowest speed of a body or a response, in bytes per second.")
-    ] = 1024
     keep_alive_s: Annotated[
         ClientTimeout,
         Meta(
@@ -359,7 +333,6 @@ class QueueSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The store."""
 
-    in_flight: Annotated[Count, Meta(description="Calls of one operation that can run at once.")] = 2
     auto_migrate: Annotated[
         bool,
         Meta(

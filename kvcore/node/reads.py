@@ -20,8 +20,8 @@ from functools import partial
 from itertools import zip_longest
 from typing import Final
 
-from kvcore.backends import Store
 from kvcore.backends.operations import ReadResult
+from kvcore.backends.store import Store
 from kvcore.backends.wrapper import find_unreadable
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -48,8 +48,6 @@ from kvcore.node.tiers.batcher import Batcher, BatcherFullError
 from kvcore.node.tiers.tier import Tier
 from kvcore.system.backoff import exponential_delays
 from kvcore.wire.validation.entries import EntryValidator
-
-__all__ = ("ReadPath",)
 
 logger = logging.getLogger(__name__)
 

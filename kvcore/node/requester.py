@@ -8,7 +8,8 @@ and then stamps the write with the time that it has read. Wherever the process p
 client has gone, or the version is from before the client left, and loses against `x = 2`.
 
 A task that serves one request has its client in `CURRENT_REQUESTER`. The requests in a group of the fast path share one
-task, so each of their writes names its client in `Write.requester`.
+task, so each of their writes names its client in `Write.requester`. Plugins rely on both ways. A batcher runs in yet
+another task, so the write path puts the client that applies into `WriteItem.requester`.
 """
 
 from __future__ import annotations
@@ -21,8 +22,6 @@ from typing import Final
 
 from kvcore.backends.operations import Requester
 from kvcore.errors import UnavailableError
-
-__all__ = ("CURRENT_REQUESTER", "NOBODY", "abandoned_error", "check_requester", "get_requester", "poll_requesters")
 
 _HANG_UP: Final = 0x2000 if sys.platform == "linux" else 0x10
 """POLLRDHUP of poll(2), which reports a FIN even behind bytes that were not read. Elsewhere, POLLHUP.

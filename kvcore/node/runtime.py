@@ -12,9 +12,12 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple
 import msgspec
 
 from kvcore import __version__
-from kvcore.backends import Capability, IdentityTracker, Kind, Store
 from kvcore.backends.authenticator import Authenticator
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind
 from kvcore.backends.gateway import Gateway
+from kvcore.backends.identity import IdentityTracker
+from kvcore.backends.store import Store
 from kvcore.backends.tracer import Tracer
 from kvcore.backends.wrapper import StoreWrapper
 from kvcore.config import ResolvedSettings
@@ -49,8 +52,6 @@ from kvcore.node.writes.checks import WriteChecks
 from kvcore.registry import KINDS, PluginRegistry
 from kvcore.system.secret import redact, redact_all
 from kvcore.wire.health import ComponentHealth, Health
-
-__all__ = ("Instance", "Node", "Phase", "WorkerInstance", "open_node", "open_worker", "run_plugins")
 
 logger = logging.getLogger(__name__)
 

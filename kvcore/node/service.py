@@ -20,8 +20,20 @@ from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import cast
 
-from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
-from kvcore.backends.operations import ABSENT, PRESENT, Check, Condition, Get, Patch, ReadResult, Write, WriteResult
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.operations import (
+    Condition,
+    DeletionPosition,
+    DeletionResult,
+    Patch,
+    ReadResult,
+    TransactionRequest,
+    Write,
+    WriteResult,
+)
+from kvcore.backends.queue import Queue
+from kvcore.backends.store import ScanPage, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, NotInHistoryError, SettingsError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
@@ -37,17 +49,11 @@ from kvcore.node.history.versions import Versions
 from kvcore.node.items import PatchItem, ReadItem, TransactionItem, WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.prefixes.folders import FolderPage, FolderRequest
-from kvcore.node.prefixes.operations import DeletionPosition, DeletionResult, PrefixOperations
+from kvcore.node.prefixes.operations import PrefixOperations
 from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.groups import TransactionPath
-from kvcore.node.transactions.operations import (
-    Operation,
-    RefusedWrite,
-    RevertRequest,
-    TransactionRequest,
-    TransactionResult,
-)
+from kvcore.node.transactions.operations import RefusedWrite, RevertRequest, TransactionOperation, TransactionResult
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
@@ -56,22 +62,6 @@ from kvcore.node.writes.queued import QueuedWriter
 from kvcore.node.writes.requests import RestoreStatus
 from kvcore.node.writes.unconditional import WritePath
 from kvcore.wire.validation.entries import EntryValidator
-
-__all__ = (
-    "ABSENT",
-    "PRESENT",
-    "Check",
-    "Condition",
-    "Get",
-    "KeyValueService",
-    "Operation",
-    "Patch",
-    "ReadResult",
-    "RestoreStatus",
-    "TransactionRequest",
-    "Write",
-    "WriteResult",
-)
 
 
 class KeyValueService:
@@ -219,7 +209,7 @@ class KeyValueService:
     async def scan(
         self, prefix: str, *, key_range: KeyRange | None = None, after: str | None = None, limit: int
     ) -> ScanPage:
-        """List keys as the store has them (see `kvcore.backends.Listing`), without writes that only the queue has.
+        """List keys as the store has them (see `kvcore.plugin.Listing`), without writes that only the queue has.
 
         `key_range` narrows the listing and sets its direction. To get the next page, pass the previous page's `after`.
 
@@ -272,7 +262,7 @@ class KeyValueService:
         )
 
     async def transact(
-        self, operations: Sequence[Operation], *, idempotency_key: bytes = b"", caller: str = ""
+        self, operations: Sequence[TransactionOperation], *, idempotency_key: bytes = b"", caller: str = ""
     ) -> list[Entry | None]:
         """Run operations in order on one snapshot, and store all their writes or none.
 

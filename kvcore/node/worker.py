@@ -18,7 +18,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from kvcore.backends import Channel, Delivery, Queue, Store
+from kvcore.backends.queue import Channel, Delivery, Queue
+from kvcore.backends.store import Store
 from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext, merge_contexts, should_sample, start_span
 from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
@@ -33,8 +34,6 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.writes.apply import KEY_UNAVAILABLE, StoreApplier, WriteObserver, mutation_log_fields
 from kvcore.system.backoff import exponential_delays
-
-__all__ = ("Worker",)
 
 logger = logging.getLogger(__name__)
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable
 
-from kvcore.backends import KeyRange, Listing
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import Listing
 from kvcore.node.prefixes.folders import FolderRequest, scan_folder
-
-__all__ = ("assert_folder_cost_is_constant",)
 
 
 async def assert_folder_cost_is_constant(store: Listing, load: Callable[[int], Awaitable[None]]) -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from kvcore.backends import Capability, KeyRange, Store, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import require
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.store import Store
 from kvcore.model import ZERO, Entry, Mutation
 from kvcore.node.prefixes.folders import FolderRequest, scan_folder
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries
-
-__all__ = ("REMOVALS", "add_live_keys", "add_removed_keys", "list_in_every_way")
 
 REMOVALS: Final = ("delete", "transaction", "expiry", "never written")
 _LIVE_KEYS: Final = ("jobs/3/live", "jobs/6/live")

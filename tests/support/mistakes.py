@@ -23,9 +23,7 @@ from typing import Any, TypeVar
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import BackendFactory
-
-__all__ = ("must_fail", "plant")
+from kvcore.backends.factory import BackendFactory
 
 T = TypeVar("T", bound=type[Any])
 

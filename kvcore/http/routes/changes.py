@@ -11,8 +11,8 @@ import msgspec
 from litestar import Controller
 from litestar.types import ASGIApp, Receive, Send
 
-from kvcore.backends import ScanPage
 from kvcore.backends.authenticator import Grant
+from kvcore.backends.store import ScanPage
 from kvcore.backends.wrapper import find_unreadable, strip_labels
 from kvcore.errors import KvcoreError, UnsupportedError, copy_error
 from kvcore.http.auth import RequestAuthorizer, extract_token, get_grant
@@ -39,8 +39,6 @@ from kvcore.node.memory import CURRENT_CLAIM, get_claim
 from kvcore.node.runtime import Node
 from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
 from kvcore.wire.kv import embed_value
-
-__all__ = ("ChangesController", "FanOut")
 
 _HEARTBEAT_S: Final = 3.0
 """Well below 5 seconds, the default read timeout of httpx."""

@@ -8,8 +8,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from functools import partial
 from typing import Any, Final
 
-from kvcore.backends import Capability
 from kvcore.backends.authenticator import UNRESTRICTED, Grant
+from kvcore.backends.capabilities import Capability
 from kvcore.backends.gateway import RequestKind
 from kvcore.backends.operations import Requester
 from kvcore.errors import AccessError, KvcoreError, RateLimitedError, SettingsError
@@ -23,8 +23,6 @@ from kvcore.node.logs import announce
 from kvcore.node.memory import MemoryClaim
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
-
-__all__ = ("NodeGateway",)
 
 _BACKLOG: Final = 2048
 _OPERATIONS: Final[dict[RequestKind, str]] = {

@@ -7,17 +7,11 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from kvcore.backends import (
-    Cache,
-    CacheStats,
-    Capability,
-    DeadLetter,
-    Kind,
-    Queue,
-    QueueAdministration,
-    QueueStats,
-)
+from kvcore.backends.cache import Cache, CacheStats
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind
 from kvcore.backends.hook_arguments import ProposedWrite
+from kvcore.backends.queue import DeadLetter, Queue, QueueAdministration, QueueStats
 from kvcore.errors import UnavailableError, UnsupportedError, outcome_not_applied
 from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.clock import now_ms
@@ -27,8 +21,6 @@ from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.wire.admin import MAX_DEAD_LETTERS
-
-__all__ = ("Administration",)
 
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""

@@ -13,7 +13,8 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from kvcore.backends import Commit, Snapshot, Store, Transaction
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.config.settings import Settings
 from kvcore.errors import (
     DamagedStoreError,
@@ -30,8 +31,6 @@ from kvcore.node.clock import HybridClock
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
-
-__all__ = ("TokenStore", "describe_damage")
 
 logger = logging.getLogger(__name__)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from kvcore.backends import Cache, Capability, Store
+from kvcore.backends.cache import Cache
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
 from kvcore.node.cache.calls import CacheCalls
 from kvcore.node.cache.invalidator import Invalidator
@@ -14,8 +16,6 @@ from kvcore.node.cache.writer import CacheWriter
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import Tuning
-
-__all__ = ("CacheCoordinator",)
 
 
 class CacheCoordinator:

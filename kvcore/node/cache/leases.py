@@ -11,13 +11,11 @@ from typing import Final
 
 import msgspec
 
-from kvcore.backends import Cache, RefreshRequest
+from kvcore.backends.cache import Cache, RefreshRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Version
 from kvcore.node.cache.calls import background_refresh
 from kvcore.node.tiers.tier import Tier
-
-__all__ = ("LEASE_TTL_MS", "WRITER_PREFIX", "LeaseIssuer", "Leases")
 
 logger = logging.getLogger(__name__)
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvcore.backends import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.cache import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.backends.slots import Reservation
 from kvcore.model import Entry
-
-__all__ = ("NoCache",)
 
 
 class NoCache(Cache):

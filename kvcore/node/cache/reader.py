@@ -9,7 +9,8 @@ from enum import Enum, auto
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from kvcore.backends import MAX_READ_BYTES, InstallRequest, ReserveRequest
+from kvcore.backends.cache import InstallRequest, ReserveRequest
+from kvcore.backends.store import MAX_READ_BYTES
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Entry, Version
 from kvcore.node.cache.calls import CacheCalls
@@ -18,8 +19,6 @@ from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.items import ReadItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher, BatcherFullError
-
-__all__ = ("CacheReader", "CacheReply", "Fill", "get_key")
 
 logger = logging.getLogger(__name__)
 

@@ -7,15 +7,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
-from kvcore.backends import RefreshRequest
+from kvcore.backends.cache import RefreshRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version, just_above
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, CacheCalls, background_refresh, refresh_slots
 from kvcore.node.cache.invalidator import Invalidator, refresh_version
 from kvcore.node.cache.leases import LEASE_TTL_MS, LeaseIssuer
 from kvcore.node.cache.ttl_policy import TtlPolicy
-
-__all__ = ("CacheRefresher", "build_refreshes")
 
 logger = logging.getLogger(__name__)
 

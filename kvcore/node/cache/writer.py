@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Final
 
-from kvcore.backends import InstallRequest, ReserveRequest
+from kvcore.backends.cache import InstallRequest, ReserveRequest
 from kvcore.backends.slots import Reservation
 from kvcore.errors import KvcoreError
 from kvcore.model import Version
@@ -16,8 +16,6 @@ from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.items import WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher, BatcherFullError
-
-__all__ = ("CacheWriter",)
 
 _SCAN_DEADLINE_S: Final = 2.0
 

@@ -21,7 +21,8 @@ from typing import Final
 
 import msgspec
 
-from kvcore.backends import HighWatermarks, Store
+from kvcore.backends.changelog import HighWatermarks
+from kvcore.backends.store import Store
 from kvcore.backends.transactions import read_versions
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, outcome_not_applied
@@ -30,8 +31,6 @@ from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, LogEntry, Posit
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.changes import MAX_CHANGES
-
-__all__ = ("ChangeEvent", "Feed", "Page")
 
 _POLL_INTERVAL_S: Final = 0.025
 """How often the poller looks for the writes of other processes. It does not poll without watchers."""

@@ -14,7 +14,9 @@ from typing import Any, Final
 import msgspec
 
 from kvcore import __version__
-from kvcore.backends import Capability, Kind, Reports, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind, require
+from kvcore.backends.reports import Reports
 from kvcore.backends.wrapper import iter_wrappers
 from kvcore.errors import UnavailableError
 from kvcore.node.auth.usage import TokenUsage
@@ -25,8 +27,6 @@ from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import Health
-
-__all__ = ("FORGET_AFTER_S", "GONE_AFTER_S", "Reporter", "background_call")
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvcore.backends import Capability, Kind, QueueStats, SavedReport, ServerState
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind
+from kvcore.backends.queue import QueueStats
+from kvcore.backends.reports import SavedReport
+from kvcore.backends.status import ServerState
 from kvcore.errors import UnavailableError
 from kvcore.node.cluster.causes import describe_cluster_impact, find_cluster_problems
 from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up
@@ -35,8 +39,6 @@ from kvcore.wire.cluster import (
 )
 from kvcore.wire.decoding import json_decoder
 from kvcore.wire.health import Health
-
-__all__ = ("ClusterView",)
 
 _INTERVAL_S: Final = 1.0
 _SERVER_INTERVALS_S: Final[dict[Kind, float]] = {"cache": _INTERVAL_S, "queue": 5.0, "store": 5.0}

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, TypeVar
 
-from kvcore.backends import Capability, Store, Transaction
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.store import Store
+from kvcore.backends.transactions import Transaction
 from kvcore.config.settings import Settings
 from kvcore.node.commits.builder import CommitBuilder, SnapshotReader
 from kvcore.node.commits.committer import Committer
@@ -13,8 +15,6 @@ from kvcore.node.commits.history_rows import MAX_NAME_BYTES
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
-
-__all__ = ("HistoryStore",)
 
 T = TypeVar("T")
 

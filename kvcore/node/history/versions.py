@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from kvcore.backends import KeyRange
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.wrapper import is_damaged
 from kvcore.config.settings import MAX_VERSIONS, LimitSettings
 from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError
@@ -16,8 +16,6 @@ from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage
 from kvcore.wire.validation.entries import EntryValidator
-
-__all__ = ("Versions",)
 
 
 class Versions:

@@ -24,9 +24,10 @@ from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore.backends import Capability, Kind, require
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.factory import Kind, require
 from kvcore.backends.tracer import REQUEST_CONTEXT, Tracer, is_sampled, start_span
-from kvcore.config.settings import StoreSettings, TierSettings
+from kvcore.config.settings import TierSettings
 from kvcore.errors import (
     BackendError,
     DamagedStoreError,
@@ -44,8 +45,6 @@ from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
 from kvcore.node.tiers.deadlines import Deadlines, Timeout
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from kvcore.wire.health import ComponentHealth
-
-__all__ = ("CallOutcome", "Tier", "ping")
 
 logger = logging.getLogger(__name__)
 
@@ -134,7 +133,7 @@ class Tier(Generic[B]):
     ) -> Callable[P, Awaitable[Result]]:
         """Return `call`, an operation of the backend, behind the circuit breaker and with a deadline.
 
-        The returned function is `_Operation.call`. It only raises `UnavailableError` and `refusals`.
+        The returned function is `_GuardedMethod.call`. It only raises `UnavailableError` and `refusals`.
 
         Args:
             operation: The name for metrics and traces.
@@ -146,7 +145,7 @@ class Tier(Generic[B]):
             refusals: The errors by which the contract lets the backend refuse this operation.
         """
         timeout_s = max(deadline_s, self.settings.deadline_s)
-        guarded = _Operation(self, operation, call, self.breaker_for_calls, timeout_s, results_for, refusals)
+        guarded = _GuardedMethod(self, operation, call, self.breaker_for_calls, timeout_s, results_for, refusals)
         return guarded.call if self.tracer is None else partial(guarded.call_in_span, self.tracer)
 
     def describe_deadline(self, timeout_s: float) -> str:
@@ -175,15 +174,12 @@ class Tier(Generic[B]):
         self, call: BulkCall[Any, Result | KvcoreError], *, in_flight: int | None = None, **options: Any
     ) -> Batcher[Any, Result]:
         """Return a `Batcher` with this tier's limits. `in_flight` overrides how many calls run at once."""
-        if in_flight is None:
-            in_flight = self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight
-
-        limits = replace(self.tuning, in_flight=in_flight)
+        limits = self.tuning if in_flight is None else replace(self.tuning, in_flight=in_flight)
         return Batcher(call, self.name, limits, traced=self.tracer is not None, **options)
 
 
 @dataclass
-class _Operation:
+class _GuardedMethod:
     """A method of a backend, and how to call it. `Tier.guarded` explains the fields."""
 
     tier: Tier[Any]

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from kvcore.backends import Store
+from kvcore.backends.store import Store
 from kvcore.errors import BackendError, KvcoreError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version
 from kvcore.node.changes.feed import Feed
@@ -17,15 +17,6 @@ from kvcore.node.logs import log_fields
 from kvcore.node.metrics.families import WriteMetrics
 from kvcore.node.tiers.bisection import PROBE, BulkCall, Failure, Retry, bisect, probe
 from kvcore.node.tiers.tier import Tier
-
-__all__ = (
-    "KEY_UNAVAILABLE",
-    "StoreApplier",
-    "WriteObserver",
-    "apply_in_rounds",
-    "mutation_log_fields",
-    "result_of_repeat",
-)
 
 logger = logging.getLogger(__name__)
 

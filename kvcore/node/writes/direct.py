@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
-from kvcore.backends import Store
 from kvcore.backends.operations import Requester
+from kvcore.backends.store import Store
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, copy_error
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Mutation
@@ -20,8 +20,6 @@ from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import StoreApplier, WriteObserver
 
-__all__ = ("DirectWriter", "StoreReply")
-
 StoreReply = ApplyResult | KvcoreError
 
 
@@ -32,7 +30,7 @@ class _StampedWrite(NamedTuple):
     requester: Requester
 
 
-Item = TypeVar("Item", WriteItem, _StampedWrite)
+ItemT = TypeVar("ItemT", WriteItem, _StampedWrite)
 
 
 class DirectWriter:
@@ -73,7 +71,7 @@ class DirectWriter:
         await self._batcher.aclose()
         await self._large_value_batcher.aclose()
 
-    def store(self, items: Sequence[Item], deadline_at: float) -> Awaitable[list[tuple[Item, StoreReply]]]:
+    def store(self, items: Sequence[ItemT], deadline_at: float) -> Awaitable[list[tuple[ItemT, StoreReply]]]:
         """Add writes to the next call of `_BatchWriter.write_batch`, and return each with the store's reply."""
         for item in items:
             if len(item.mutation.entry.value or b"") > LARGE_VALUE_BYTES:

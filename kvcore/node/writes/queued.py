@@ -15,8 +15,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
-from kvcore.backends import Queue
 from kvcore.backends.operations import WriteResult
+from kvcore.backends.queue import Queue
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -26,8 +26,6 @@ from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import result_of_repeat
 from kvcore.node.writes.direct import DirectWriter, StoreReply
-
-__all__ = ("QueuedWriter", "SendResult")
 
 _MIN_STORE_WAIT_S: Final = 0.5
 """How long the store gets for a write that the cache has not taken, even if the request's deadline has passed."""

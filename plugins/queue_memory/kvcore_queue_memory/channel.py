@@ -8,8 +8,6 @@ from collections.abc import Callable, Sequence
 
 from kvcore.plugin import ApplyResult, ApplyStatus, Message, Mutation, UnavailableError, oldest_write_ms
 
-__all__ = ("ChannelQueue", "MemoryConsumer", "PendingMessage")
-
 
 class PendingMessage:
     """A message that has not been settled. For a probe, `future` is what the caller of `probe` waits for."""
@@ -90,7 +88,7 @@ class ChannelQueue:
 
 
 class MemoryDelivery:
-    """Received messages: see `kvcore.backends.Delivery`."""
+    """Received messages: see `kvcore.plugin.Delivery`."""
 
     def __init__(self, consumer: MemoryConsumer, pending: Sequence[PendingMessage]) -> None:
         self._consumer = consumer

@@ -33,8 +33,6 @@ from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_back
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack
 
-__all__ = ("RabbitConsumer", "UnackedCounter")
-
 logger = logging.getLogger(__name__)
 
 _PREFETCH: Final = 64
@@ -74,7 +72,7 @@ MutationRef = tuple[UnackedMessage, int]
 
 
 class RabbitDelivery:
-    """Mutations of one or more messages: see `kvcore.backends.Delivery`."""
+    """Mutations of one or more messages: see `kvcore.plugin.Delivery`."""
 
     def __init__(self, consumer: RabbitConsumer, refs: Sequence[MutationRef]) -> None:
         self._consumer = consumer
@@ -111,7 +109,7 @@ class RabbitDelivery:
 
 
 class RabbitConsumer:
-    """A consumer of a queue: see `kvcore.backends.Queue.consume`.
+    """A consumer of a queue: see `kvcore.plugin.Queue.consume`.
 
     RabbitMQ can lose a subscription without telling the client, so a consumer that receives nothing for `idle_s`
     subscribes again. If a queue is deleted and declared again, messages can also get stuck on the old subscription

@@ -5,10 +5,10 @@ A command passes through these modules:
 1. `connection` receives bytes, and `parser` splits them into commands.
 2. `rounds` collects the connections that have commands, and checks their token.
 3. `session` finds each command in the table of `commands`, and checks the grant.
-4. `strings`, `keys` or `scripts` turns the arguments into an `Operation`: the keys, and a function that does the work.
+4. `strings`, `keys` or `scripts` turns the arguments into a `KeyOperation`: the keys, and a function to do the work.
 5. `storage` runs operations on entries from the cache or in a transaction, and `replies` encodes the results.
 
-While the store is unavailable, `outage` decides whether a command waits.
+While the store is unavailable, `outage` decides whether a command waits. `memory` estimates sizes for the budget.
 """
 
 from __future__ import annotations
@@ -25,8 +25,6 @@ from kvcore.plugin import SHOULD_AGREE, Gateway, PluginContext, SettingsError, h
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
-
-__all__ = ("RespSettings", "kvcore_lifespan", "kvcore_settings")
 
 
 class RespSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

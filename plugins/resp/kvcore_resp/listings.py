@@ -11,14 +11,13 @@ from functools import partial
 from typing import Final
 
 from kvcore.plugin import DeletionPosition, DeletionResult, KvcoreError, RequestError, ScanPage
-from kvcore_resp.operations import key_bytes, parse_integer
+from kvcore_resp.memory import key_bytes
+from kvcore_resp.operations import parse_integer
 from kvcore_resp.parser import WORD_BYTES
 from kvcore_resp.patterns import Pattern
 from kvcore_resp.replies import OK, CommandError, Reply
 from kvcore_resp.state import State
 from kvcore_resp.storage import Caller
-
-__all__ = ("dbsize", "flushdb", "keys", "scan")
 
 _PAGE_KEYS: Final = 1000
 _MAX_MATCHING_S: Final = 0.005

@@ -3,30 +3,14 @@
 from __future__ import annotations
 
 import re
-import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 
 from kvcore.plugin import Entry, RequestError, Write, detect_media_type
 from kvcore_resp.replies import CommandError, Reply
-
-__all__ = (
-    "EXPIRY_UNITS",
-    "INTEGERS",
-    "MISSING_CONDITIONS",
-    "Database",
-    "Operation",
-    "arity_error",
-    "build_put",
-    "key_bytes",
-    "now_ms",
-    "parse_expiry",
-    "parse_integer",
-    "resolve_expiry",
-)
 
 INTEGERS: Final = range(-(2**63), 2**63)
 EXPIRY_UNITS: Final = {b"EX": 1000, b"PX": 1, b"EXAT": 1000, b"PXAT": 1}
@@ -38,7 +22,7 @@ _MAX_TTL_MS: Final = 100 * 366 * 86_400_000
 _is_integer: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
 
 
-class Operation(msgspec.Struct):
+class KeyOperation(msgspec.Struct):
     """A command whose arguments are checked.
 
     Attributes:
@@ -56,7 +40,7 @@ class Operation(msgspec.Struct):
     value_keys: Sequence[str] = ()
     hides_values: bool = False
     is_blind: bool = False
-    for_part: Callable[[Sequence[str]], Operation] | None = None
+    for_part: Callable[[Sequence[str]], KeyOperation] | None = None
     script: bytes | None = None
 
 
@@ -87,11 +71,6 @@ def build_put(key: str, content: Entry | Write, expires_at_ms: int | None, at_ms
     if expires_at_ms is not None and expires_at_ms <= at_ms:
         return Write(key)
     return Write(key, content.value, content.media_type, expires_at_ms=expires_at_ms)
-
-
-def key_bytes(keys: Iterable[str]) -> int:
-    """Return the memory of keys. With one emoji, a string takes 4 bytes for each of its characters."""
-    return sum(map(sys.getsizeof, keys))
 
 
 def now_ms() -> int:

@@ -35,19 +35,14 @@ from kvcore.plugin import (
     unwrap,
 )
 from kvcore_resp.allowance import MAX_S, QUICK_S, Allowance, ScriptTimeoutError
-from kvcore_resp.operations import Database, Operation, now_ms
+from kvcore_resp.memory import ENTRY_BYTES, SMALL_BYTES
+from kvcore_resp.operations import Database, KeyOperation, now_ms
 from kvcore_resp.outage import Outage, is_outage
 from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
 
-__all__ = ("SMALL_BYTES", "Batch", "Caller", "Client", "ReadEntries", "Storage", "WatchError")
-
-SMALL_BYTES: Final = 64 << 10
-"""The node's memory budget always has room for a request of this size."""
-_ENTRY_BYTES: Final = 256
-"""The memory of an entry, without its value."""
 _OWN_PREFIX: Final = "kvcore/resp/"
 _OWN_CALLER: Final = "plugin:resp"
 _NO_KEY: Final = _OWN_PREFIX + "none"
@@ -121,7 +116,7 @@ class Batch:
     _requester: Client
 
     def __init__(
-        self, operations: Sequence[Operation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
+        self, operations: Sequence[KeyOperation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
     ) -> None:
         self.replies: list[Reply] = []
         self.spare_bytes = SMALL_BYTES
@@ -213,7 +208,9 @@ class Storage:
         """Return a database by its number."""
         return Database(number, f"{self._prefix}{number}/", self.gateway.check_entry)
 
-    async def read(self, operations: Sequence[Operation], caller: Caller, *, from_store: bool = False) -> list[Reply]:
+    async def read(
+        self, operations: Sequence[KeyOperation], caller: Caller, *, from_store: bool = False
+    ) -> list[Reply]:
         """Return the replies of operations that only read."""
         keys = list({key for operation in operations for key in operation.keys})
         value_keys = {key for operation in operations for key in operation.value_keys}
@@ -230,7 +227,7 @@ class Storage:
                     value_bytes += 0 if result is None else len(result.value or b"")
 
             _check_reply_size(value_bytes, self.max_reply_bytes)
-            caller.claim.take(_ENTRY_BYTES * len(part))
+            caller.claim.take(ENTRY_BYTES * len(part))
 
         draft = ReadEntries(entries)
         replies: list[Reply] = []
@@ -348,7 +345,7 @@ class Storage:
                 return batch.replies
             failure = None
 
-    async def write(self, operation: Operation, caller: Caller) -> Reply:
+    async def write(self, operation: KeyOperation, caller: Caller) -> Reply:
         """Run an operation that writes, in parts if it has too many keys and allows that."""
         parts = [operation] if operation.for_part is None else map(operation.for_part, self._split(operation.keys))
         replies: list[Reply] = []

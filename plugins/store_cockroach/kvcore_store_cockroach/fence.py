@@ -8,14 +8,12 @@ from typing import Final
 from kvcore.plugin import ClockSkewError, UnavailableError, Version, exponential_delays, version_ms
 from kvcore_store_cockroach.pool import Database
 
-__all__ = ("fence",)
-
 _MAX_POLL_S: Final = 0.1
 _MAX_FENCE_AHEAD_MS: Final = 60_000
 
 
 async def fence(database: Database, prefix: str, version: Version) -> None:
-    """Add a fence: see `kvcore.backends.PrefixFences.add_prefix_fence`."""
+    """Add a fence: see `kvcore.plugin.PrefixFences.add_prefix_fence`."""
     server = await database.get_server()
     ((server_ms,),) = await database.run("now")
     ahead_ms = version_ms(version) - server_ms

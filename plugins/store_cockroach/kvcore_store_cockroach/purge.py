@@ -12,8 +12,6 @@ from psycopg.types.numeric import Int8
 from kvcore.plugin import ZERO, PurgeResult, Version, version_at, version_ms
 from kvcore_store_cockroach.pool import Database
 
-__all__ = ("Purger",)
-
 _MAX_ROWS: Final = 2_000
 _MAX_BYTES: Final = 16 << 20
 """A call stops freeing values after this many bytes, because it locks their rows, and writers have to wait for it."""
@@ -30,7 +28,7 @@ class _LowerBounds(NamedTuple):
 
 
 class Purger:
-    """Purges a database: see `kvcore.backends.Store.purge`.
+    """Purges a database: see `kvcore.plugin.Store.purge`.
 
     On PostgreSQL, a tombstone must not be removed right after raising the purge horizon. A write reads the horizon from
     the snapshot that it takes at its start, but looks for the row of its key later. For example:

@@ -18,8 +18,6 @@ from kvcore.plugin import MAX_READ_BYTES, KeyMetadata, KeyRange, ScanPage
 from kvcore_store_cockroach.long_keys import has_long_key, head, highest_index_key, to_index_range
 from kvcore_store_cockroach.pool import Database
 
-__all__ = ("scan",)
-
 _MAX_CALL_S: Final = 0.3
 _STEP_ROWS: Final = 2_000
 _LONG_KEY_ROWS: Final = 128
@@ -27,7 +25,7 @@ _LONG_KEY_ROWS: Final = 128
 
 
 async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
-    """List keys: see `kvcore.backends.Listing.scan`."""
+    """List keys: see `kvcore.plugin.Listing.scan`."""
     deadline_at = time.monotonic() + _MAX_CALL_S
     now_ms = time.time_ns() // 1_000_000
 

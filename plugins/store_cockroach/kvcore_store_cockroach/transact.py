@@ -21,8 +21,6 @@ from kvcore_store_cockroach.errors import note_statement
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
-__all__ = ("TransactionRunner",)
-
 _IDLE_SHARE: Final = 0.625
 """The idle timeout of a transaction, as a fraction of the deadline of store calls.
 
@@ -59,7 +57,7 @@ class TransactionRunner:
         }
 
     async def run(self) -> None:
-        """Run the transaction. See `kvcore.backends.Store.transact` for its errors."""
+        """Run the transaction. See `kvcore.plugin.Store.transact` for its errors."""
         if self._transaction.read_only:
             snapshot = self._parse_snapshot(await self._database.run("snapshot", self._snapshot_parameters))
             self._decide(snapshot)

@@ -21,7 +21,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Literal, NamedTuple, TypeVar
 
-from kvcore.backends import RefreshRequest, slots
+from kvcore.backends import slots
+from kvcore.backends.cache import RefreshRequest
 from kvcore.backends.slots import Lease, Reservation, Slot
 from kvcore.model import (
     ZERO,
@@ -38,20 +39,6 @@ from kvcore.model import (
 from kvcore.node.cache.refresher import build_refreshes
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from tests.support.fake_cluster import make_settings
-
-__all__ = (
-    "ACCEPTED",
-    "AMBIGUOUS",
-    "ATOMIC_INSTALL",
-    "DIRECT",
-    "EARLY_INSTALL",
-    "LATE_RESERVE",
-    "QUEUED",
-    "Rules",
-    "Scenario",
-    "Violation",
-    "explore",
-)
 
 Action = Literal[
     "reserves", "publishes", "installs", "publishes and installs", "commits", "refreshes", "refreshes without its lease"

@@ -19,13 +19,11 @@ from typing import Any, Self, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore.backends import STORE_UNKNOWN, IdentityTracker, StoreIdentity, derive_store_id
+from kvcore.backends.identity import STORE_UNKNOWN, IdentityTracker, StoreIdentity, derive_store_id
 from kvcore.errors import UnavailableError
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.network import Link, Network, StoreLink
-
-__all__ = ("CacheServer", "StoreServers", "TimelineCacheLink", "TimelineStoreLink")
 
 T = TypeVar("T")
 Method = Callable[..., Coroutine[Any, Any, T]]

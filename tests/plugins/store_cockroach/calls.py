@@ -10,7 +10,8 @@ import pytest
 from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
-from kvcore.backends import Commit, KeyRange, Transaction
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.transactions import Commit, Transaction
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
@@ -19,8 +20,6 @@ from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.store import PgwireStore
 from kvcore_store_cockroach.target import Target
 from tests.plugins.store_cockroach.external import URL, database_kind
-
-__all__ = ("assert_unavailable", "calls", "empty_the_store", "local_only", "locking", "postgresql_only", "put", "query")
 
 postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this is about PostgreSQL")
 local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")

@@ -12,7 +12,11 @@ from typing import Any, ClassVar
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import Capability, Message, PoolStats, QueueStats, ReserveRequest, Status
+from kvcore.backends.cache import ReserveRequest
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.operations import PRESENT
+from kvcore.backends.queue import Message, QueueStats
+from kvcore.backends.status import PoolStats, Status
 from kvcore.config import resolve
 from kvcore.config.settings import StoreSettings
 from kvcore.errors import KvcoreError
@@ -20,7 +24,6 @@ from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Node, open_node
-from kvcore.node.service import PRESENT
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
