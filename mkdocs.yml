@@ -122,6 +122,7 @@ nav:
       - docs/extend/backends.md
       - Example plugin: examples/audit/README.md
       - CONTRIBUTING.md
+      - docs/extend/glossary.md
       - docs/extend/speed-guard.md
       - docs/extend/releases.md
       - Report a vulnerability: SECURITY.md
