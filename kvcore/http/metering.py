@@ -11,7 +11,7 @@ from kvcore.http.responses import asgi_headers
 from kvcore.http.scope import ABORT
 from kvcore.node.memory import SMALL_BYTES, MemoryClaim, NoMemoryError
 
-STATUS_PATHS: Final = ("/metrics", "/admin/cluster", "/console/")
+STATUS_PATHS: Final = ("/metrics", "/admin/cluster")
 """Prefixes of the paths that operators need most while the budget is exhausted. Their responses always fit."""
 _BODY_COPIES: Final = 2
 """A body is in memory twice: as it has arrived, and as the values that are taken from it."""

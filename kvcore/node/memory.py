@@ -142,7 +142,7 @@ class MemoryBudget:
         has_refused = time.monotonic() - self._refused_at < _RECENT_REFUSAL_S
         if self.used_bytes < (self.half_bytes if has_refused else self.full_bytes):
             return ""
-        return "the memory budget (limits.buffered_bytes) is exhausted, so large requests fail, but small ones work"
+        return "the memory budget (limits.buffered_bytes) is exhausted, so large requests fail: find the slow clients, or raise it"
 
     def add(self, size_bytes: int) -> None:
         """Change the counter. A negative size frees memory, which goes to the requests in the queue."""

@@ -3,6 +3,8 @@
 One outage has many consequences. Without the store, its circuit breakers open, the cache cannot be confirmed, the
 stored tokens cannot be read, and all workers are unhealthy. The summary says only "the store is down". The consequences
 and the errors of the drivers are in the `detail` of each tier and process.
+
+The sentences in the constants below travel in reports, and other processes recognize them. So never reword them.
 """
 
 from __future__ import annotations
@@ -20,6 +22,8 @@ _DOWN: Final = {kind: f"the {kind} is down" for kind in ("store", "queue", "cach
 _FAILING: Final = {kind: f"the {kind} responds, but recent calls to it have failed" for kind in _DOWN}
 _DISK_FULL: Final = "the disk of the store is full: delete keys, or free disk space"
 _NO_WORKER: Final = "no worker takes the writes from the queue: start one with `kvctl worker`"
+_DOUBTS: Final = (*_FAILING.values(), "cannot use the ", "writes are refused")
+"""With such a problem, a tier works only at times or for some processes, so the summary promises nothing."""
 _JUDGED: Final = ("healthy", "degraded", "unhealthy", "starting")
 """The statuses of a process that come from a current health check."""
 
@@ -59,9 +63,10 @@ def find_cluster_problems(
         problems.append(_describe_status(gone))
 
     # These statuses are usually consequences. But a process of 0.2 reports no problems, only its status.
+    has_outage = any(outage in problems for outage in _DOWN.values())
     for status in ("unhealthy", "degraded", "unknown"):
-        unexplained = [report for report in reports if report.status == status]
-        if unexplained and not problems:
+        unexplained = [report for report in reports if report.status == status and not report.problems]
+        if unexplained and not (has_outage if status == "unhealthy" else problems):
             problems.append(_describe_status(unexplained))
     return problems
 
@@ -127,8 +132,8 @@ def describe_impact(health: Health, problems: Collection[str]) -> str:
     down = {kind for kind, outage in _DOWN.items() if outage in problems}
     if not down and _DISK_FULL not in problems and _NO_WORKER not in problems:
         return ""
-    if any(problem.endswith((_FAILING["store"], "cannot use the store")) for problem in problems):
-        return ""  # the store works only at times or for some processes, so promise nothing
+    if any(doubt in problem for problem in problems for doubt in _DOUBTS):
+        return ""
 
     if "store" not in down:
         reads = "Reads still work, but without the cache they are slower." if "cache" in down else "Reads still work."
@@ -145,10 +150,10 @@ def describe_impact(health: Health, problems: Collection[str]) -> str:
         writes = "Writes fail."
     elif _DISK_FULL in problems:
         writes = "Writes fail, except for deletes."
+    elif can_queue and _NO_WORKER in problems:
+        writes = f"{queued} wait in the queue until a worker runs. Other writes still work."
     elif "cache" in down:
         writes = "Writes still work, except for deletions by prefix."
-    elif can_queue:
-        writes = f"{queued} wait in the queue until a worker runs. Other writes still work."
     else:
         writes = "Writes still work, and go directly to the store."
     return f"{reads} {writes}"

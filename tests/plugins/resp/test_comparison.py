@@ -221,6 +221,6 @@ def test_scripts_reply_and_write_as_in_redis(
 
         for _ in range(scripts):
             script = generate_script(rng)
-            words = ("EVAL", script, 2, "a", "b", rng.choice(VALUES), rng.choice(NUMBERS))
+            words: tuple[Any, ...] = ("EVAL", script, 2, "a", "b", rng.choice(VALUES), rng.choice(NUMBERS))
             assert without_lines(node(*words)) == without_lines(redis(*words)), words
             assert read_keys(node) == read_keys(redis), words

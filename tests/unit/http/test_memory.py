@@ -241,7 +241,9 @@ async def test_the_status_names_an_exhausted_budget(monkeypatch: pytest.MonkeyPa
         holder.add(node.memory.max_bytes)
         assert (await client.get("/metrics")).status_code == 200
         script = re.findall(r"console/\w+/", (await client.get("/")).text)[0] + "codemirror.js"
-        assert (await client.get(f"/{script}")).status_code == 200
+        assert (
+            len((await client.get(f"/{script}")).raise_for_status().content) < 1000
+        )  # a text area instead of the editor
         (problem,) = (await client.get("/admin/cluster")).json()["data"]["problems"]
         assert "limits.buffered_bytes" in problem
 

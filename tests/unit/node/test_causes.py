@@ -54,6 +54,11 @@ CASES: dict[str, tuple[list[Report], dict[str, ClusterTier], list[str]]] = {
         ["the node a:1 cannot use the store"],
     ),
     "a problem of one process": ([node("degraded", "it is slow"), node()], {}, ["on the node a:1, it is slow"]),
+    "a broken process of 0.2": (
+        [node("unhealthy"), node("gone")],
+        {},
+        ["the node a:1 is gone", "the node a:1 is unhealthy"],
+    ),
     "only a process of 0.2": ([node("degraded"), node()], {}, ["the node a:1 is degraded"]),
 }
 
@@ -84,6 +89,7 @@ def test_a_queue_without_a_consumer_has_one_cause(report: Report, expected: str)
         ([STORE, CACHE], {}, "Reads fail. Plain writes"),
         ([CACHE], {}, "slower. Writes still work, except for deletions by prefix."),
         ([QUEUE], {}, "Reads still work. Writes still work, and go directly to the store."),
+        ([CACHE, NO_WORKER], {}, "wait in the queue until a worker runs."),
         ([NO_WORKER], {}, "wait in the queue until a worker runs."),
         ([QUEUE, "the node a:1 cannot use the store"], {}, "The healthy nodes still read and write."),
     ],
@@ -94,3 +100,10 @@ def test_the_impact_says_what_still_works(problems: list[str], members: dict[str
     defaults: dict[str, Any] = {"components": {"cache": cache}, "can_queue_writes": True, "default_ack": "accepted"}
     health = Health(status="degraded", version="", node="", profile="", **(defaults | members))
     assert expected in describe_cluster_impact(health, problems, [node(), node("degraded")])
+
+
+@pytest.mark.parametrize("other", ["2 nodes cannot use the queue", "the node a:1 cannot use the cache", FAILING])
+def test_the_impact_promises_nothing_that_a_second_fault_may_break(other: str) -> None:
+    """For example, no write can wait in a queue that the nodes cannot use."""
+    health = Health(status="degraded", version="", node="", profile="", components={}, can_queue_writes=True)
+    assert describe_cluster_impact(health, [STORE, other], [node("degraded")]) == ""
