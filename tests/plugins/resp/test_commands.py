@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from deploy.servers.process import wait_until
+from kvcore.http.server.gateway import NodeGateway
 from kvcore.node.auth.usage import TokenUsage
 from kvcore.plugin import (
     Entry,
@@ -443,21 +444,22 @@ def test_slow_clients_are_closed_but_idle_clients_are_not(connect: Connect, redi
     assert redis("PING") == "+PONG"
 
 
-@with_settings(store={"backend": "fake", "deadline_s": 7}, limits={"read_deadline_s": 30, "write_deadline_s": 30})
 @pytest.mark.parametrize("name", ["WATCH", "MGET", "DEL"])
 @pytest.mark.parametrize("count", [1, 20])
 def test_keys_count_with_the_memory_that_they_take(
-    redis: Wire, http: httpx.Client, store: FakeStore, name: str, count: int
+    redis: Wire, name: str, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With one emoji, a key takes four bytes for each character."""
-    store.faults.always = "hang"
-    redis.socket.sendall(pack(name, *(f"\N{GRINNING FACE}{number}" + "a" * 30_000 for number in range(count))))
+    used_bytes = []
+    turn = NodeGateway.turn
 
-    def is_counted() -> bool:
-        return metric(http, "kvcore_http_buffered_bytes") > 5 * 30_000 * count
+    def record(gateway: NodeGateway, *arguments: Any) -> Any:
+        used_bytes.append(gateway.new_claim().budget.used_bytes)
+        return turn(gateway, *arguments)
 
-    wait_until(is_counted, timeout_s=5, what="the keys are counted")
-    store.faults.heal()
+    monkeypatch.setattr(NodeGateway, "turn", record)
+    redis(name, *(f"\N{GRINNING FACE}{number}" + "a" * 30_000 for number in range(count)))
+    assert used_bytes[0] > 5 * 30_000 * count
 
 
 @with_settings(limits={"batch_bytes": 1 << 20, "max_value_bytes": 70_000})
