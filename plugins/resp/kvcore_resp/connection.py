@@ -22,7 +22,7 @@ from kvcore_resp.parser import Parser
 from kvcore_resp.replies import Reply, encode
 from kvcore_resp.session import NO_TOKEN, Call, Session
 from kvcore_resp.state import Multi
-from kvcore_resp.storage import Client, Storage
+from kvcore_resp.storage import RespRequester, Storage
 
 if TYPE_CHECKING:
     from kvcore.plugin import Settings
@@ -62,7 +62,7 @@ class Connection(asyncio.Protocol):
     """
 
     session: Session
-    requester: Client
+    requester: RespRequester
     _transport: asyncio.Transport
 
     def __init__(self, server: _Server) -> None:

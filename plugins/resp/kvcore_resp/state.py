@@ -7,7 +7,7 @@ import msgspec
 from kvcore.plugin import Grant, Version
 from kvcore_resp.metrics import Metrics
 from kvcore_resp.operations import Database, KeyOperation
-from kvcore_resp.storage import Client, Storage
+from kvcore_resp.storage import RespRequester, Storage
 
 
 class Multi(msgspec.Struct):
@@ -39,7 +39,7 @@ class State(msgspec.Struct):
     metrics: Metrics
     database: Database
     id: int
-    requester: Client = msgspec.field(default_factory=Client)
+    requester: RespRequester = msgspec.field(default_factory=RespRequester)
     token: str = ""
     protocol: int = 2
     name: bytes = b""

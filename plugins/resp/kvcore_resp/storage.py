@@ -49,7 +49,7 @@ _NO_KEY: Final = _OWN_PREFIX + "none"
 """Stands in for the keys of a script that has none, so that the script takes turns in the commits like any other."""
 
 
-class Client(Requester, eq=False, gc=False):
+class RespRequester(Requester, eq=False, gc=False):
     """The client of a connection. `has_slow_scripts` says whether its last script was slow: see `allowance`."""
 
     has_slow_scripts: bool = False
@@ -60,7 +60,7 @@ class Caller(msgspec.Struct, frozen=True):
 
     grant: Grant
     claim: Claim
-    requester: Client
+    requester: RespRequester
 
 
 class WatchError(RequestError):
@@ -113,7 +113,7 @@ class Batch:
         may_write: False if the operations only read.
     """
 
-    _requester: Client
+    _requester: RespRequester
 
     def __init__(
         self, operations: Sequence[KeyOperation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
@@ -127,7 +127,7 @@ class Batch:
         self._is_pipeline = watched is None
         self._watched = watched or {}
 
-    def build_request(self, caller: str, requester: Client) -> TransactionRequest:
+    def build_request(self, caller: str, requester: RespRequester) -> TransactionRequest:
         """Return the request for the service."""
         self._requester = requester
         keys = {key for operation in self._operations for key in operation.keys}.union(self._watched)
