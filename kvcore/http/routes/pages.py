@@ -29,7 +29,7 @@ from litestar.types import ASGIApp
 from kvcore.http.openapi import DOCS_ACCESS
 from kvcore.http.problems import explain
 from kvcore.http.responses import NO_CACHE, Response, make_response
-from kvcore.node.memory import get_claim
+from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.wire.problems import PROBLEMS
 
 _STATIC: Final = resources.files("kvcore.http") / "static"
@@ -131,7 +131,8 @@ def _console_handlers() -> list[HTTPRouteHandler]:
         if request.path_params["version"] != digest:
             raise NotFoundException
         if name == _EDITOR.name:
-            if not get_claim().fits(len(editor)):  # with a 503, the whole console would fail to load
+            claim = CURRENT_CLAIM.get()
+            if claim is not None and not claim.fits(len(editor)):  # with a 503, the whole console would fail to load
                 return make_response(_NO_EDITOR, _media_type(name), b"cache-control: no-store\r\n")
             return _respond_if_changed(request, name, editor, editor_digest)
         if name not in files:
