@@ -14,7 +14,7 @@ async function start() {
 
   const app = express();
   app.use(rateLimit({ windowMs: 600_000, limit: 20, store }));
-  app.get("/", (request, response) => response.end());
+  app.get("/", (_request, response) => response.end());
   const server = app.listen(0, "127.0.0.1");
   await once(server, "listening");
   return { client, server };
