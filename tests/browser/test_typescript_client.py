@@ -79,6 +79,6 @@ def test_the_client_works_on_a_page_of_another_origin(browser: Browser, origin: 
             "changed": "app/../a b",
             "refused": True,
             "anonymous": "/problems/unauthenticated",
-            "foreign": "RequestError 404",
+            "foreign": "UnavailableError 404",
             "aborted": "TimeoutError",
         }
