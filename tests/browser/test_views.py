@@ -128,6 +128,7 @@ def offer_undo(console: Console) -> None:
 def check_keys(console: Console) -> None:
     """Check some keys in a folder."""
     console.item("orders/2026/").click()
+    expect(console.row("orders/2026/")).to_contain_text("22 keys")  # a row that has left the screen is not counted
     console.check("0001")
     console.check("photos/")
     console.row("orders/2026/").get_by_text("22 keys").click()
