@@ -46,8 +46,6 @@ A backend raises `UnavailableError` and, while it opens, `SettingsError`. It nev
 Several requests can share one error, so never change an error. `with_outcome` and `with_message` return a copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import ClassVar, Literal, Self, TypeVar

@@ -3,8 +3,6 @@
 `kvctl doctor` compares the marked settings. A setting without a mark, such as a port or a timeout, may differ.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Meta

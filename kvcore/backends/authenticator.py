@@ -1,7 +1,5 @@
 """Grants, and the contract of plugins that authenticate requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Literal, Protocol

@@ -1,7 +1,5 @@
 """What a backend can do beyond its contract."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

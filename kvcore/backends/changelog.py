@@ -1,7 +1,5 @@
 """The contract of a store's change log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """What a node offers to a plugin that serves clients on a port of its own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager

@@ -4,8 +4,6 @@ With each migration, a store records the oldest release that still works afterwa
 whether it may use a schema with migrations that it does not know, so that users can go back after an upgrade.
 """
 
-from __future__ import annotations
-
 import re
 
 import kvcore

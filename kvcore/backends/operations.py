@@ -1,7 +1,5 @@
 """The operations that the service takes from routes and plugins, and their results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, Literal, NamedTuple, Protocol, final
 

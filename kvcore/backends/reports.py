@@ -1,7 +1,5 @@
 """The reports of nodes and workers, from which a node builds the cluster view."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

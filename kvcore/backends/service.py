@@ -1,7 +1,5 @@
 """The part of `KeyValueService` that plugins may use. The rest is internal."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Literal, Protocol, runtime_checkable

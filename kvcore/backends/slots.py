@@ -25,8 +25,6 @@ A cache backend makes each transition atomically. If a transition changes nothin
 was given, and the slot keeps its TTL. Otherwise the slot gets the TTL of the request.
 """
 
-from __future__ import annotations
-
 from typing import final
 
 import msgspec

@@ -1,7 +1,5 @@
 """What a backend tells operators about its connections and servers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, Protocol
 

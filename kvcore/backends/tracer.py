@@ -4,8 +4,6 @@ A `traceparent` identifies a trace and the parent span (W3C Trace Context, https
 takes it from the request, and the queue carries it to the worker, so their log lines have the same trace id.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Commands import what they need when they run, so that all of them start fast.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """The commands of `kvctl`, including those of plugins."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """What `kvctl doctor --url` concludes from the responses of running nodes and workers."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 `fnmatch` has no escapes, and takes `[^a]` for "^ or a", so it would select the keys that the user wants to leave out.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ It runs as a script, without site-packages.
 Each line of stdin has the command's process group and a deadline (`time.monotonic`). The last deadline counts.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -4,8 +4,6 @@ The state of the processes comes from the cluster view, as in `kvctl status`. A 
 needs no token, and for what the view does not have, such as its settings.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 from typing import Any, Final, TypeVar

@@ -1,7 +1,5 @@
 """The `store` commands."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A regular file is written under a temporary name, and then renamed. But a rename
 would destroy a pipe, a device or a link, so these are written through.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

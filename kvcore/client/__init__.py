@@ -11,8 +11,6 @@
 Errors are those of `kvcore.errors`.
 """
 
-from __future__ import annotations
-
 from kvcore.client._admin import Admin, AsyncAdmin, EntryToRestore, RestoreOutcome
 from kvcore.client._batch_operations import (
     Check,

@@ -1,7 +1,5 @@
 """Checking and encoding what a caller passes."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import UserString, deque

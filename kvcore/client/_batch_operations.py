@@ -1,7 +1,5 @@
 """The operations of batches and transactions, their JSON, and their results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final, TypeVar

@@ -1,7 +1,5 @@
 """Batches: packing operations into requests, and retrying the ones that failed."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The connections of a client. Each process and each event loop opens its own when it first needs them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """How to reach a node: its URL, the token, proxies and certificates."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

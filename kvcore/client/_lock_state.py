@@ -1,7 +1,5 @@
 """Acquiring, renewing and releasing a lock, without I/O."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

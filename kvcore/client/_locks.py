@@ -1,7 +1,5 @@
 """`Lock` and `AsyncLock`: the threads and tasks that run a `LockState`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

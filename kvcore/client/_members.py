@@ -8,8 +8,6 @@ A member that is equal in `before` and `after` keeps its stored text, and so doe
 Any other member is written anew. Whatever `before` lacks of that stored member would be lost, so the update is refused.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

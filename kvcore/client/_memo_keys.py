@@ -8,8 +8,6 @@ but an invalidation must find the results from before and after the read. So suc
 *variant*, and an invalidation deletes all variants.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import logging

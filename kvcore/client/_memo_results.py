@@ -5,8 +5,6 @@ fields cannot be left out of the JSON, because a default such as today's date ch
 wrapped in an array that names them for each model: `["kvcore:unset", [["day"]], {"count": 1, "day": "2030-01-01"}]`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

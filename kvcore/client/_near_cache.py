@@ -1,7 +1,5 @@
 """The requests of the near cache, without I/O: reads that miss it, the polls of the feed, and the client's writes."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -13,8 +13,6 @@ With `stale_if_error_s`, any entry may be served as stale while kvcore is unavai
 then worth keeping: those from before a gap, and those from the node's cache.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -4,8 +4,6 @@ A call *has a fallback* if its caller can go on without kvcore, for example by r
 gets one attempt for each request, and sends nothing while a breaker is open.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 moment with a fixed offset. `repr` can leave out state. So `get_state` knows each type that it accepts.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import OrderedDict, defaultdict, deque

@@ -1,7 +1,5 @@
 """The certificates of a client."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from functools import cache, partial

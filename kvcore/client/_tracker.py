@@ -1,7 +1,5 @@
 """What a client learns from its own calls, so that its later reads never return something older."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, UserString
 from collections.abc import Sequence
 from threading import RLock

@@ -5,8 +5,6 @@ condition starts another round. If a response is lost, the client repeats the sa
 and the store replies with the result of the first attempt. A new round at that point could apply the function twice.
 """
 
-from __future__ import annotations
-
 import inspect
 import random
 import sys

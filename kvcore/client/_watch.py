@@ -1,7 +1,5 @@
 """Reading the change feed with long polling, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 

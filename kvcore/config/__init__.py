@@ -9,8 +9,6 @@ An error names the setting and where its value comes from. Unknown names are err
 come from a file, with `password_file`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The defaults that follow `limits.max_value_bytes`, so that raising this one setting is enough."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Collects the values of the profile, the file, the environment and the flags, without checking them."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tomllib

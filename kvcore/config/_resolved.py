@@ -1,7 +1,5 @@
 """The result: the settings of the core and of the chosen plugins."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """All settings that exist, as a tree of tables with msgspec fields as leaves."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from types import UnionType

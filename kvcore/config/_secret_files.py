@@ -1,7 +1,5 @@
 """Secrets that come from a file, and follow its changes."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

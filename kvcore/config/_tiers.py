@@ -1,7 +1,5 @@
 """Chooses backends by URL, and the defaults that follow from the choice."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kvcore.backends.capabilities import Capability

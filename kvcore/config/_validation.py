@@ -1,7 +1,5 @@
 """Checks that need more than one setting, or more than a type."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from operator import attrgetter

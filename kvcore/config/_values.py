@@ -1,7 +1,5 @@
 """Checks each value against its type, and reads secrets from their files."""
 
-from __future__ import annotations
-
 import difflib
 import logging
 from collections.abc import Container, Iterable, Mapping

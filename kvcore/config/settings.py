@@ -1,7 +1,5 @@
 """All settings of the core, with types, descriptions and defaults. `kvcore.config` reads their values."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from typing import Annotated, ClassVar, Final, Literal

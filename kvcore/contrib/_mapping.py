@@ -1,7 +1,5 @@
 """Maps the keys and timeouts of a framework to those that kvcore accepts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A store for py-key-value, the storage interface of FastMCP. See docs/use/fastmcp.md."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The HTTP application of a node or worker: Litestar with all handlers, behind the middleware."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import suppress

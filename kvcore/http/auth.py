@@ -1,7 +1,5 @@
 """Authentication and authorization: finds the token of a request, and what it allows."""
 
-from __future__ import annotations
-
 import binascii
 import logging
 import re

@@ -1,7 +1,5 @@
 """Reads the body of a request for its handler, up to a limit, and parses it without blocking other requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -7,8 +7,6 @@ A node without tokens trusts every client, but any web page can make a browser c
 refuses the requests of foreign pages.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -9,8 +9,6 @@ exception. Python starts a garbage collection by the number of new objects and i
 of 10 MB could wait for it.
 """
 
-from __future__ import annotations
-
 import traceback
 from typing import Any, Final
 from urllib.parse import urlsplit

@@ -4,8 +4,6 @@ No response allows credentials, so a page cannot use the cookies or passwords of
 its own token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ People send the examples unchanged, also to nodes with real data. So an example 
 sets no TTL. An operation that is not listed needs neither parameters nor a body.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

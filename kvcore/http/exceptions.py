@@ -1,7 +1,5 @@
 """Turns the exceptions of Litestar handlers into problem documents."""
 
-from __future__ import annotations
-
 import logging
 from http.client import responses as status_phrases
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Strict reading of headers. A condition that kvcore does not support is refused, and never ignored."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The ids, the count, the durations and the log of requests, which the middleware and the fast path share."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import re

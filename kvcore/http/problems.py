@@ -1,7 +1,5 @@
 """Error responses: problem documents (RFC 9457) of the types in `kvcore.wire.problems`."""
 
-from __future__ import annotations
-
 import logging
 import math
 import textwrap

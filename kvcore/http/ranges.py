@@ -1,7 +1,5 @@
 """Requests for a part of a value: `Range` and `If-Range` (RFC 9110, section 14)."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Limits on concurrent requests, and rate limits for each address and token."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Strict reading of queries, paths and bodies. Everything invalid, unknown or repeated is refused."""
 
-from __future__ import annotations
-
 import re
 from binascii import a2b_qp
 from collections.abc import Callable, Mapping, Sequence

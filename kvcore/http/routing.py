@@ -4,8 +4,6 @@ The access rule of a request comes from its handler, and is checked before Lites
 Litestar's own router, so the two always agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import lru_cache

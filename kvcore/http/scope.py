@@ -1,7 +1,5 @@
 """The keys that kvcore adds to the ASGI scope of a request, so that the server and the application can talk."""
 
-from __future__ import annotations
-
 from typing import Final
 
 ABORT: Final = "kvcore.abort"

@@ -1,7 +1,5 @@
 """The format of Server-Sent Events."""
 
-from __future__ import annotations
-
 import random
 import re
 from typing import Any, Final

@@ -9,8 +9,6 @@ for each other. For example, a batch of reads is served while an import waits fo
 A request never waits for its client during its turn: the body has arrived before, and the response is sent afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ Each kind of request has a step before its body is read (`check_…_head`), and 
 is in these steps. They raise `ForbiddenError` or `InvalidRequestError`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 import msgspec

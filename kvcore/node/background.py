@@ -1,7 +1,5 @@
 """Runs the background tasks of a process, and restarts those that crash."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ The service calls `finish` once for each item, as soon as the result is known. B
 the caller. The fast path overrides `finish` to respond at once, so that no request waits for a slower request.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec

@@ -10,8 +10,6 @@ key would look expired, although it has existed at every moment. The cache also 
 store. So if a cached value has just expired, the store is asked whether it has a newer version.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

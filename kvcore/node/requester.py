@@ -12,8 +12,6 @@ task, so each of their writes names its client in `Write.requester`. Plugins rel
 another task, so the write path puts the client that applies into `WriteItem.requester`.
 """
 
-from __future__ import annotations
-
 import select
 import sys
 from collections.abc import Callable, Set

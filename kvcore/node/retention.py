@@ -5,8 +5,6 @@ No guarantee depends on this decision. The store refuses a write that is below i
 cursors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Lists the keys of the store, one page or many."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Final

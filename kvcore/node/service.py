@@ -12,8 +12,6 @@ A read asks the cache, then the store, and fills the cache (`kvcore.node.reads`)
   transaction too, because it also updates the list of versions. See `kvcore.node.transactions`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Iterable, Mapping, Sequence

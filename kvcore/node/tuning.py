@@ -1,7 +1,5 @@
 """The constants of a node that no setting changes. Tests can pass other values to `open_node`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -10,8 +10,6 @@ show them. So the worker publishes their keys to a second channel of the queue, 
 consume.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The delays between attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 

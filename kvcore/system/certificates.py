@@ -1,7 +1,5 @@
 """Loads certificates and keys into a TLS context, with errors that say which file is wrong."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Helpers for environment variables, text files, and loopback addresses."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Tells users which extra to install. Without extras, kvcore has only the libraries of the client."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from importlib.util import find_spec

@@ -3,8 +3,6 @@
 Arguments and settings pass `register_secrets` on their way in. Messages pass `redact` on their way out.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Signal handlers that last for a block."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Reads the parameters of a server's URL strictly, because drivers ignore what they cannot use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from urllib.parse import parse_qsl

@@ -1,7 +1,5 @@
 """The conformance suite for authenticators: what they must refuse, and what they must not reveal."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import abstractmethod

@@ -1,7 +1,5 @@
 """Fixtures and tests that the cache, queue and store suites share."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

@@ -1,7 +1,5 @@
 """The suite for caches."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Mapping

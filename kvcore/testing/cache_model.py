@@ -1,7 +1,5 @@
 """The reference for caches: one dictionary of slots, and the pure functions of `kvcore.backends.slots`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """A TCP relay between a backend and its server, which cuts or freezes the connections at a chosen step of a call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress

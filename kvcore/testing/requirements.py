@@ -1,7 +1,5 @@
 """What a test of a suite needs from the backend. Without that, the test is skipped, and the summary says so."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, TypeVar
 

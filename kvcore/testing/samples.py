@@ -1,7 +1,5 @@
 """Keys, values and media types that a backend is likely to get wrong."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvcore.backends.store import MAX_KEY_BYTES

@@ -1,7 +1,5 @@
 """Administration of a node: `/admin/…`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """Many operations in one request: `/batch`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal, final
 

@@ -1,7 +1,5 @@
 """The caller of a request: `/whoami`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

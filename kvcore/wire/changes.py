@@ -1,7 +1,5 @@
 """The change feed: `/changes`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Final
 

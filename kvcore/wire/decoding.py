@@ -6,8 +6,6 @@ the process crashes. So every analysis holds one lock. It cannot be a lock per t
 A finished decoder needs no lock.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from functools import lru_cache

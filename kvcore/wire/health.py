@@ -1,7 +1,5 @@
 """The state of a node: `/health` and `/cache/stats`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

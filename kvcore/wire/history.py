@@ -1,7 +1,5 @@
 """The versions of a key, and deletions that can be undone: `/history`, `/deletions`, `/undo` and `/admin/history`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal
 

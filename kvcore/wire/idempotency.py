@@ -1,7 +1,5 @@
 """How long the result of an idempotency key lasts. Nodes and clients must agree on this."""
 
-from __future__ import annotations
-
 from typing import Final
 from uuid import uuid4
 

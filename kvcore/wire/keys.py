@@ -1,7 +1,5 @@
 """Listing and deleting many keys: `/keys`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 Also the parts that other requests and responses share.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any, Final, Generic, Literal, TypeVar, overload
 

@@ -1,7 +1,5 @@
 """The types of problems that a node responds with (RFC 9457), and the matching errors."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 import msgspec

@@ -5,8 +5,6 @@ first three, and passes models to the functions here. Nothing here imports Pydan
 has already done so.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import sys

@@ -1,7 +1,5 @@
 """The tokens of clients: `/admin/tokens`."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from typing import Annotated, Final, Literal

@@ -268,7 +268,7 @@ def _describe_class(name: str, class_: Any) -> Iterator[str]:
 
 def _describe_function(name: str, function: Any) -> Iterator[str]:
     if isinstance(function, property):
-        yield f"```python\n{name}: {function.fget.__annotations__['return']}\n```"
+        yield f"```python\n{name}: {_read_annotations(function.fget)['return']}\n```"
     else:
         yield _format_signature(name, function)
     yield from _format_docstring(function)
@@ -282,26 +282,36 @@ class _Text(str):
 
 
 def _format_signature(name: str, function: Any, hints: dict[str, Any] | None = None) -> str:
-    signature = inspect.signature(function)
+    annotations = {field: _format_type(hints[field]) for field in hints} if hints else _read_annotations(function)
+
     parts: list[str] = []
-    for parameter in signature.parameters.values():
+    for parameter in inspect.signature(function).parameters.values():
         if parameter.name in ("self", "cls"):
             continue
         if parameter.kind is parameter.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
             parts.append("*")
 
-        annotation = _format_type(hints[parameter.name]) if hints else parameter.annotation
         default = parameter.default if parameter.default is parameter.empty else _format_default(parameter.default)
-        parts.append(str(parameter.replace(annotation=_Text(annotation), default=default)))
+        parts.append(str(parameter.replace(annotation=_Text(annotations[parameter.name]), default=default)))
 
     # The client runs the steps of an operation, so its method returns their result.
     is_constructor = name[0].isupper()
-    result = "" if is_constructor else " -> " + re.sub(r"^Steps\[(.*)\]$", r"\1", signature.return_annotation)
+    result = "" if is_constructor else " -> " + re.sub(r"^Steps\[(.*)\]$", r"\1", annotations["return"])
     result = re.sub(r"\w+", lambda word: _PUBLIC_RESULTS.get(word[0], word[0]), result)
     text = f"{name}({', '.join(parts)}){result}"
     if len(text) > _LINE_WIDTH:
         text = "\n".join([f"{name}(", *(f"    {part}," for part in parts), f"){result}"])
     return f"```python\n{text}\n```"
+
+
+def _read_annotations(function: Any) -> dict[str, str]:
+    """Return the annotations of a function as its source has them, because evaluated aliases have lost their names."""
+    (definition,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
+    assert isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef)
+
+    nodes = {node.arg: node.annotation for node in ast.walk(definition.args) if isinstance(node, ast.arg)}
+    nodes["return"] = definition.returns
+    return {name: ast.unparse(node) for name, node in nodes.items() if node is not None}
 
 
 def _format_default(default: Any) -> _Text:

@@ -1,7 +1,5 @@
 """Runs the steps of the self-test below a fresh prefix, and removes what they have written."""
 
-from __future__ import annotations
-
 import secrets
 import shlex
 from collections.abc import Callable, Sequence

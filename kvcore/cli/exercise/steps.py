@@ -5,8 +5,6 @@ stays if kvctl is killed. Together the steps must reach every statement that a c
 `tests/plugins/test_exercise.py` checks.
 """
 
-from __future__ import annotations
-
 import reprlib
 import secrets
 import time

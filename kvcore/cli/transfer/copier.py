@@ -7,8 +7,6 @@ The delete requires the version that was copied. Otherwise a write between the r
 kvctl reads `a = 1`, a client writes `a = 2`, and kvctl stores `b = 1` and deletes `a`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, Literal

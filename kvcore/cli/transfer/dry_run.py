@@ -1,7 +1,5 @@
 """Checking the keys of an import for a dry run, with the same code that checks requests on a node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

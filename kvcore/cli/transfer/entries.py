@@ -6,8 +6,6 @@ etcd and Consul also use base64. Their entries are recognized by the members tha
 `etcdctl get -w json` of etcd 3.5, and `command/kv/impexp` and `api/kv.go` of Consul.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from typing import Annotated, Any, Final

@@ -1,7 +1,5 @@
 """Export: all keys with a prefix as JSON lines, in the order of their bytes."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import time

@@ -4,8 +4,6 @@ Several batches are sent at the same time, but their results are counted in the 
 counted entries says where to continue.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -3,8 +3,6 @@
 Each entry is extracted as raw text. So an invalid entry does not affect the others, and can be kept unchanged.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The connection to a Redis or Valkey server that an import reads. No other module of the core imports redis-py."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ The reader needs no transaction and no script, so it works on a replica and for 
 key can vanish or change its type between two steps. Source for the replies: https://redis.io/docs/latest/commands/.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

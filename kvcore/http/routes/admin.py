@@ -1,7 +1,5 @@
 """`/admin/…`: settings and plugins of the node, the cache, the store, the queue and its dead letters."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence

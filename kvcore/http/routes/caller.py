@@ -1,7 +1,5 @@
 """`/whoami`: what the token of a request allows."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from litestar import Controller

@@ -1,7 +1,5 @@
 """`/changes`: the change feed, as pages of JSON or as Server-Sent Events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple

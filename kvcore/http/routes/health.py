@@ -1,7 +1,5 @@
 """`/health`, `/metrics` and `/cache/stats`: the state of a node or worker."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`/history`, `/deletions` and `/undo`: the versions of a key, and deletions by prefix that can be undone."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

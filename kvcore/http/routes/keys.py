@@ -1,7 +1,5 @@
 """`/keys`: listing and deleting the keys that begin with a prefix."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Sequence

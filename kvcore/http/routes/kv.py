@@ -3,8 +3,6 @@
 Most of these requests never reach the handlers here, because `kvcore.http.server.fast_path` serves them.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from functools import lru_cache

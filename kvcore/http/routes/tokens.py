@@ -1,7 +1,5 @@
 """`/admin/tokens`: create, list and revoke the tokens of clients."""
 
-from __future__ import annotations
-
 from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import LogSettings
 from kvcore.errors import UnsupportedError

@@ -1,7 +1,5 @@
 """The limits on connections: how many there are, how much memory they hold, and how slow their clients may be."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import abstractmethod

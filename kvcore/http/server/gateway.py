@@ -1,7 +1,5 @@
 """Shares the TLS, tokens, limits and metrics of the HTTP server with plugins that have a port of their own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress

@@ -1,7 +1,5 @@
 """The requests of one connection that have no complete response yet."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from kvcore.http.scope import LONG_LIVED

@@ -9,8 +9,6 @@ A connection has these parts:
     UvicornProtocol     the base class of that: what uvicorn needs to run the application (`uvicorn_adapter`)
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Turns the bytes of a connection into requests, and refuses requests that are malformed or too large."""
 
-from __future__ import annotations
-
 from typing import Final, Literal, NoReturn
 from urllib.parse import unquote
 

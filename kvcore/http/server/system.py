@@ -1,7 +1,5 @@
 """What the server needs of the operating system: a port, open files, memory, and systemd notification."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

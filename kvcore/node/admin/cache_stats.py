@@ -1,7 +1,5 @@
 """The statistics of the cache, with the hits and misses of clients only."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

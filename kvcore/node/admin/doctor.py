@@ -4,8 +4,6 @@ A backend examines its own servers (`BackendFactory.diagnose`). This module make
 whether the backend works, whether the clocks agree, and whether a plugin is broken.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Updates the schema of the store when a process starts (`store.auto_migrate`)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Operations for administrators: the state of the queue, dead letters, and clearing the cache."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Opens the authenticator that the settings choose, and refuses to expose a node without tokens."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """A rate limit for each of many callers."""
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The row of the store that holds the digests of all stored tokens. This module does no I/O."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

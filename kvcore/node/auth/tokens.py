@@ -1,7 +1,5 @@
 """The tokens of `kvctl token`. The configuration, the token file and the store only have their digests."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

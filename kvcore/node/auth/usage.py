@@ -1,7 +1,5 @@
 """How much each token is used: its rate limit, its requests and its refusals. Every listener of a node shares this."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Builds the parts that use the cache, and closes them."""
 
-from __future__ import annotations
-
 from kvcore.backends.cache import Cache
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.store import Store

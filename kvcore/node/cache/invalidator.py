@@ -35,8 +35,6 @@ the next compare-and-set, and the others go back to waiting. A paused repairer t
 two repairers cost one repeated step. With no repairer at all, the trust runs out, and reads go to the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The cache of a node with `cache.backend = "none"`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvcore.backends.cache import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest

@@ -1,7 +1,5 @@
 """Reads entries from the cache, and fills the cache from the store after a miss."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing

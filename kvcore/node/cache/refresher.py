@@ -1,7 +1,5 @@
 """Tells the cache what the store has, after a node or worker has written to the store."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter

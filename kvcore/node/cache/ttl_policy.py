@@ -1,7 +1,5 @@
 """How long the cache keeps its slots."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from math import floor

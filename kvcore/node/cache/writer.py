@@ -1,7 +1,5 @@
 """What a write does in the cache before the store has it: it reserves its slot and, if it is accepted, fills it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Final

@@ -8,8 +8,6 @@ The feed caches nothing. Every entry that a watcher gets was read after the watc
 versions go back, even if its previous request went to another node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from bisect import bisect_left, bisect_right

@@ -3,8 +3,6 @@
 A process measures durations with its own monotonic clock, so restarts and wrong clocks do not distort the rates.
 """
 
-from __future__ import annotations
-
 import mmap
 import time
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Saves the reports of this process in the store and in the cache, so that either may be down."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

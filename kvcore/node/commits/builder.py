@@ -1,7 +1,5 @@
 """What a transaction reads and writes: keys, and the *rows* that hold the history. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, TypeVar
 

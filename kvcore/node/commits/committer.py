@@ -8,8 +8,6 @@ The caller only decides what to write. `Committer.commit` does what must happen 
 4. It refreshes the cache, and counts the writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, Generic, TypeVar
 

@@ -14,8 +14,6 @@ by listing all rows, and adds what it has written since. It does not see what ot
 measures again after adding a tenth of the limit. Each node can overshoot the limit by about that much.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Reads the versions of a key, and stores imported entries with their history."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -9,8 +9,6 @@ makes itself the owner. Each process measures that time itself, so no clocks are
 are conditional, so only one follower can take over, and a former owner learns at its next write that it was replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

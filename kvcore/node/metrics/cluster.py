@@ -4,8 +4,6 @@ Every node shows the same values. These gauges therefore have names of their own
 workers to its own counters, a sum over all processes would count each write once more for every node.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from itertools import product

@@ -1,7 +1,5 @@
 """All metrics of a node or worker. Each process has its own registry."""
 
-from __future__ import annotations
-
 import logging
 import math
 import platform

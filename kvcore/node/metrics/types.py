@@ -9,8 +9,6 @@ read, and 228,000 with the counters and histograms of prometheus_client 0.26. Wi
 and 105,000 for each read.
 """
 
-from __future__ import annotations
-
 import itertools
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

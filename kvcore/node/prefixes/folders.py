@@ -10,8 +10,6 @@ scan finds one name, so the scans stay at 8 keys. No mix of folders costs more t
 A scan also passes over the expired keys in between, but the purge removes those within seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final

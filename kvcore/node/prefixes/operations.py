@@ -19,8 +19,6 @@ From step 4 on, keys may be gone. So every later error has the outcome "unknown"
 error of a later page.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ and so on, until it has found the item. Before a write is blamed for a bug, the 
 harmless item. If the probe fails too, the whole backend is broken, and the caller tries again later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
 from typing import Any, Final, Generic, NamedTuple, TypeVar

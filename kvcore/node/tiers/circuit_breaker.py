@@ -1,7 +1,5 @@
 """A circuit breaker: calls to a failing backend fail at once, until a trial call succeeds."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Deadlines that share one timer, because setting and cancelling a timer costs more than a fast call itself."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextvars import Context

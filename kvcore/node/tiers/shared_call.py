@@ -1,7 +1,5 @@
 """A call whose result any number of callers share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

@@ -1,7 +1,5 @@
 """The keys of a transaction, as the function in `TransactionRequest.compute` sees them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ times. So each request may parse only a limited number of bytes. The limit is on
 node gives a request the same answer, whatever its load.
 """
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from typing import Any, Final

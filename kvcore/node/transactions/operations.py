@@ -1,7 +1,5 @@
 """The request and the result of a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvcore.backends.operations import Check, Get, Patch, TransactionRequest, Write

@@ -10,8 +10,6 @@ would not work: a renewal changes the version but not the value, and a transacti
 one version.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Callable, Sequence

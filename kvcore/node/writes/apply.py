@@ -1,7 +1,5 @@
 """Applying mutations to the store, and counting and logging the results. Nodes and workers share this."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from operator import attrgetter

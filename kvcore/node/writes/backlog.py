@@ -8,8 +8,6 @@ If the cache is down or has lost a write, a transaction goes on without that wri
 versions (`kvcore.model.successor`), so the queued write still takes effect afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

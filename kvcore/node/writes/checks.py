@@ -7,8 +7,6 @@ transactions are checked while they are evaluated, because only then is the new 
 undo and a replay of dead letters call the checks themselves, before they take locks.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -8,8 +8,6 @@ that was never accepted. If a tier fails:
 * The cache does not take the write: the node also stores it, so that the next read sees it. The response is still 202.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter

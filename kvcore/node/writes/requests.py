@@ -1,7 +1,5 @@
 """The validation of a write, and the results that plugins do not see. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

@@ -10,8 +10,6 @@ A write needs another attempt if the store shows that its version was too low, b
 that of an earlier writer. `kvcore.backends.slots` explains why the reservation comes first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """One HTTP server in a thread, which serves the nodes of all tests."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 from collections.abc import AsyncIterator, Iterator, Mapping

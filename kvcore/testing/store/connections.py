@@ -1,7 +1,5 @@
 """The part of the suite for stores that is about lost and frozen connections."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The part of the suite for stores that is about expiry."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The part of the suite for stores that is about the horizon."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """The part of the suite for stores that is about listing, for those that declare the capability."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

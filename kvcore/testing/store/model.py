@@ -1,7 +1,5 @@
 """The reference for stores: a dictionary of entries, and `kvcore.model.evaluate_mutation`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The suite for stores: what all of them do. Each capability has its own module."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

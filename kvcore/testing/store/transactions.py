@@ -1,7 +1,5 @@
 """The part of the suite for stores that is about transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Checks of keys, values, media types and restored entries."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The error for malformed input."""
 
-from __future__ import annotations
-
 from kvcore.errors import RequestError
 from kvcore.wire.problems import ProblemName
 

@@ -5,8 +5,6 @@ quarter of a second. A pass in C holds the GIL, and decoding needs up to 50 time
 document is checked in pieces.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import re

@@ -1,7 +1,5 @@
 """Verifies JSON Web Tokens and reads their permissions."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Settings in `[auth.jwt]`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

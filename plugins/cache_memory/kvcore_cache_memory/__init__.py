@@ -1,7 +1,5 @@
 """A cache in the memory of the node."""
 
-from __future__ import annotations
-
 from kvcore.plugin import BackendFactory, Cache, hookimpl
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings, open_cache
 

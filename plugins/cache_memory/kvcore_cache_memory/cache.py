@@ -1,7 +1,5 @@
 """A cache in a dictionary, built on `kvcore.backends.slots`. No operation awaits anything, so each is atomic."""
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Sequence

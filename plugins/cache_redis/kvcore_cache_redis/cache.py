@@ -5,8 +5,6 @@ with the version, so a script can compare versions without reading the value. Re
 ends, and evicts them when its memory is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Clients of redis-py for servers and Sentinels."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Examines the Redis servers and Sentinels for `kvctl doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What the errors of redis-py mean."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterator

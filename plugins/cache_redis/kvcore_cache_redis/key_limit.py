@@ -4,8 +4,6 @@ Both are done by scanning for the names of slots, so the keys of other applicati
 would avoid the scan, but would slow down every write, and would still list the keys that Redis has evicted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Asks all Redis servers and Sentinels for their state, for the cluster view."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

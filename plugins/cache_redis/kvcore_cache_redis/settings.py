@@ -1,7 +1,5 @@
 """The settings of the Redis cache, `[cache.redis]`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Annotated, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Keeps the state of OpenTofu and Terraform, with locks. See docs/use/opentofu.md."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any
 

@@ -4,8 +4,6 @@ Every access is a transaction, even a read. A transaction sees all acknowledged 
 while the cache can return an old value after a fault. A plan that starts from an old state creates resources twice.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from hashlib import sha256
 

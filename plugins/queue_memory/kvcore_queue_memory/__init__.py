@@ -1,7 +1,5 @@
 """A queue in memory, for tests."""
 
-from __future__ import annotations
-
 from kvcore.plugin import BackendFactory, Queue, hookimpl
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings, open_queue
 

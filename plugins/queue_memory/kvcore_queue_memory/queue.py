@@ -1,7 +1,5 @@
 """The queue "memory"."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """A connection to one RabbitMQ host."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Checks of the servers for `kvctl doctor`. They change nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """What the errors of aio-pika and aiormq mean."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -6,8 +6,6 @@ the argument `alternate-exchange`. The first declaration wins, and a process wit
 exchange never gets any messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -6,8 +6,6 @@ policy can change where a queue sends the messages that it removes, and no polic
 holds. So the queues send removed messages to `<prefix>.dead`, and every process consumes that queue and puts them back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

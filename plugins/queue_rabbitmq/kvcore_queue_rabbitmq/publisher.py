@@ -4,8 +4,6 @@ A message is one byte with the version of the format, followed by a list of muta
 append fields to the structs of `kvcore.model`, so different releases can read each other's messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

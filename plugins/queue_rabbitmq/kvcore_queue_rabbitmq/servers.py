@@ -1,7 +1,5 @@
 """Asks all brokers for their state, for the cluster view."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

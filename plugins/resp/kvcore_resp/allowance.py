@@ -6,8 +6,6 @@ of its connection counts as slow from the start. So a hundred pipelines of endle
 seconds once, and not by five seconds each time.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The commands that clients and `redis-cli` send when they connect, and that use no keys."""
 
-from __future__ import annotations
-
 import re
 import time
 from importlib.metadata import version

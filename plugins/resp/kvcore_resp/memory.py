@@ -1,7 +1,5 @@
 """Estimates the memory of commands, and counts the buffers of a connection in the memory budget of the node."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The plugin's own metrics, and the log of refusals."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Turns a short outage of the store into a pause, because Redis clients do not repeat a command after an error."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

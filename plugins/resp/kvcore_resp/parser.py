@@ -7,8 +7,6 @@ health checks, and a few empty lines, which `redis-cli --pipe` and the programs 
 `hiredis.Reader` is no alternative: it reserves 800 MB when it is given the header `*100000000`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

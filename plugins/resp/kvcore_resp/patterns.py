@@ -1,7 +1,5 @@
 """The patterns of `KEYS` and `SCAN` (https://redis.io/docs/latest/commands/keys/). As in Redis, `?` is one byte."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

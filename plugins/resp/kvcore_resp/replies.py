@@ -5,8 +5,6 @@ instead of raising it. A rate limiter would then let every request pass. So rais
 Redis, `MissingFeatureError` for what kvcore lacks, and `RequestError` for its limits.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, TypeAlias

@@ -11,8 +11,6 @@ Python starts a script, and resumes it with the reply to each of its calls. Each
 This is Lua 5.2, because a script can crash Lua 5.1, and later versions have other numbers.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

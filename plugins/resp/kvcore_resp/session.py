@@ -1,7 +1,5 @@
 """Checks the commands of one connection, and runs those that share no call to the service with other commands."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Executor

@@ -1,7 +1,5 @@
 """What a connection remembers between its commands."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvcore.plugin import Grant, Version

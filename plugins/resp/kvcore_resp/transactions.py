@@ -1,7 +1,5 @@
 """`MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`."""
 
-from __future__ import annotations
-
 from kvcore.plugin import RequestError
 from kvcore_resp.memory import watched_bytes
 from kvcore_resp.replies import OK, CommandError, NullArray, Reply

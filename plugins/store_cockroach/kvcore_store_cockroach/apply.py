@@ -14,8 +14,6 @@ has version 5, one of the two attempts wrote it, and the status is APPLIED. If t
 may or may not have been applied before it was overwritten, and the status is UNKNOWN.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from operator import attrgetter

@@ -3,8 +3,6 @@
 Each ping looks for them. `/health` and `kvctl doctor` report them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What `kvctl doctor` checks on the servers of the database."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

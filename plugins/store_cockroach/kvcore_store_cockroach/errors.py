@@ -4,8 +4,6 @@ It is always safe to send a single statement again, because it either only reads
 A transaction may start again, unless its COMMIT was sent and may have succeeded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto

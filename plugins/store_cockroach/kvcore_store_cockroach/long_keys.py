@@ -9,8 +9,6 @@ The index key of a long key never equals a short key, because it has more than 2
 keys do, except that long keys with the same head sort by their hashes. `scan` corrects that order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The purge: frees expired values and removes old rows. Each statement finds its rows through an index."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any, Final, NamedTuple

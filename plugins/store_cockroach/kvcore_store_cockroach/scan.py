@@ -5,8 +5,6 @@ once. So each statement reads a bounded number of rows, and each call ends after
 page is not full. The caller then continues from where the page ended.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any, Final

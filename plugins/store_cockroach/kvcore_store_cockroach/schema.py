@@ -11,8 +11,6 @@ A release of kvcore needs all migrations that it knows. It can also use a schema
 of these has recorded an `oldest_version` above this release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

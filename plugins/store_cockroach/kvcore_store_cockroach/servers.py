@@ -11,8 +11,6 @@ newest identity that the process knows: see `kvcore.backends.identity`. It learn
   `kvcore_store.replaced_by`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The settings in `[store.cockroach]` and `[store.postgres]`."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec

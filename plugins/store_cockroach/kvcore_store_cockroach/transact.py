@@ -4,8 +4,6 @@ Each round trip is a single message with several statements. A pipeline of separ
 server's idle timeout does not run in the middle of a pipeline, so a node that froze there would keep its locks forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Settings in `[plugins.store_encryption]`, and the format of its keys."""
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64decode
 from contextlib import suppress

@@ -9,8 +9,6 @@ HKDF-Expand (RFC 5869). A nonce is then reused with the same AES key only if bot
 bits.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import Final

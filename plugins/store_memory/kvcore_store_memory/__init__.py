@@ -1,7 +1,5 @@
 """A store in memory, for tests."""
 
-from __future__ import annotations
-
 from kvcore.plugin import BackendFactory, Store, hookimpl
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings, open_store
 

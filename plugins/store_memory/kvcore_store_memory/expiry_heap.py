@@ -1,7 +1,5 @@
 """Finds the items that are due, without looking at the others."""
 
-from __future__ import annotations
-
 import heapq
 from typing import Generic, TypeVar
 

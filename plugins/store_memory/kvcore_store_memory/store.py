@@ -1,7 +1,5 @@
 """The store "memory"."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from bisect import bisect_left

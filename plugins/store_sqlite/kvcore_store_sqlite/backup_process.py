@@ -7,8 +7,6 @@ for the GIL, and would release the node's lock when it closes the database file:
 The child prints an empty line whenever it has made progress, and finally a line for each damage, or its error.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import selectors

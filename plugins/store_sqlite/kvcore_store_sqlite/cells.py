@@ -8,8 +8,6 @@ the two descriptions.
 The terms and offsets are those of https://www.sqlite.org/fileformat2.html.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from typing import Final, NamedTuple

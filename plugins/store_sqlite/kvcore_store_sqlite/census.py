@@ -5,8 +5,6 @@ from here and there, whereas a leaf holds a run of neighbours. So a run of keys 
 that a leaf is missing, or that a free page was taken for a leaf.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import closing
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The rows of the change log. SQLite allows one writer at a time, so the log needs only one partition."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 from zlib import crc32

@@ -11,8 +11,6 @@ every write of the key would lose against it. The entry gets the current time as
 the true version, which a cache may still have, and before the version of the next write.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 from zlib import crc32

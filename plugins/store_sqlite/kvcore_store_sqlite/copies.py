@@ -1,7 +1,5 @@
 """Reads, checks and copies a whole database, for `kvctl sqlite` and for scheduled backups."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager

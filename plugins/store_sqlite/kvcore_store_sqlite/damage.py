@@ -1,7 +1,5 @@
 """Remembers the damage that a node has met, for its log and for `/health`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The database file, with one connection for writes and one for reads."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -3,8 +3,6 @@
 When the disk is full, the store shrinks this file to get space for starting and for deleting keys: see `space`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ to arrive, and sometimes seconds. So the event loop hands over the GIL on purpos
 starting a job, and then for 0.1 ms in every millisecond until the job is done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

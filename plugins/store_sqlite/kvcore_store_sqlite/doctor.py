@@ -1,7 +1,5 @@
 """`kvctl doctor` for a database file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvcore.plugin import Diagnosis, DiskFullError, Finding, KvcoreError

@@ -1,7 +1,5 @@
 """Translates exceptions of the driver into errors of kvcore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final

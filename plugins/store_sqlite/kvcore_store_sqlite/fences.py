@@ -1,7 +1,5 @@
 """Finds the prefix fences that cover a key. It uses an index, so it stays fast when there are many fences."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from os.path import commonprefix
 

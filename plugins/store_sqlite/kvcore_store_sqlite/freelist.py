@@ -13,8 +13,6 @@ good, the pages of all of them count as free. An exact imitation of a freelist t
 lists. No rule can avoid that, because deleting these keys could have left the same bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

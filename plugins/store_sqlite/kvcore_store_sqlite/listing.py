@@ -7,8 +7,6 @@ returns. So a listing checks its own names and the neighbour on each side: every
 must be in order with the next name.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Generator
 from contextlib import closing, suppress

@@ -11,8 +11,6 @@ Record locks belong to the process, not to a descriptor. So other code in this p
   which SQLite always keeps a lock. So callers call `lock` again once the connection is in that mode.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checks, backs up, restores and repairs a database file, for `kvctl sqlite`."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`kvctl store` for a database file. A node migrates the database itself when it opens it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager

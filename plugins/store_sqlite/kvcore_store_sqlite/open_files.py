@@ -4,8 +4,6 @@ A process can go on writing to a removed file. SQLite raises no error, but all t
 ends. So the store checks its files before each transaction, and refuses to write if they have changed.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -7,8 +7,6 @@ know which table a record belongs to, and may return garbage: the caller verifie
 The terms and offsets are those of https://www.sqlite.org/fileformat2.html.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The purge: frees expired values and removes old rows. It finds both through indexes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

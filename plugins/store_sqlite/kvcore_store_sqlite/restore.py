@@ -1,7 +1,5 @@
 """Replaces a database that no node uses."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

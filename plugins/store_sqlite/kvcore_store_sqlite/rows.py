@@ -5,8 +5,6 @@ would slow down every search. Keys of more than 400 bytes are therefore in the t
 `kvcore_entries`. A value of more than 256 bytes is *external*: it is in the table `kvcore_external_values`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import groupby

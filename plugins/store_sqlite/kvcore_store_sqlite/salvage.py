@@ -7,8 +7,6 @@ An entry is saved if both of its checksums are right. The index for listings has
 so tells which keys are lost. The change log is not copied, because the losses are not in it: watchers must start again.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

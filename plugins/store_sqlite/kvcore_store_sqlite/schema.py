@@ -1,7 +1,5 @@
 """Recognises and migrates the schema of a database."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The settings in `[store.sqlite]`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

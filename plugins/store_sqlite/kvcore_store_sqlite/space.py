@@ -13,8 +13,6 @@ afterwards. A delete may use the space up. The pages that deletes free inside th
 puts work again after enough deletes.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

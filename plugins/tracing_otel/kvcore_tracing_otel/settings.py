@@ -1,7 +1,5 @@
 """Settings in `[tracing.otel]`."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final
 from urllib.parse import unquote, urlsplit

@@ -1,7 +1,5 @@
 """Adapts the OpenTelemetry tracer to kvcore."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Collects requests in groups, and serves each group in one task."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context
 from typing import Final

@@ -1,7 +1,5 @@
 """Serves a group of `GET` requests."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

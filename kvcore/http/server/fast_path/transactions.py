@@ -1,7 +1,5 @@
 """Serves a group of patches, or a group of batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

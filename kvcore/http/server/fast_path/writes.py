@@ -1,7 +1,5 @@
 """Serves a group of `PUT` or `DELETE` requests."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvcore.backends.authenticator import Grant

@@ -7,8 +7,6 @@ Array parameters have their own classes, because for an ordinary list the driver
 of small integers, or a list with only NULLs, would then not get the type of its column.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from binascii import hexlify

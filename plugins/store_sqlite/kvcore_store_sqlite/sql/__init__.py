@@ -1,7 +1,5 @@
 """Loads SQL statements and migrations from their files."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import cache
