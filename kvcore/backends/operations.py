@@ -160,6 +160,7 @@ class TransactionRequest(msgspec.Struct, frozen=True):
             other transaction changes these keys meanwhile, so concurrent requests need no retries. If it raises
             `RequestError`, nothing is written. It must be fast and do no I/O, because it may run in any thread, while
             the store holds locks, and several times; the last run counts. It cannot have an `idempotency_key`.
+        computed_bytes: About how many bytes `compute` writes. A large transaction is committed apart from small ones.
     """
 
     operations: Sequence[Get | Check | Write | Patch]
@@ -167,6 +168,7 @@ class TransactionRequest(msgspec.Struct, frozen=True):
     caller: str = ""
     requester: Requester | None = None
     compute: Callable[[Draft], None] | None = None
+    computed_bytes: int = 0
 
 
 class DeletionPosition(NamedTuple):

@@ -255,6 +255,11 @@ class Batcher(Generic[ItemT, Reply]):
         return waiter
 
     def _leave(self, waiter: _WaitingTask) -> None:
+        if waiter.pending_count or not waiter.is_waiting:
+            # The tickets may stay on the list until a slow call ends, but the memory budget no longer counts the items.
+            for ticket in waiter.tickets:
+                ticket.item = ticket.argument = None
+
         waiter.is_waiting = False
         waiter.tickets.clear()  # they refer to the waiter, and the garbage collector cannot see that cycle
         self._deadlines.pop(waiter, None)
@@ -294,9 +299,11 @@ class Batcher(Generic[ItemT, Reply]):
 
         batch = []
         for ticket in self._waiting[:count]:
+            if not ticket.waiter.is_waiting:
+                continue
             if self._drops_abandoned and ticket.item.requester.is_gone:
                 _fail([ticket], abandoned_error())
-            elif ticket.waiter.is_waiting:
+            else:
                 batch.append(ticket)
 
         del self._waiting[:count]

@@ -156,7 +156,7 @@ class PendingTransaction:
         self.read_keys: set[str] = set()
         self.value_keys: set[str] = set()
         self.history_keys: Sequence[str] = ()
-        self.size_bytes = 0
+        self.size_bytes = request.computed_bytes
         for operation in self.operations:
             key = operation.key
             content = None

@@ -68,6 +68,7 @@ class Parser:
                 header = _match_bulk(buffer, position)
                 length = self.awaited_bytes = int(header[1]) if header else 0
                 if self.partial_bytes + length + WORD_BYTES * self._missing_words > max_bytes:
+                    self.awaited_bytes = 0  # or the connection would collect the word while earlier commands run
                     raise RequestError(f"the command is longer than {max_bytes} bytes")
                 if header is None:
                     if not _is_partial_bulk(buffer, position):

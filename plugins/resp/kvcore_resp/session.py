@@ -180,7 +180,7 @@ class Session:
             operation = await self._build(call, command, caller)
             caller.claim.take(key_bytes(operation.keys))
             if command.kind != "read":
-                return await self._storage.write(operation, caller)
+                return await self._storage.write(operation, caller, call.size_bytes)
 
             # `WATCH` has the version from the store. If the client got an older value from the cache, its `EXEC` would
             # succeed, and overwrite a write that the client has never seen.

@@ -111,6 +111,7 @@ class Batch:
         spare_bytes: The memory for replies that the service does not count. If they need more, nothing is written.
         is_slow: Its scripts wait for their turn, and then get their full time: see `allowance`.
         may_write: False if the operations only read.
+        size_bytes: The size of the commands. It stays 0 for a pipeline, which has only short commands.
     """
 
     _requester: RespRequester
@@ -122,6 +123,7 @@ class Batch:
         self.spare_bytes = SMALL_BYTES
         self.is_slow = False
         self.may_write = True
+        self.size_bytes = 0
         self._operations = operations
         self._max_bytes = max_bytes
         self._is_pipeline = watched is None
@@ -138,7 +140,9 @@ class Batch:
 
         value_keys = {key for operation in self._operations for key in operation.value_keys}
         gets = [Get(key, key in value_keys) for key in keys]
-        return TransactionRequest(gets, caller=caller, requester=requester, compute=self.compute)
+        return TransactionRequest(
+            gets, caller=caller, requester=requester, compute=self.compute, computed_bytes=self.size_bytes
+        )
 
     def adjust(self, error: KvcoreError) -> KvcoreError:
         """Return the error of the request. The service cannot know that a batch in a lost commit has only read."""
@@ -345,13 +349,15 @@ class Storage:
                 return batch.replies
             failure = None
 
-    async def write(self, operation: KeyOperation, caller: Caller) -> Reply:
-        """Run an operation that writes, in parts if it has too many keys and allows that."""
+    async def write(self, operation: KeyOperation, caller: Caller, size_bytes: int = 0) -> Reply:
+        """Run the operation of a command of `size_bytes`, in parts if it has too many keys and allows that."""
         parts = [operation] if operation.for_part is None else map(operation.for_part, self._split(operation.keys))
         replies: list[Reply] = []
         for part in parts:
+            batch = Batch([part], self.max_reply_bytes)
+            batch.size_bytes = size_bytes
             try:
-                (reply,) = await self.transact(Batch([part], self.max_reply_bytes), caller)
+                (reply,) = await self.transact(batch, caller)
                 replies.append(unwrap(reply))
             except KvcoreError as error:
                 return error.with_traceback(None).after(may_have_applied=bool(replies))

@@ -32,6 +32,7 @@ async def exec_(state: State, caller: Caller) -> Reply:
 
         batch = Batch([operation for operation, _ in prepared.queued], state.storage.max_reply_bytes, prepared.watched)
         batch.may_write = any(is_write for _, is_write in prepared.queued)
+        batch.size_bytes = prepared.size_bytes
         return await state.storage.transact(batch, caller)
     except WatchError:
         return NullArray()

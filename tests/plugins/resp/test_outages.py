@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from itertools import chain
 from typing import Any
 
 import httpx
@@ -184,3 +185,29 @@ def test_slow_attempts_do_not_prolong_the_wait() -> None:
 async def test_other_causes_never_wait(kind: type[UnavailableError]) -> None:
     """Waiting would not help, or would add to the load."""
     assert not await Outage(10)._pause(kind("no", outcome="not-applied"), Requester(), is_retry=False)
+
+
+@with_settings(store={"backend": "fake"})
+@pytest.mark.parametrize("in_multi", [False, True])
+def test_a_large_write_is_committed_apart_from_small_ones(
+    redis: Wire, monkeypatch: pytest.MonkeyPatch, *, in_multi: bool
+) -> None:
+    """Otherwise it would delay small writes, and its timeouts would open their circuit breaker."""
+    are_long_running = []
+    commit = Committer.commit
+
+    async def record(*arguments: Any, is_long_running: bool = False, **options: Any) -> Any:
+        are_long_running.append(is_long_running)
+        return await commit(*arguments, is_long_running=is_long_running, **options)
+
+    monkeypatch.setattr(Committer, "commit", record)
+    pairs = [(f"key-{number}", bytes(1 << 20)) for number in range(5)]
+    if in_multi:
+        commands: list[Words] = [("MULTI",), *(("SET", *pair) for pair in pairs), ("EXEC",)]
+    else:
+        commands = [("MSET", *chain.from_iterable(pairs))]
+
+    for words in [*commands, ("SET", "small", 1)]:
+        redis(*words)
+
+    assert are_long_running == [True, False]

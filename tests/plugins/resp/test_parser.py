@@ -60,6 +60,7 @@ def parse(data: bytes, chunk_bytes: int) -> tuple[list[list[bytes]], bool]:
             while command := parser.read(MAX_BYTES):
                 commands.append(command[0])
         except RequestError:
+            assert parser.awaited_bytes <= MAX_BYTES  # the connection waits for that many bytes
             with pytest.raises(RequestError):
                 parser.read(MAX_BYTES)
             return commands, True

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -136,6 +138,27 @@ async def test_cancelled_items_are_not_sent() -> None:
     echo.gate.set()
     assert [await also_running, await kept] == ["B", "D"]
     assert echo.calls == ["ab", "d"]
+
+
+@pytest.mark.parametrize("timeout_s", [None, 0], ids=["cancelled", "too late"])
+async def test_the_item_of_a_waiter_that_has_left_is_freed_at_once(timeout_s: float | None) -> None:
+    """The memory budget no longer counts the item, and the next call may be far away."""
+    echo = Echo(closed=True)
+    batcher: Batcher[Any, Any] = echo.batcher()
+    first = asyncio.create_task(call(batcher, "a"))
+    await echo.wait_until_called()
+
+    items: list[set[int]] = [set()]
+    reference = weakref.ref(items[0])
+    deadline_at = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0.01):
+            await send(batcher, [items.pop()], deadline_at)
+    await asyncio.sleep(0)  # the loop drops the cancellation, with its traceback
+
+    assert reference() is None
+    echo.gate.set()
+    assert await first == "A"
 
 
 async def test_too_many_waiting_items_are_refused_at_once() -> None:
