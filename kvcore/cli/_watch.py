@@ -69,7 +69,7 @@ def watch(
     if command is not None and not command.strip():
         raise typer.BadParameter("the command is empty", param_hint="--exec")
 
-    position = _Position(cursor_file, after)
+    position = _SavedCursor(cursor_file, after)
     if "*" in prefix:  # ? and brackets are common in real keys
         hint_at_pattern(prefix)
 
@@ -96,7 +96,7 @@ def watch(
             raise CursorExpiredError(f"the cursor has expired. {hint} again with --after beginning") from None
 
 
-class _Position:
+class _SavedCursor:
     """The cursor after the last change that was handled, and the file that saves the cursor."""
 
     def __init__(self, file: Path | None, after: str) -> None:
@@ -139,7 +139,7 @@ def _iter_pages(client: Client, prefix: str, after: str, *, values: bool) -> Ite
         yield page
 
 
-def _run(command: str, change: Change, position: _Position) -> None:
+def _run(command: str, change: Change, position: _SavedCursor) -> None:
     """Run the command of --exec, and move past the change if it succeeds."""
     # Not KVCORE_…, because a kvctl in the command would read these as settings.
     variables = {

@@ -18,9 +18,9 @@ from kvcore.client._near_memory import (
     NEVER_SEEN,
     Confirmation,
     Fill,
-    Follower,
     LastSeen,
     NearEntry,
+    NearFollower,
     NearMemory,
     PrefixFeed,
     get_expiry_unix_s,
@@ -452,7 +452,7 @@ class NearCache:
             now = feed.read_at = self._clock()
             needs_follower = feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S
             if needs_follower and not self.is_closed:
-                follower = feed.follower = Follower(started_at=now)
+                follower = feed.follower = NearFollower(started_at=now)
                 feed.polled_at = now
                 with suppress(RuntimeError):  # no thread can start, for example at exit; reads then go to the node
                     self._start(self._follow(memory, feed, follower))
@@ -468,7 +468,7 @@ class NearCache:
                 with suppress(UnavailableError):  # the caller has no time left, but may still get a stale value
                     yield Wait(follower.first_poll, wait_s)
 
-    def _follow(self, memory: NearMemory, feed: PrefixFeed, follower: Follower) -> Steps[None]:
+    def _follow(self, memory: NearMemory, feed: PrefixFeed, follower: NearFollower) -> Steps[None]:
         """Poll a feed until another follower takes over, or nobody has read its prefix for `MAX_AGE_S`."""
         try:
             yield from self._poll_while_needed(memory, feed, follower)
@@ -484,7 +484,7 @@ class NearCache:
                 if feed.follower is follower:
                     feed.follower = None
 
-    def _poll_while_needed(self, memory: NearMemory, feed: PrefixFeed, follower: Follower) -> Steps[None]:
+    def _poll_while_needed(self, memory: NearMemory, feed: PrefixFeed, follower: NearFollower) -> Steps[None]:
         """Run the polls of a follower, and pause after failures."""
         failures = 0
         wait_s = 0  # how long the node may hold a poll: not at all until the follower has caught up
@@ -543,7 +543,7 @@ class NearCache:
             memory.reset(feed)
 
     def _poll(
-        self, memory: NearMemory, feed: PrefixFeed, follower: Follower, wait_s: int, *, reconnect: bool
+        self, memory: NearMemory, feed: PrefixFeed, follower: NearFollower, wait_s: int, *, reconnect: bool
     ) -> Steps[ChangePage]:
         """Request one page of the feed, apply its changes to the near cache, and return the page."""
         sent_at = self._clock()

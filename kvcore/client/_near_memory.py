@@ -1,7 +1,7 @@
 """The state of a near cache: entries, last seen states, fills in progress, and its place in the change feed.
 
-An *entry* is a value or a miss. It gives hits only if it was read from the store while the feed had a cursor, because
-the feed then reports every later write. Three rules keep an outdated entry from being a hit:
+Here, an entry is a value or a miss. It gives hits only if it was read from the store while the feed had a cursor,
+because the feed then reports every later write. Three rules keep an outdated entry from being a hit:
 
 * A change drops the entry of its key, and cancels its fill. Otherwise a slow fill would bring the old value back after
   the only change that could have dropped it.
@@ -83,7 +83,7 @@ class Confirmation(msgspec.Struct):
     at_unix_s: float = _NEVER
 
 
-class Follower:
+class NearFollower:
     """Stands for the thread or task that polls a feed. `first_poll` is done when its first poll has ended."""
 
     def __init__(self, started_at: float) -> None:
@@ -98,7 +98,7 @@ class PrefixFeed:
     def __init__(self, prefix: str, clock: Callable[[], float]) -> None:
         self.prefix = prefix
         self.cursor = NOW
-        self.follower: Follower | None = None
+        self.follower: NearFollower | None = None
         self.polled_at = self.read_at = clock()
         self.confirmation = Confirmation()
         self.is_in_outage = False

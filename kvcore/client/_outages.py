@@ -1,6 +1,6 @@
 """How long calls wait during an outage: time budgets, and the circuit breakers of calls that have a fallback.
 
-A call *has a fallback* if its caller can go on without kvcore, for example by running a memoized function. Such a call
+A call has a fallback if its caller can go on without kvcore, for example by running a memoized function. Such a call
 gets one attempt for each request, and sends nothing while a breaker is open.
 """
 

@@ -4,7 +4,7 @@ Each request has a `MemoryClaim`, which counts its body, the values that it read
 counts the requests that it has received, and the responses that its client has not read yet.
 
 A request is *small* while it holds at most `SMALL_BYTES`. A small request always fits, because other limits bound the
-number of requests. Any other request is *rationed*: whether it may take memory depends on what the *others* hold:
+number of requests. Any other request is *rationed*: whether it may take memory depends on what the others hold:
 
     the others hold less than   then
     1/2 of the budget           a request that knows its size in advance may start. Otherwise it waits in the queue.

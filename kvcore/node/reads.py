@@ -4,7 +4,7 @@ A reader that misses a key in the cache asks the cache for a lease on that key. 
 store and fills the cache, and the others wait a moment for that fill. So however many readers miss a key at once, the
 store is asked once.
 
-An expiry is compared with the time *before* a server is asked. Suppose that a key expires at second 10, a read begins
+An expiry is compared with the time before a server is asked. Suppose that a key expires at second 10, a read begins
 at 9, a client renews the key at 9.5, and the slow reply with the old entry arrives at 11. By the time of the reply the
 key would look expired, although it has existed at every moment. The cache also learns of a renewal later than the
 store. So if a cached value has just expired, the store is asked whether it has a newer version.
@@ -37,7 +37,7 @@ from kvcore.errors import (
 )
 from kvcore.model import ZERO, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
-from kvcore.node.cache.reader import CacheReply, Fill, get_key
+from kvcore.node.cache.reader import CacheReply, NotFilled, get_key
 from kvcore.node.clock import HybridClock
 from kvcore.node.items import ReadItem
 from kvcore.node.memory import CURRENT_CLAIM, NoMemoryError, response_bytes
@@ -58,7 +58,7 @@ _CLAIM_STEP_BYTES: Final = 2048
 _FILL_WAIT_S: Final = 0.2
 """How long a reader waits for another reader's fill. After that, the reader asks the store itself."""
 
-_CountEntry = Callable[[Entry | Fill | None], None] | None
+_CountEntry = Callable[[Entry | NotFilled | None], None] | None
 """`_ValueCounter.count`. A caller that sends each value at once keeps no values, and so counts none."""
 _Cached = tuple[ReadItem, CacheReply]
 _Found = tuple[ReadItem, Entry]
@@ -103,7 +103,7 @@ class ReadPath:
             self._load, argument_of=get_key, size_of=len, coalesce=True, observe=observer("store", "get")
         )
         fill = partial(cache.reader.fill, load=self._load)
-        self._fill_batcher: Batcher[ReadItem, Entry | Fill] = store.batcher(
+        self._fill_batcher: Batcher[ReadItem, Entry | NotFilled] = store.batcher(
             fill, argument_of=get_key, size_of=len, coalesce=True, observe=observer("store", "fill")
         )
         get_versions = store.guarded("versions", store.backend.versions, results_for="all")
@@ -304,8 +304,10 @@ class ReadPath:
         while misses and loop.time() < fill_deadline_at:
             filled_by_others = []
             async for fills in self._fill_batcher.stream(misses, deadline_at, count):
-                outdated += self._finish([(item, fill) for item, fill in fills if not isinstance(fill, Fill)], now_ms)
-                filled_by_others += [item for item, fill in fills if isinstance(fill, Fill)]
+                outdated += self._finish(
+                    [(item, fill) for item, fill in fills if not isinstance(fill, NotFilled)], now_ms
+                )
+                filled_by_others += [item for item, fill in fills if isinstance(fill, NotFilled)]
 
             misses = []
             if filled_by_others:
@@ -422,7 +424,7 @@ class _ValueCounter:
         self._total_bytes = self._unclaimed_bytes = 0
         self.refusal: NoMemoryError | None = None
 
-    def count(self, entry: Entry | Fill | None) -> None:
+    def count(self, entry: Entry | NotFilled | None) -> None:
         """Count an entry.
 
         Raises:

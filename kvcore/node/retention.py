@@ -36,7 +36,7 @@ _MAX_PURGE_ROWS: Final = 1000
 _PURGE_TIMEOUT_S: Final = 30.0
 
 
-class _Sample(NamedTuple):
+class _QueueSample(NamedTuple):
     """One look at the queue.
 
     Attributes:
@@ -71,7 +71,7 @@ class _QueueProgress:
         self._redelivery_s = redelivery_s
         self._now_s = asyncio.get_running_loop().time
         self._sampling_since = self._now_s()
-        self._previous: _Sample | None = None
+        self._previous: _QueueSample | None = None
         self._reached_ms = _UNKNOWN_MS  # `oldest_ms` of the latest sample that showed progress
         self.stored_before_ms = _UNKNOWN_MS
         self.lag_s = 0.0
@@ -116,7 +116,7 @@ class _QueueProgress:
                 return
             self.stored_before_ms = min(previous.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
 
-        self._previous = _Sample(self._now_s(), oldest_ms, unacked_ms)
+        self._previous = _QueueSample(self._now_s(), oldest_ms, unacked_ms)
 
 
 class Retention:

@@ -72,7 +72,7 @@ class _SharedListing:
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
-        self.page: _Page | KvcoreError | None = None
+        self.page: _EncodedPage | KvcoreError | None = None
 
 
 class ChangesController(Controller):
@@ -116,7 +116,7 @@ class ChangesController(Controller):
         )
 
 
-class _Page(NamedTuple):
+class _EncodedPage(NamedTuple):
     """A page of the feed. A block has one or more encoded changes, as JSON or as events, and the cursor after them."""
 
     blocks: Sequence[tuple[str, bytes]]
@@ -244,7 +244,7 @@ class _WatchResponse:
             remaining -= len(piece)
             await _send_body(send, piece, more_body=more_body or remaining > 0)
 
-    async def _hold_next_page(self, wait_s: float) -> _Page:
+    async def _hold_next_page(self, wait_s: float) -> _EncodedPage:
         """Return as much of the next page as fits into the memory budget, if the token is still valid.
 
         Raises:
@@ -264,7 +264,7 @@ class _WatchResponse:
             # Go back to the end of the last block that fits, so that the next page begins with the other blocks.
             cursor, _ = page.blocks[fitting_count - 1]
             self._seek(cursor)
-            page = _Page(page.blocks[:fitting_count], cursor, more=True)
+            page = _EncodedPage(page.blocks[:fitting_count], cursor, more=True)
 
         # `while_valid` notices neither that a plugin's token has expired, nor that a token now allows less.
         now_s = asyncio.get_running_loop().time()
@@ -274,10 +274,10 @@ class _WatchResponse:
             self._authorized_at = now_s
         return page
 
-    def _next_page(self, wait_s: float) -> Awaitable[_Page]:
+    def _next_page(self, wait_s: float) -> Awaitable[_EncodedPage]:
         return self._next_listing_page() if self._is_listing else self._next_change_page(wait_s)
 
-    async def _next_change_page(self, wait_s: float) -> _Page:
+    async def _next_change_page(self, wait_s: float) -> _EncodedPage:
         """Return the next page of the change log, encoded for this watcher. Wait up to `wait_s` for a change."""
         page = await self._feed.read(self._position, self._query.prefix, limit=self._limit, wait_s=wait_s)
         self._position = page.position
@@ -289,9 +289,9 @@ class _WatchResponse:
                 if form not in change.encoded:
                     change.encoded[form] = self._encode_change(change.key, change.entry, str(change.position))
             page.encoded[form] = self._join_into_blocks([change.encoded[form] for change in page.changes])
-        return _Page(page.encoded[form], str(page.position), page.more)
+        return _EncodedPage(page.encoded[form], str(page.position), page.more)
 
-    async def _next_listing_page(self) -> _Page:
+    async def _next_listing_page(self) -> _EncodedPage:
         """Return a page of the keys that exist, for a watcher that starts at the beginning.
 
         The position in the change log is taken before the listing begins. So if a key changes after the listing has
@@ -328,7 +328,7 @@ class _WatchResponse:
         self._seek(shared.page.cursor)
         return shared.page._replace(more=shared.page.more or log_has_more)
 
-    async def _list_page(self) -> _Page:
+    async def _list_page(self) -> _EncodedPage:
         """Read and encode the next page of existing keys. Its `more` says only whether the listing goes on."""
         prefix = self._query.prefix
         start = f"{self._position}{_LISTING_SEPARATOR}"
@@ -344,7 +344,7 @@ class _WatchResponse:
         # `last_key` is None, and the cursor is only the position in the change log.
         last_key = scan_page.after if len(entries) == len(keys) else keys[len(entries) - 1]
         cursor = str(self._position) if last_key is None else start + encode_cursor(prefix, last_key)
-        return _Page(self._join_into_blocks(changes), cursor, more=last_key is not None)
+        return _EncodedPage(self._join_into_blocks(changes), cursor, more=last_key is not None)
 
     async def _read_listing(self) -> tuple[ScanPage, list[Entry | None]]:
         """Return the next keys, and the entries of as many of them as a page has space for."""
@@ -399,7 +399,7 @@ async def _send_body(send: Send, body: bytes, *, more_body: bool) -> None:
     await send({"type": "http.response.body", "body": body, "more_body": more_body})
 
 
-def _format_json(page: _Page) -> list[bytes]:
+def _format_json(page: _EncodedPage) -> list[bytes]:
     """Return the parts of a `ChangePage`, without copying its changes."""
     head, _, tail = _encode(ChangePage([], page.cursor, page.more)).partition(b"[]")
     changes = [part for _, block in page.blocks for part in (b",", block)]

@@ -31,7 +31,7 @@ from kvcore.config.settings import NO_CACHE, LimitSettings
 from kvcore.errors import BackendError, OverloadedError, UnavailableError
 from kvcore.model import ZERO
 from kvcore.node.logs import log_fields
-from kvcore.node.tiers.bisection import PROBE, BulkCall, Failure, Retry, bisect, probe
+from kvcore.node.tiers.bisection import PROBE, BulkCall, FailedCall, Resend, bisect, probe
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import Tier
 
@@ -131,16 +131,16 @@ async def refresh_slots(refresh: BulkCall[RefreshRequest, bool], requests: Seque
     try:
         return await refresh(requests)
     except BackendError as error:
-        return await bisect(refresh, Failure(requests, error), partial(_empty_slot, refresh))
+        return await bisect(refresh, FailedCall(requests, error), partial(_empty_slot, refresh))
 
 
 async def _empty_slot(
-    refresh: BulkCall[RefreshRequest, bool], failure: Failure[RefreshRequest]
-) -> Sequence[bool] | Retry:
+    refresh: BulkCall[RefreshRequest, bool], failure: FailedCall[RefreshRequest]
+) -> Sequence[bool] | Resend:
     if not isinstance(failure.error, BackendError):
         raise failure.error
     if len(failure.items) > 1:
-        return Retry.IN_HALVES
+        return Resend.IN_HALVES
 
     await probe(refresh, RefreshRequest(PROBE.key, ZERO, None, 1))
 

@@ -84,7 +84,7 @@ def refresh_version(stored: Version, purge_horizon: Version) -> Version:
     return just_above(purge_horizon) if version_stamp(stored) < purge_horizon else stored
 
 
-class _Sample(NamedTuple):
+class _LogSample(NamedTuple):
     """The high watermarks of the log, and the time and the count of `distrust_cache` from before they were read."""
 
     at: float
@@ -172,7 +172,7 @@ class Invalidator:
 
         self._turn = _Turn(patience_s=min(_PATIENCE_S, settings.max_staleness_s / 4))
         self._step_limits = _STEP_LIMITS
-        self._unconfirmed: deque[_Sample] = deque(maxlen=_MAX_SAMPLES)  # oldest first
+        self._unconfirmed: deque[_LogSample] = deque(maxlen=_MAX_SAMPLES)  # oldest first
         self._caught_up: tuple[str, HighWatermarks] | None = None  # a valid checkpoint, and the ends that it covers
 
         self._error = ""
@@ -302,12 +302,12 @@ class Invalidator:
 
     # --- confirming ---------------------------------------------------------------------------------------------------
 
-    async def _take_sample(self, log: ChangeLogReader) -> _Sample:
+    async def _take_sample(self, log: ChangeLogReader) -> _LogSample:
         started_at = self._now_s()
         distrust_count = self._distrust_count
         watermarks = await log.watermarks()
         self.store_is_down = False
-        return _Sample(started_at, distrust_count, watermarks)
+        return _LogSample(started_at, distrust_count, watermarks)
 
     async def _read_checkpoint(self) -> str:
         try:

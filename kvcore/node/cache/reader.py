@@ -27,7 +27,7 @@ CacheReply = Entry | KvcoreError | None
 get_key: Final = attrgetter("key")
 
 
-class Fill(Enum):
+class NotFilled(Enum):
     """Why `CacheReader.fill` has not loaded a key."""
 
     BY_OTHERS = auto()
@@ -105,10 +105,10 @@ class CacheReader:
 
     async def fill(
         self, keys: Sequence[str], load: Callable[[Sequence[str]], Awaitable[Sequence[Entry | KvcoreError]]]
-    ) -> Sequence[Entry | KvcoreError | Fill]:
+    ) -> Sequence[Entry | KvcoreError | NotFilled]:
         """Take the leases on keys, `load` their entries from the store, cache the entries and return them.
 
-        The result of a key is `Fill.BY_OTHERS` if another reader has its lease, or has filled its slot meanwhile.
+        The result of a key is `NotFilled.BY_OTHERS` if another reader has its lease, or has filled its slot meanwhile.
 
         If a writer has the lease, the key is loaded but not cached. Waiting for the writer would not help: its write
         may fail, and the writers of a hot key take the lease from each other before any of them fills the slot.
@@ -135,7 +135,7 @@ class CacheReader:
 
             self._leases_refused.inc(len(keys) - len(keys_to_load))
             if not keys_to_load:
-                return [Fill.BY_OTHERS] * len(keys)
+                return [NotFilled.BY_OTHERS] * len(keys)
 
             entries = dict(zip(keys_to_load, await load(keys_to_load), strict=False))
             await self._install_loaded({key: entry for key, entry in entries.items() if key in leases.open}, leases)
@@ -146,7 +146,7 @@ class CacheReader:
         if len(entries) < len(keys_to_load):
             first_left_out = keys_to_load[len(entries)]
             keys = keys[: keys.index(first_left_out)]
-        return [entries.get(key, Fill.BY_OTHERS) for key in keys]
+        return [entries.get(key, NotFilled.BY_OTHERS) for key in keys]
 
     async def _install_loaded(self, loaded: Mapping[str, Entry | KvcoreError], leases: Leases) -> None:
         """Cache the loaded entries, except errors and large values. Filling a slot uses up its lease."""

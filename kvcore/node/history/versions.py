@@ -12,7 +12,7 @@ from kvcore.node.commits.builder import CommitBuilder, SnapshotReader
 from kvcore.node.commits.history_rows import VersionRecord, list_name, read_records, value_row_name, version_rows
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
-from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage
+from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
 from kvcore.wire.validation.entries import EntryValidator
 
 
@@ -93,7 +93,7 @@ class Versions:
             try:
                 results += await self._restore_page(author, page)
             except KvcoreError as error:
-                results += await bisect(partial(self._restore_page, author), Failure(page, error), _split_page)
+                results += await bisect(partial(self._restore_page, author), FailedCall(page, error), _split_page)
         return results
 
     async def _restore_page(self, author: str, page: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
@@ -102,10 +102,10 @@ class Versions:
         return await (commit() if len(page) == 1 else commit(max_bytes=self._max_bytes))
 
 
-async def _split_page(failure: Failure[Mutation]) -> Sequence[ApplyResult | KvcoreError] | Retry:
+async def _split_page(failure: FailedCall[Mutation]) -> Sequence[ApplyResult | KvcoreError] | Resend:
     """Let `bisect` use several commits if the replaced values are too large to read together, or after damage."""
     if isinstance(failure.error, ResponseTooLargeError) and len(failure.items) > 1:
-        return Retry.IN_HALVES
+        return Resend.IN_HALVES
     return await split_on_damage(failure)
 
 

@@ -21,7 +21,7 @@ import msgspec
 from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext, merge_contexts
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError, without_frames
 from kvcore.node.requester import abandoned_error
-from kvcore.node.tiers.bisection import BulkCall, Failure, Recover, bisect, split_on_bug
+from kvcore.node.tiers.bisection import BulkCall, FailedCall, Recover, bisect, split_on_bug
 from kvcore.node.tiers.deadlines import Deadlines
 from kvcore.node.tuning import TierTuning
 
@@ -222,7 +222,7 @@ class Batcher(Generic[ItemT, Reply]):
         try:
             return await self._call(arguments)
         except KvcoreError as error:
-            return await bisect(self._call, Failure(arguments, error), self._recover)
+            return await bisect(self._call, FailedCall(arguments, error), self._recover)
 
     async def aclose(self) -> None:
         """Wait until all items have a reply."""

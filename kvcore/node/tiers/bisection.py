@@ -28,7 +28,7 @@ ItemT = TypeVar("ItemT")
 Result = TypeVar("Result")
 
 
-class Failure(NamedTuple, Generic[ItemT]):
+class FailedCall(NamedTuple, Generic[ItemT]):
     """A bulk call that has failed. `failed_calls` also counts the earlier calls of the same bisection."""
 
     items: Sequence[ItemT]
@@ -36,7 +36,7 @@ class Failure(NamedTuple, Generic[ItemT]):
     failed_calls: int = 1
 
 
-class Retry(Enum):
+class Resend(Enum):
     """How to repeat a bulk call that has failed."""
 
     WHOLE = auto()
@@ -44,12 +44,12 @@ class Retry(Enum):
 
 
 BulkCall = Callable[[Sequence[ItemT]], Awaitable[Sequence[Result]]]
-Recover = Callable[[Failure[ItemT]], Awaitable[Sequence[Result] | Retry]]
+Recover = Callable[[FailedCall[ItemT]], Awaitable[Sequence[Result] | Resend]]
 """Returns the results of the failed items, or says how to try them again. If it raises an error, the bisection ends."""
 
 
 async def bisect(
-    call: BulkCall[ItemT, Result], failure: Failure[ItemT], recover: Recover[ItemT, Result]
+    call: BulkCall[ItemT, Result], failure: FailedCall[ItemT], recover: Recover[ItemT, Result]
 ) -> list[Result]:
     """Return the results for the items of a failed call. Like the call, this may return only the first results."""
     results: list[Result] = []
@@ -58,11 +58,11 @@ async def bisect(
     outcome = await recover(failure)
 
     while True:
-        if outcome is Retry.IN_HALVES:
+        if outcome is Resend.IN_HALVES:
             middle = len(part) // 2
             untried_parts.append(part[middle:])
             part = part[:middle]
-        elif outcome is not Retry.WHOLE:
+        elif outcome is not Resend.WHOLE:
             results += outcome
             has_stopped_early = len(outcome) < len(part)
             if has_stopped_early or not untried_parts:
@@ -73,14 +73,14 @@ async def bisect(
             outcome = await call(part)
         except KvcoreError as error:
             failed_calls += 1
-            outcome = await recover(Failure(part, error, failed_calls))
+            outcome = await recover(FailedCall(part, error, failed_calls))
 
 
-async def split_on_bug(failure: Failure[Any]) -> Sequence[KvcoreError] | Retry:
+async def split_on_bug(failure: FailedCall[Any]) -> Sequence[KvcoreError] | Resend:
     """Let a bug in the backend fail only the items that trigger it. Other errors fail all items."""
     items, error, failed_calls = failure
     if isinstance(error, BackendError) and len(items) > 1 and failed_calls < _MAX_FAILED_CALLS:
-        return Retry.IN_HALVES
+        return Resend.IN_HALVES
 
     # After the first failure, these items were also part of an earlier call, which may have had an effect.
     if isinstance(error, UnavailableError):
@@ -88,11 +88,11 @@ async def split_on_bug(failure: Failure[Any]) -> Sequence[KvcoreError] | Retry:
     return [copy_error(error) for _ in items]
 
 
-async def split_on_damage(failure: Failure[Any]) -> Sequence[KvcoreError] | Retry:
+async def split_on_damage(failure: FailedCall[Any]) -> Sequence[KvcoreError] | Resend:
     """Let damage in the store fail only the items that meet it. Other errors fail all items."""
     items, error, _ = failure
     if isinstance(error, DamagedStoreError) and error.outcome == "not-applied" and len(items) > 1:
-        return Retry.IN_HALVES
+        return Resend.IN_HALVES
     return [copy_error(error) for _ in items]
 
 

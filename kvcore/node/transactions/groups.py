@@ -39,7 +39,7 @@ from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.bisection import Failure, Retry, split_on_damage
+from kvcore.node.tiers.bisection import FailedCall, Resend, split_on_damage
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.evaluation import (
     Deferral,
@@ -367,7 +367,7 @@ class TransactionPath:
         )
         return transaction, write_keys, history_keys
 
-    async def _recover(self, failure: Failure[PendingTransaction]) -> _GroupResults | Retry:
+    async def _recover(self, failure: FailedCall[PendingTransaction]) -> _GroupResults | Resend:
         """Handle an error of `_commit_group`."""
         group, error, _ = failure
 
@@ -376,16 +376,16 @@ class TransactionPath:
         if isinstance(error, RequestError) or is_refused_for_space:
             is_reduced = _reduce_history(group, error)
             if is_reduced:
-                return Retry.WHOLE
+                return Resend.WHOLE
             if len(group) > 1:
-                return Retry.IN_HALVES
+                return Resend.IN_HALVES
 
         # With this error, the group has only one request here, because larger groups were split above.
         if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
             # The values are too large now, but this may be a retry of a request that succeeded when they were smaller.
             # So run the request without reading values: it gets its saved result if there is one, or else this error.
             group[0].refusal = response_too_large_error(self._max_bytes)
-            return Retry.WHOLE
+            return Resend.WHOLE
 
         # `BackendError` can mean that one value triggers a bug in the store, so the halves should run separately. But
         # the commit may have succeeded, so that is safe only if every request has an idempotency key.
@@ -393,7 +393,7 @@ class TransactionPath:
         if may_be_one_value and all(pending.digest for pending in group):
             for pending in group:
                 pending.in_doubt = True
-            return Retry.IN_HALVES
+            return Resend.IN_HALVES
 
         return await split_on_damage(failure)
 

@@ -81,13 +81,13 @@ class _FailedConditions(msgspec.Struct, array_like=True, tag=1):
     """The version that the key of each failed operation had, by the operation's index. Empty: the key did not exist."""
 
 
-class _Failure(msgspec.Struct, array_like=True, tag=2):
+class _SavedError(msgspec.Struct, array_like=True, tag=2):
     kind: str
     message: str
     limit_bytes: int = 0
 
 
-_Saved = _Success | _FailedConditions | _Failure | bytes
+_Saved = _Success | _FailedConditions | _SavedError | bytes
 """`bytes` is the compressed form of one of the other three types."""
 _DECODER: Final = msgpack_decoder(_Saved)
 
@@ -179,12 +179,12 @@ def _save_entries(entries: Sequence[Entry | None], operations: Sequence[Transact
     return _Success(saved, _size_bytes(omitted), _checksum(omitted)) if omitted else _Success(saved)
 
 
-def _save_error(error: KvcoreError) -> _FailedConditions | _Failure:
+def _save_error(error: KvcoreError) -> _FailedConditions | _SavedError:
     if isinstance(error, ConditionFailedError):
         failures = error.operations or (FailedCondition(0, "", error.version),)
         return _FailedConditions({failure.index: bytes.fromhex(failure.version or "") for failure in failures})
 
-    return _Failure(
+    return _SavedError(
         next(kind for kind in _ERRORS if isinstance(error, _ERRORS[kind])),
         str(error).encode()[:_MAX_MESSAGE_BYTES].decode(errors="ignore"),
         error.limit_bytes if isinstance(error, ValueTooLargeError) else 0,

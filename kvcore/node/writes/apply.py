@@ -13,7 +13,7 @@ from kvcore.model import ZERO, ApplyResult, ApplyStatus, Mutation, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.logs import log_fields
 from kvcore.node.metrics.families import WriteMetrics
-from kvcore.node.tiers.bisection import PROBE, BulkCall, Failure, Retry, bisect, probe
+from kvcore.node.tiers.bisection import PROBE, BulkCall, FailedCall, Resend, bisect, probe
 from kvcore.node.tiers.tier import Tier
 
 logger = logging.getLogger(__name__)
@@ -51,9 +51,9 @@ class StoreApplier:
         except KvcoreError as error:
             if not (_may_blame_a_mutation(error) or self._skip_unavailable_keys):
                 raise
-            return await self._apply_in_parts(Failure(mutations, error))
+            return await self._apply_in_parts(FailedCall(mutations, error))
 
-    async def _apply_in_parts(self, failure: Failure[Mutation]) -> list[ApplyResult]:
+    async def _apply_in_parts(self, failure: FailedCall[Mutation]) -> list[ApplyResult]:
         """Apply the mutations of a failed call, which may have stored some of them."""
         try:
             results = await bisect(self._store_apply, failure, self._recover)
@@ -61,11 +61,11 @@ class StoreApplier:
             raise error.after(may_have_applied=True) from error.__cause__
         return list(map(result_of_repeat, results))
 
-    async def _recover(self, failure: Failure[Mutation]) -> Sequence[ApplyResult] | Retry:
+    async def _recover(self, failure: FailedCall[Mutation]) -> Sequence[ApplyResult] | Resend:
         if not _may_blame_a_mutation(failure.error):
             await self._raise_unless_other_keys_work(failure.error)
         if len(failure.items) > 1:
-            return Retry.IN_HALVES
+            return Resend.IN_HALVES
 
         # Blame the mutation only if it fails right after the store has worked.
         await probe(self._store_apply, PROBE)

@@ -16,7 +16,7 @@ from kvcore.node.items import WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import NOBODY
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.bisection import Failure, Retry, bisect, split_on_damage
+from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import StoreApplier, WriteObserver
 
@@ -106,7 +106,7 @@ class _BatchWriter:
         self._observer.add(mutations, results)
         return results
 
-    async def recover(self, failure: Failure[Mutation]) -> Sequence[StoreReply] | Retry:
+    async def recover(self, failure: FailedCall[Mutation]) -> Sequence[StoreReply] | Resend:
         """Handle an error of `write_batch`. If the disk is full, apply the deletes alone, because they free space."""
         mutations, error, _ = failure
         if isinstance(error, UnavailableError):
@@ -121,5 +121,5 @@ class _BatchWriter:
         try:
             deleted = iter(await self.write_batch(deletes))
         except KvcoreError as second_error:
-            deleted = iter(await bisect(self.write_batch, Failure(deletes, second_error), self.recover))
+            deleted = iter(await bisect(self.write_batch, FailedCall(deletes, second_error), self.recover))
         return [next(deleted) if mutation.entry.value is None else copy_error(error) for mutation in mutations]

@@ -13,7 +13,7 @@ from kvcore_resp import handshake, keys, listings, strings, transactions
 from kvcore_resp.operations import KeyOperation
 from kvcore_resp.replies import CommandError, Reply
 from kvcore_resp.state import State
-from kvcore_resp.storage import Caller
+from kvcore_resp.storage import RespCaller
 
 
 class KeyCommand(msgspec.Struct, frozen=True):
@@ -24,14 +24,14 @@ class KeyCommand(msgspec.Struct, frozen=True):
         kind: How the command counts in the node's metrics. Every kind but "read" writes.
         build: Takes the `Database` and the arguments. It raises `RequestError` if an argument is not valid.
         needs_read_and_write: The command needs the scopes `read` and `write`, even without keys.
-        prepare: Takes the `State`, the `Caller` and the first argument, and loads what `build` needs.
+        prepare: Takes the `State`, the `RespCaller` and the first argument, and loads what `build` needs.
     """
 
     arity: int
     kind: RequestKind
     build: Callable[..., KeyOperation]
     needs_read_and_write: bool = False
-    prepare: Callable[[State, Caller, bytes], Awaitable[object]] | None = None
+    prepare: Callable[[State, RespCaller, bytes], Awaitable[object]] | None = None
 
 
 class SessionCommand(msgspec.Struct, frozen=True):
@@ -40,7 +40,7 @@ class SessionCommand(msgspec.Struct, frozen=True):
     Attributes:
         arity: As in `KeyCommand`.
         kind: As in `KeyCommand`. None: the command uses no keys, so it counts neither as a request nor for rate limits.
-        run: Takes the `State`, the `Caller` and the arguments.
+        run: Takes the `State`, the `RespCaller` and the arguments.
         in_multi: What happens after `MULTI`. With "hold-reply", the command runs, and `EXEC` returns its reply.
         is_open: The command needs no token.
         needs_read_and_write: As in `KeyCommand`.
@@ -65,13 +65,13 @@ def has_arity(command: Command, count: int) -> bool:
 
 
 def _stateless(arity: int, reply: Callable[..., Reply]) -> SessionCommand:
-    async def run(_state: State, _: Caller, *words: bytes) -> Reply:
+    async def run(_state: State, _: RespCaller, *words: bytes) -> Reply:
         return reply(*words)
 
     return SessionCommand(arity, None, run, in_multi="hold-reply", in_script=reply)
 
 
-async def _describe_commands(state: State, _caller: Caller, *words: bytes) -> Reply:
+async def _describe_commands(state: State, _caller: RespCaller, *words: bytes) -> Reply:
     """`COMMAND [COUNT | LIST]`."""
     match [word.upper() for word in words]:
         case []:

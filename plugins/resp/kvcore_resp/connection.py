@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 from kvcore.plugin import Grant, KvcoreError, OverloadedError, RequestError, UnauthenticatedError
 from kvcore_resp.commands import COMMANDS, Command
 from kvcore_resp.memory import CALL_BYTES, SMALL_BYTES, UNCOUNTED_BYTES, ConnectionMemory
-from kvcore_resp.metrics import Metrics
+from kvcore_resp.metrics import RespMetrics
 from kvcore_resp.parser import Parser
 from kvcore_resp.replies import Reply, encode
-from kvcore_resp.session import NO_TOKEN, Call, Session
+from kvcore_resp.session import NO_TOKEN, CommandCall, Session
 from kvcore_resp.state import Multi
 from kvcore_resp.storage import RespRequester, Storage
 
@@ -41,7 +41,7 @@ class _Server(Protocol):
     settings: Settings
     storage: Storage
     commands: Mapping[bytes, Command]
-    metrics: Metrics
+    metrics: RespMetrics
     schedule: Callable[[Connection], None]
 
     def open_session(self, address: str) -> Session: ...
@@ -66,7 +66,7 @@ class Connection(asyncio.Protocol):
     _transport: asyncio.Transport
 
     def __init__(self, server: _Server) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[CommandCall] = []
         self.is_busy = False
         self.is_closing = False
         self.step: asyncio.Task[None] | None = None
@@ -172,7 +172,7 @@ class Connection(asyncio.Protocol):
                 if command is not None:
                     words, size_bytes = command
                     name = words[0].lower()
-                    calls.append(Call(name, self._server.commands.get(name), words, size_bytes))
+                    calls.append(CommandCall(name, self._server.commands.get(name), words, size_bytes))
                     self._call_bytes += CALL_BYTES + size_bytes
         except RequestError as error:
             if not calls:  # otherwise the error comes again after their replies
@@ -261,7 +261,7 @@ class Connection(asyncio.Protocol):
 
     def keep_get(self, name: bytes) -> None:
         """Turn a lone `GET` that has counted for the rate limits into an ordinary call."""
-        self.calls.append(Call(b"get", COMMANDS[b"get"], [b"get", name], len(name), is_admitted=True))
+        self.calls.append(CommandCall(b"get", COMMANDS[b"get"], [b"get", name], len(name), is_admitted=True))
         self._call_bytes += CALL_BYTES + len(name)
 
     def proceed(self) -> None:

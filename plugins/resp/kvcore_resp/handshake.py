@@ -9,7 +9,7 @@ from kvcore.plugin import RequestError, UnauthenticatedError
 from kvcore_resp.operations import arity_error, parse_integer
 from kvcore_resp.replies import OK, CommandError, MissingFeatureError, Reply, Text, WrongPasswordError, quote
 from kvcore_resp.state import State
-from kvcore_resp.storage import Caller
+from kvcore_resp.storage import RespCaller
 
 _REDIS_VERSION: Final = "8.4.0"
 """Clients choose their commands by this version. `IFEQ` and `DELEX` came with Redis 8.4."""
@@ -30,7 +30,7 @@ _is_name: Final = re.compile(rb"[!-~]*").fullmatch
 _MAX_NAME_BYTES: Final = 1024
 
 
-async def auth(state: State, _: Caller, *words: bytes) -> Reply:
+async def auth(state: State, _: RespCaller, *words: bytes) -> Reply:
     """`AUTH [user] token`. The user does not matter."""
     if len(words) > 2:
         raise CommandError
@@ -56,7 +56,7 @@ async def _log_in(state: State, password: bytes) -> None:
     state.token = password.decode()
 
 
-async def hello(state: State, _: Caller, *words: bytes) -> Reply:
+async def hello(state: State, _: RespCaller, *words: bytes) -> Reply:
     """`HELLO [protocol [AUTH user token] [SETNAME name]]`."""
     protocol = parse_integer(words[0]) if words else state.protocol
     if protocol not in (2, 3):
@@ -94,7 +94,7 @@ async def hello(state: State, _: Caller, *words: bytes) -> Reply:
     }
 
 
-async def select(state: State, _: Caller, word: bytes) -> Reply:
+async def select(state: State, _: RespCaller, word: bytes) -> Reply:
     """`SELECT database`."""
     number = parse_integer(word)
     if number not in _DATABASES:
@@ -103,7 +103,7 @@ async def select(state: State, _: Caller, word: bytes) -> Reply:
     return OK
 
 
-async def client(state: State, _: Caller, subcommand: bytes, *words: bytes) -> Reply:
+async def client(state: State, _: RespCaller, subcommand: bytes, *words: bytes) -> Reply:
     """`CLIENT ID`, `GETNAME`, `SETNAME name` and `SETINFO attribute value`."""
     match subcommand.upper(), words:
         case b"ID", ():
@@ -120,14 +120,14 @@ async def client(state: State, _: Caller, subcommand: bytes, *words: bytes) -> R
     raise subcommand_error(b"client", subcommand)
 
 
-async def config(_state: State, _: Caller, subcommand: bytes, *patterns: bytes) -> Reply:
+async def config(_state: State, _: RespCaller, subcommand: bytes, *patterns: bytes) -> Reply:
     """`CONFIG GET pattern`. kvcore has none of the settings of Redis, but `redis-cli --stat` insists on this one."""
     if subcommand.upper() != b"GET":
         raise subcommand_error(b"config", subcommand)
     return {b"databases": b"16"} if b"databases" in patterns else {}
 
 
-async def info(state: State, _: Caller, *words: bytes) -> Reply:
+async def info(state: State, _: RespCaller, *words: bytes) -> Reply:
     """`INFO [section …]`. It has the numbers that `redis-cli --stat` shows."""
     metrics = state.metrics
     statistics: dict[str, dict[str, object]] = {
@@ -166,7 +166,7 @@ def time_() -> Reply:
     return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
 
 
-async def quit_(state: State, _: Caller, *_words: bytes) -> Reply:
+async def quit_(state: State, _: RespCaller, *_words: bytes) -> Reply:
     """`QUIT`."""
     state.has_quit = True
     return OK

@@ -17,7 +17,7 @@ from kvcore_resp.parser import WORD_BYTES
 from kvcore_resp.patterns import Pattern
 from kvcore_resp.replies import OK, CommandError, Reply
 from kvcore_resp.state import State
-from kvcore_resp.storage import Caller
+from kvcore_resp.storage import RespCaller
 
 _PAGE_KEYS: Final = 1000
 _MAX_MATCHING_S: Final = 0.005
@@ -28,7 +28,7 @@ _MAX_CURSOR: Final = 2**53 - 1
 """JavaScript would round a larger number."""
 
 
-async def keys(state: State, caller: Caller, pattern: bytes) -> Reply:
+async def keys(state: State, caller: RespCaller, pattern: bytes) -> Reply:
     """`KEYS pattern`."""
     names: list[bytes] = []
     total_bytes = 0
@@ -43,12 +43,12 @@ async def keys(state: State, caller: Caller, pattern: bytes) -> Reply:
     return names
 
 
-async def dbsize(state: State, caller: Caller) -> Reply:
+async def dbsize(state: State, caller: RespCaller) -> Reply:
     """`DBSIZE`."""
     return sum([len(page) async for page in _iter_pages(state, caller, Pattern(b"*"))])
 
 
-async def scan(state: State, caller: Caller, cursor: bytes, *words: bytes) -> Reply:
+async def scan(state: State, caller: RespCaller, cursor: bytes, *words: bytes) -> Reply:
     """`SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`."""
     if not cursor.isdigit() or len(cursor) > 20:
         raise CommandError("invalid cursor")
@@ -68,7 +68,7 @@ async def scan(state: State, caller: Caller, cursor: bytes, *words: bytes) -> Re
     return [b"%d" % next_cursor, names]
 
 
-async def flushdb(state: State, caller: Caller, *words: bytes) -> Reply:
+async def flushdb(state: State, caller: RespCaller, *words: bytes) -> Reply:
     """`FLUSHDB [ASYNC | SYNC]`. It keeps no undo, because each `cache.clear()` would fill the history."""
     if [word.upper() for word in words] not in ([], [b"ASYNC"], [b"SYNC"]):
         raise CommandError
@@ -95,7 +95,7 @@ async def flushdb(state: State, caller: Caller, *words: bytes) -> Reply:
             return OK
 
 
-async def _iter_pages(state: State, caller: Caller, pattern: Pattern) -> AsyncIterator[list[bytes]]:
+async def _iter_pages(state: State, caller: RespCaller, pattern: Pattern) -> AsyncIterator[list[bytes]]:
     after = None
     while True:
         claimed_bytes = caller.claim.size_bytes
@@ -109,7 +109,7 @@ async def _iter_pages(state: State, caller: Caller, pattern: Pattern) -> AsyncIt
 
 
 async def _list_page(
-    state: State, caller: Caller, pattern: Pattern, after: str | None, limit: int
+    state: State, caller: RespCaller, pattern: Pattern, after: str | None, limit: int
 ) -> tuple[list[bytes], str | None]:
     """Return the matching names among the next keys, and the key after which the listing continues, if any."""
     prefix = state.database.prefix
@@ -124,7 +124,7 @@ async def _list_page(
     return await state.storage.outage.repeat(list_page, caller.requester)
 
 
-async def _match(page: ScanPage, prefix: str, pattern: Pattern, caller: Caller) -> list[bytes]:
+async def _match(page: ScanPage, prefix: str, pattern: Pattern, caller: RespCaller) -> list[bytes]:
     names = []
     pause_at = time.monotonic() + _MAX_MATCHING_S
     for item in page.items:
@@ -137,13 +137,13 @@ async def _match(page: ScanPage, prefix: str, pattern: Pattern, caller: Caller) 
     return names
 
 
-async def _let_others_run(caller: Caller) -> None:
+async def _let_others_run(caller: RespCaller) -> None:
     if caller.requester.is_gone:
         raise RequestError("the client has closed the connection, so the listing was stopped")
     await asyncio.sleep(0)
 
 
-async def _save_position(state: State, caller: Caller, after: str) -> int:
+async def _save_position(state: State, caller: RespCaller, after: str) -> int:
     """Store a position, so that any node can continue there, and return its cursor.
 
     The cursor is a hash of the position. So a client that scans again and again reuses its rows, and a token that may
@@ -155,14 +155,14 @@ async def _save_position(state: State, caller: Caller, after: str) -> int:
     return cursor
 
 
-async def _load_position(state: State, caller: Caller, cursor: int) -> str:
+async def _load_position(state: State, caller: RespCaller, cursor: int) -> str:
     value = await state.storage.load_own(_get_cursor_name(state, caller, cursor), caller)
     if value is None:
         raise RequestError("invalid cursor: it has expired, or belongs to another token or database; start again at 0")
     return str(json.loads(value))
 
 
-def _get_cursor_name(state: State, caller: Caller, cursor: int) -> str:
+def _get_cursor_name(state: State, caller: RespCaller, cursor: int) -> str:
     return "cursors/" + _hash(caller.grant.name, state.database.prefix, cursor)
 
 

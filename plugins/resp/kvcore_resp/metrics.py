@@ -19,7 +19,7 @@ _DETAILS: Final = re.compile(r"""^operation \d+: |'(?:\\.|[^'\\])*'|"(?:\\.|[^"\
 """The parts of a message that can have a key or a value, which must not get into the log."""
 
 
-class Metrics(Collector):
+class RespMetrics(Collector):
     """Plain counters, because those of prometheus-client take a lock for each command.
 
     Attributes:

@@ -9,8 +9,8 @@ commands on keys, as many as can go together.
 
 A connection without a run, for example because its next command is `KEYS`, gets a task of its own.
 
-Most clients send one `GET`, and wait for its reply. If the cache has the key, such a *lone* `GET` needs no `Call` and
-no `KeyOperation`, which saves half of its CPU time.
+Most clients send one `GET`, and wait for its reply. If the cache has the key, such a *lone* `GET` needs no
+`CommandCall` and no `KeyOperation`, which saves half of its CPU time.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from kvcore_resp.operations import KeyOperation
 from kvcore_resp.outage import is_outage
 from kvcore_resp.replies import Reply, reply_bytes
 from kvcore_resp.session import NO_TOKEN
-from kvcore_resp.storage import Batch, Caller, ReadEntries, Storage
+from kvcore_resp.storage import CommandBatch, ReadEntries, RespCaller, Storage
 
 logger = logging.getLogger(__name__)
 
@@ -175,7 +175,9 @@ class _Round:
         ):
             self._transactions.append(run)
         else:
-            self._start_run(run, partial(self._storage.transact, Batch(operations, self._storage.max_reply_bytes)))
+            self._start_run(
+                run, partial(self._storage.transact, CommandBatch(operations, self._storage.max_reply_bytes))
+            )
 
     def _start_step(self, work: Callable[[], Awaitable[None]], connection: Connection) -> None:
         """Run work for a single connection, which cancels the work if it is lost."""
@@ -252,7 +254,7 @@ class _Round:
 
     async def _transact_together(self) -> None:
         runs, self._transactions = self._transactions, []
-        batches = [Batch(run.operations, self._storage.max_reply_bytes) for run in runs]
+        batches = [CommandBatch(run.operations, self._storage.max_reply_bytes) for run in runs]
         requests = [
             batch.build_request(self._grant.name, run.connection.requester)
             for run, batch in zip(runs, batches, strict=True)
@@ -266,14 +268,14 @@ class _Round:
             else:
                 self._finish(run.connection, batch.replies)
 
-    def _start_run(self, run: _Run, serve: Callable[[Caller], Awaitable[list[Reply]]]) -> None:
+    def _start_run(self, run: _Run, serve: Callable[[RespCaller], Awaitable[list[Reply]]]) -> None:
         """Serve a run in a task of its own."""
 
         async def work() -> None:
             requester = run.connection.requester
             try:
                 with self._storage.gateway.serving(requester) as claim:
-                    replies = await serve(Caller(self._grant, claim, requester))
+                    replies = await serve(RespCaller(self._grant, claim, requester))
             except KvcoreError as error:
                 self._fail(run, error.with_traceback(None))
             else:
@@ -290,7 +292,7 @@ class _Round:
         replies = []
         with self._storage.gateway.serving(connection.requester) as claim:
             state = connection.session.state
-            caller = Caller(self._grant, claim, connection.requester)
+            caller = RespCaller(self._grant, claim, connection.requester)
             for call in connection.calls:
                 replies.append(await connection.session.execute(call, caller))
                 if not state.multi.is_open or state.has_quit:

@@ -17,7 +17,7 @@ from kvcore_resp.operations import Database, KeyOperation, arity_error, parse_in
 from kvcore_resp.replies import OK, CommandError, MissingFeatureError, NoScriptError, Reply, quote
 from kvcore_resp.sandbox import Sandbox
 from kvcore_resp.state import State
-from kvcore_resp.storage import Caller
+from kvcore_resp.storage import RespCaller
 
 _MAX_SOURCE_BYTES: Final = 16 << 10
 """No limit on time can stop Lua's compiler, whose work can grow with the square of this size."""
@@ -64,7 +64,7 @@ class _Scripts:
         self._keep(digest, source)
         return self._build(database, source, digest, *words)
 
-    async def script(self, state: State, caller: Caller, subcommand: bytes, *words: bytes) -> Reply:
+    async def script(self, state: State, caller: RespCaller, subcommand: bytes, *words: bytes) -> Reply:
         """`SCRIPT LOAD script` and `SCRIPT EXISTS digest [digest …]`."""
         match subcommand.upper(), words:
             case b"LOAD", (source,):
@@ -76,7 +76,7 @@ class _Scripts:
                 raise arity_error(f"script|{subcommand.decode().lower()}")
         raise subcommand_error(b"script", subcommand)
 
-    async def fetch(self, state: State, caller: Caller, digest: bytes) -> bool:
+    async def fetch(self, state: State, caller: RespCaller, digest: bytes) -> bool:
         """Return True if this node has a script. If necessary, read the script from the store."""
         digest = digest.lower()
         if digest in self._sources or not _is_digest(digest):
@@ -93,7 +93,7 @@ class _Scripts:
         self._keep(digest, source)
         return True
 
-    async def _load(self, state: State, caller: Caller, source: bytes) -> Reply:
+    async def _load(self, state: State, caller: RespCaller, source: bytes) -> Reply:
         def compile_source(_: Draft, allowance: Allowance) -> Reply:
             with allowance:
                 self._sandbox.check(source)

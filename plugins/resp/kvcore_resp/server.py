@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from kvcore.plugin import Gateway, KvcoreError, PluginContext, RequestError, SettingsError
 from kvcore_resp.commands import Command
 from kvcore_resp.connection import Connection
-from kvcore_resp.metrics import Metrics
+from kvcore_resp.metrics import RespMetrics
 from kvcore_resp.outage import Outage
 from kvcore_resp.replies import CommandError
 from kvcore_resp.rounds import Scheduler
@@ -50,7 +50,7 @@ class Server:
         self.settings = settings
         self.storage = Storage(context.service, gateway, settings, prefix, Outage(outage_wait_s))
         self.commands = commands
-        self.metrics = Metrics(commands, self._connections)
+        self.metrics = RespMetrics(commands, self._connections)
         self._scheduler = Scheduler(self.storage)
         self.schedule: Callable[[Connection], None] = self._scheduler.schedule
 

@@ -14,7 +14,7 @@ from kvcore_resp.memory import SHORT_CALL_BYTES, has_wide_keys, key_bytes, queue
 from kvcore_resp.operations import KeyOperation, arity_error
 from kvcore_resp.replies import CommandError, MissingFeatureError, NoScriptError, Reply, quote
 from kvcore_resp.state import Multi, State, authorize
-from kvcore_resp.storage import Caller
+from kvcore_resp.storage import RespCaller
 
 NO_TOKEN: Final = Grant("", frozenset())
 """The grant of a connection without a valid token."""
@@ -23,7 +23,7 @@ _LARGE_BYTES: Final = 32 << 10
 """The arguments of a larger command are checked in a thread, because finding out if they are JSON can take long."""
 
 
-class Call(msgspec.Struct):
+class CommandCall(msgspec.Struct):
     """A command that waits for its reply.
 
     Attributes:
@@ -54,7 +54,7 @@ class Session:
         self._storage = state.storage
         self._thread = thread
 
-    def admit_run(self, calls: Sequence[Call], grant: Grant) -> tuple[list[KeyOperation], bool]:
+    def admit_run(self, calls: Sequence[CommandCall], grant: Grant) -> tuple[list[KeyOperation], bool]:
         """Return the operations of the first calls that can run together, and whether they need a transaction.
 
         If the first call is a read, the run ends before the first write. Otherwise it includes reads too, because a
@@ -108,7 +108,7 @@ class Session:
         history = self._storage.history
         return bool(history.prefixes) and any(map(history.covers, operation.keys))
 
-    async def execute(self, call: Call, caller: Caller) -> Reply:
+    async def execute(self, call: CommandCall, caller: RespCaller) -> Reply:
         """Run or queue any command, and return its reply."""
         if call.refusal is not None:
             return call.refusal
@@ -130,7 +130,7 @@ class Session:
             self.state.multi.has_lost_watch = True
         return reply
 
-    def _admit(self, call: Call, grant: Grant) -> Command:
+    def _admit(self, call: CommandCall, grant: Grant) -> Command:
         """Return the command of a call, if the client may send it now with this number of arguments."""
         command = call.command
         if grant is NO_TOKEN and not (isinstance(command, SessionCommand) and command.is_open):
@@ -162,7 +162,7 @@ class Session:
 
         return command
 
-    def _refuse(self, call: Call, error: KvcoreError) -> KvcoreError:
+    def _refuse(self, call: CommandCall, error: KvcoreError) -> KvcoreError:
         """Return the reply to a command that is neither run nor queued, and make its transaction fail."""
         if call.name == b"exec":
             self.state.multi = Multi()
@@ -172,7 +172,7 @@ class Session:
             self.state.multi = Multi(is_open=True, has_failed=True)
         return error
 
-    async def _run(self, call: Call, command: Command, caller: Caller) -> Reply:
+    async def _run(self, call: CommandCall, command: Command, caller: RespCaller) -> Reply:
         try:
             if isinstance(command, SessionCommand):
                 return await command.run(self.state, caller, *call.words[1:])
@@ -190,7 +190,7 @@ class Session:
             return error.with_traceback(None)  # a traceback would keep the values in a reference cycle
         return reply
 
-    async def _queue(self, call: Call, command: Command, caller: Caller) -> None:
+    async def _queue(self, call: CommandCall, command: Command, caller: RespCaller) -> None:
         if isinstance(command, KeyCommand):
             try:
                 operation = await self._build(call, command, caller)
@@ -217,7 +217,7 @@ class Session:
             multi.queued.append((operation, isinstance(command, KeyCommand) and command.kind != "read"))
             multi.size_bytes += queued_bytes(call.size_bytes, operation.keys, operation.script)
 
-    async def _build(self, call: Call, command: KeyCommand, caller: Caller) -> KeyOperation:
+    async def _build(self, call: CommandCall, command: KeyCommand, caller: RespCaller) -> KeyOperation:
         if command.prepare is not None:
             await command.prepare(self.state, caller, call.words[1])
 

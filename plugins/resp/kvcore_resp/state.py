@@ -3,7 +3,7 @@
 import msgspec
 
 from kvcore.plugin import Grant, Version
-from kvcore_resp.metrics import Metrics
+from kvcore_resp.metrics import RespMetrics
 from kvcore_resp.operations import Database, KeyOperation
 from kvcore_resp.storage import RespRequester, Storage
 
@@ -34,7 +34,7 @@ class State(msgspec.Struct):
     """The state of a connection. `token` is empty until `AUTH` succeeds, and `has_quit` closes the connection."""
 
     storage: Storage
-    metrics: Metrics
+    metrics: RespMetrics
     database: Database
     id: int
     requester: RespRequester = msgspec.field(default_factory=RespRequester)

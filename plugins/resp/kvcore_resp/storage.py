@@ -55,7 +55,7 @@ class RespRequester(Requester, eq=False, gc=False):
     has_slow_scripts: bool = False
 
 
-class Caller(msgspec.Struct, frozen=True):
+class RespCaller(msgspec.Struct, frozen=True):
     """Whom a task serves: what the token allows, the claim that counts the memory, and the client."""
 
     grant: Grant
@@ -99,7 +99,7 @@ class ReadEntries:
         raise NotImplementedError
 
 
-class Batch:
+class CommandBatch:
     """Operations that run in order, and are stored together. An error of Redis fails only its own operation.
 
     A pipeline has no `watched`. If a later operation reaches a limit of kvcore, the batch ends before it, and that
@@ -213,7 +213,7 @@ class Storage:
         return Database(number, f"{self._prefix}{number}/", self.gateway.check_entry)
 
     async def read(
-        self, operations: Sequence[KeyOperation], caller: Caller, *, from_store: bool = False
+        self, operations: Sequence[KeyOperation], caller: RespCaller, *, from_store: bool = False
     ) -> list[Reply]:
         """Return the replies of operations that only read."""
         keys = list({key for operation in operations for key in operation.keys})
@@ -246,7 +246,7 @@ class Storage:
         return replies
 
     async def _read_part(
-        self, keys: Sequence[str], value_keys: set[str], caller: Caller, *, from_store: bool
+        self, keys: Sequence[str], value_keys: set[str], caller: RespCaller, *, from_store: bool
     ) -> dict[str, Entry | KvcoreError | None]:
         """Return the entry or the error of each key. Only `value_keys` keep their values."""
         results = await self._read_keys(keys, caller, from_store=from_store)
@@ -270,7 +270,7 @@ class Storage:
         return found
 
     async def _read_keys(
-        self, keys: Sequence[str], caller: Caller, *, from_store: bool
+        self, keys: Sequence[str], caller: RespCaller, *, from_store: bool
     ) -> dict[str, ReadResult | KvcoreError]:
         """Return what the service has for each key. During an outage, ask again for the keys that have failed."""
         results: dict[str, ReadResult | KvcoreError] = {}
@@ -292,24 +292,24 @@ class Storage:
                 raise
         return results
 
-    async def read_versions(self, keys: Sequence[str], caller: Caller) -> dict[str, Version | None]:
+    async def read_versions(self, keys: Sequence[str], caller: RespCaller) -> dict[str, Version | None]:
         """Return the current version of each key, or None if the key does not exist."""
         return {key: _get_version(entry) for key, entry in (await self._read_metadata(keys, caller)).items()}
 
-    async def _read_metadata(self, keys: Sequence[str], caller: Caller) -> dict[str, Entry | None]:
+    async def _read_metadata(self, keys: Sequence[str], caller: RespCaller) -> dict[str, Entry | None]:
         async def read() -> list[Entry | None]:
             async with self.gateway.turn("read", len(keys)):
                 return await self.service.transact([Get(key, needs_value=False) for key in keys])
 
         return dict(zip(keys, await self.outage.repeat(read, caller.requester), strict=True))
 
-    async def load_own(self, name: str, caller: Caller) -> bytes | None:
+    async def load_own(self, name: str, caller: RespCaller) -> bytes | None:
         """Return the value of one of the plugin's own keys from the store, or None."""
         (result,) = (await self._read_keys([_OWN_PREFIX + name], caller, from_store=True)).values()
         entry = unwrap(result).entry
         return None if entry is None else entry.value
 
-    async def save_own(self, name: str, value: bytes, ttl_s: int, caller: Caller) -> None:
+    async def save_own(self, name: str, value: bytes, ttl_s: int, caller: RespCaller) -> None:
         """Store one of the plugin's own keys. The name must determine the value, so that a second write is harmless."""
         write = Write(_OWN_PREFIX + name, value, detect_media_type(value), ttl_s)
 
@@ -320,7 +320,9 @@ class Storage:
 
         await self.outage.repeat(save, caller.requester)
 
-    async def transact(self, batch: Batch, caller: Caller, failure: KvcoreError | None = None) -> list[Reply]:
+    async def transact(
+        self, batch: CommandBatch, caller: RespCaller, failure: KvcoreError | None = None
+    ) -> list[Reply]:
         """Run a batch, and return its replies. `failure` is the error of a first attempt, if there was one."""
         request = batch.build_request(caller.grant.name, caller.requester)
         self.check_key_count(len(request.operations))
@@ -349,12 +351,12 @@ class Storage:
                 return batch.replies
             failure = None
 
-    async def write(self, operation: KeyOperation, caller: Caller, size_bytes: int = 0) -> Reply:
+    async def write(self, operation: KeyOperation, caller: RespCaller, size_bytes: int = 0) -> Reply:
         """Run the operation of a command of `size_bytes`, in parts if it has too many keys and allows that."""
         parts = [operation] if operation.for_part is None else map(operation.for_part, self._split(operation.keys))
         replies: list[Reply] = []
         for part in parts:
-            batch = Batch([part], self.max_reply_bytes)
+            batch = CommandBatch([part], self.max_reply_bytes)
             batch.size_bytes = size_bytes
             try:
                 (reply,) = await self.transact(batch, caller)

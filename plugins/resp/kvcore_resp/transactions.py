@@ -4,10 +4,10 @@ from kvcore.plugin import RequestError
 from kvcore_resp.memory import watched_bytes
 from kvcore_resp.replies import OK, CommandError, NullArray, Reply
 from kvcore_resp.state import Multi, State, authorize
-from kvcore_resp.storage import Batch, Caller, WatchError
+from kvcore_resp.storage import CommandBatch, RespCaller, WatchError
 
 
-async def multi(state: State, _: Caller) -> Reply:
+async def multi(state: State, _: RespCaller) -> Reply:
     """`MULTI`."""
     if state.multi.is_open:
         raise CommandError("MULTI calls can not be nested")
@@ -15,7 +15,7 @@ async def multi(state: State, _: Caller) -> Reply:
     return OK
 
 
-async def exec_(state: State, caller: Caller) -> Reply:
+async def exec_(state: State, caller: RespCaller) -> Reply:
     """`EXEC`."""
     prepared = state.multi
     if not prepared.is_open:
@@ -30,7 +30,9 @@ async def exec_(state: State, caller: Caller) -> Reply:
         for operation, is_write in prepared.queued:  # the grant may have changed since the command was queued
             authorize(caller.grant, operation, is_write)
 
-        batch = Batch([operation for operation, _ in prepared.queued], state.storage.max_reply_bytes, prepared.watched)
+        batch = CommandBatch(
+            [operation for operation, _ in prepared.queued], state.storage.max_reply_bytes, prepared.watched
+        )
         batch.may_write = any(is_write for _, is_write in prepared.queued)
         batch.size_bytes = prepared.size_bytes
         return await state.storage.transact(batch, caller)
@@ -40,7 +42,7 @@ async def exec_(state: State, caller: Caller) -> Reply:
         state.multi = Multi()
 
 
-async def discard(state: State, _: Caller) -> Reply:
+async def discard(state: State, _: RespCaller) -> Reply:
     """`DISCARD`."""
     if not state.multi.is_open:
         raise CommandError("DISCARD without MULTI")
@@ -48,7 +50,7 @@ async def discard(state: State, _: Caller) -> Reply:
     return OK
 
 
-async def watch(state: State, caller: Caller, *names: bytes) -> Reply:
+async def watch(state: State, caller: RespCaller, *names: bytes) -> Reply:
     """`WATCH key [key …]`."""
     prepared = state.multi
     if prepared.is_open:
@@ -71,7 +73,7 @@ async def watch(state: State, caller: Caller, *names: bytes) -> Reply:
     return OK
 
 
-async def unwatch(state: State, _: Caller) -> Reply:
+async def unwatch(state: State, _: RespCaller) -> Reply:
     """`UNWATCH`. Inside `MULTI` it does nothing, because `EXEC` checks the watched keys before it runs any command."""
     if not state.multi.is_open:
         state.multi = Multi()

@@ -38,7 +38,7 @@ _COPIED_BACKUP: Final = (
 class DatabaseFile:
     """An open database with the connections `writer` and `reader`.
 
-    A *checkpoint* copies the pages of the write-ahead log (WAL) into the database file, so that the WAL can be reused.
+    In SQLite, a checkpoint copies the write-ahead log (WAL) into the database file, so that the WAL can be reused.
 
     Attributes:
         checkpoint_problem: Why checkpoints fail, or an empty string.

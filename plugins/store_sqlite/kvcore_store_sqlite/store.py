@@ -62,7 +62,7 @@ from kvcore_store_sqlite.schema import BackupSeries, read_backup_series, read_id
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import statement
-from kvcore_store_sqlite.writer import DiskWriter, Written
+from kvcore_store_sqlite.writer import DiskWriter, WorkResult
 
 _LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=64 << 20)
 _APPLIED: Final = ApplyStatus.APPLIED
@@ -225,7 +225,7 @@ class SqliteStore(Store, Status):
 
         commit = Commit()
 
-        def work() -> Written[None]:
+        def work() -> WorkResult[None]:
             nonlocal commit
             commit = decide(read_snapshot(self._connection, transaction, self._damage))
             for mutation in commit.writes:
@@ -233,7 +233,7 @@ class SqliteStore(Store, Status):
                     raise RejectedByStoreError(reason)
 
             write_commit(self._connection, commit, self._now_ms())
-            return Written(None, has_changes=bool(commit.writes or commit.results))
+            return WorkResult(None, has_changes=bool(commit.writes or commit.results))
 
         try:
             await self._writer.run(work, frees_space=lambda: self._counts_as_delete(commit))
@@ -302,7 +302,7 @@ class SqliteStore(Store, Status):
 
     # --- in a transaction: see `writer.Work` --------------------------------------------------------------------------
 
-    def _write(self, mutations: Sequence[Mutation]) -> Written[list[ApplyResult]]:
+    def _write(self, mutations: Sequence[Mutation]) -> WorkResult[list[ApplyResult]]:
         """Write the rows of mutations and their record in the change log."""
         allowed, unapplied = self._check_rules(mutations)
         written = rows.write(self._connection, allowed)
@@ -323,7 +323,7 @@ class SqliteStore(Store, Status):
         changelog.append(self._connection, record)
 
         results = [unapplied.get(write.key) or ApplyResult(_APPLIED, write.entry.version) for write in mutations]
-        return Written(results, has_changes=bool(record))
+        return WorkResult(results, has_changes=bool(record))
 
     def _repairs(self, mutation: Mutation, stored: Entry | None) -> bool:
         """Return True if a mutation has lost only against a damaged entry. `stored` is from `_read_intact`."""
@@ -383,22 +383,22 @@ class SqliteStore(Store, Status):
             return not _has_puts(commit.writes)
         return self._database.space.has_half_the_spare_space()
 
-    def _execute(self, name: str, bindings: apsw.Bindings) -> Written[None]:
+    def _execute(self, name: str, bindings: apsw.Bindings) -> WorkResult[None]:
         self._connection.execute(statement(name), bindings)
-        return Written(None, has_changes=self._connection.changes() > 0)
+        return WorkResult(None, has_changes=self._connection.changes() > 0)
 
-    def _purge(self, before: Version, limit: int) -> Written[PurgeResult]:
+    def _purge(self, before: Version, limit: int) -> WorkResult[PurgeResult]:
         result = purge.purge(self._connection, now_ms=self._now_ms(), before_ms=version_ms(before), limit=limit)
-        return Written(result, has_changes=result.removed > 0)
+        return WorkResult(result, has_changes=result.removed > 0)
 
-    def _test_write(self) -> Written[bool]:
+    def _test_write(self) -> WorkResult[bool]:
         # A value is written twice: to the write-ahead log, then to the database file.
         has_space = self._database.space.has_space(_MIN_FREE_BYTES + 2 * self._refused_bytes)
         if has_space:
             self._refused_bytes = 0
             # Write a page of the database without changing its content.
             self._connection.pragma("user_version", self._connection.pragma("user_version"))
-        return Written(has_space, has_changes=has_space)
+        return WorkResult(has_space, has_changes=has_space)
 
 
 def _has_puts(mutations: Sequence[Mutation]) -> bool:

@@ -25,14 +25,14 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Written(msgspec.Struct, Generic[T]):
+class WorkResult(msgspec.Struct, Generic[T]):
     """The result of `Work`. Without changes, its transaction is rolled back, which needs no write to the disk."""
 
     result: T
     has_changes: bool
 
 
-Work = Callable[[], Written[T]]
+Work = Callable[[], WorkResult[T]]
 """A function that writes in an open transaction.
 
 If the disk is full or an index is damaged, the transaction is rolled back and the function is called again.
@@ -138,7 +138,7 @@ class DiskWriter:
         if self._closed:
             raise unavailable("not-applied")("it has been closed")
 
-    def _begin_and_write(self, work: Work[T], make_room: Callable[[], bool]) -> Written[T]:
+    def _begin_and_write(self, work: Work[T], make_room: Callable[[], bool]) -> WorkResult[T]:
         """Run `work` in a new transaction, and leave the transaction open if there is anything to commit.
 
         If `make_room` returns False after `work`, roll back and raise `DiskFullError`.
@@ -170,7 +170,7 @@ class DiskWriter:
             self._commit()
         return written.result
 
-    def _rebuild_indexes(self) -> Written[None]:
+    def _rebuild_indexes(self) -> WorkResult[None]:
         """Make the indexes agree with the rows, because SQLite refuses to change a row that differs from its index."""
         logger.error("the database is damaged, so its indexes are rebuilt; `kvctl sqlite check` lists the damaged keys")
         self._connection.pragma("temp_store", "file")  # there may be too many keys to sort them in memory
@@ -179,7 +179,7 @@ class DiskWriter:
                 self._connection.execute(statement("reindex", table))
         finally:
             self._connection.pragma("temp_store", "memory")
-        return Written(None, has_changes=True)
+        return WorkResult(None, has_changes=True)
 
     def _commit(self) -> None:
         try:
@@ -238,7 +238,7 @@ class DiskWriter:
         Deleting keys does not shrink the log, so on a full disk this is the only way to free its space.
         """
         written = self._begin_and_write(
-            lambda: Written(None, has_changes=changelog.shorten(self._connection)),
+            lambda: WorkResult(None, has_changes=changelog.shorten(self._connection)),
             partial(self._space.may_borrow, frees_space=True),
         )
         if not written.has_changes:
