@@ -4,5 +4,5 @@
 `kvcore.testing`.
 """
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = ("__version__",)

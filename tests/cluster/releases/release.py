@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.1.0"
-PREVIOUS_COMMIT: Final = "256e767e573cbe6ac29d62453353388a49a0f7ad"
+PREVIOUS_VERSION: Final = "0.2.0"
+PREVIOUS_COMMIT: Final = "0a1582a309fec85ddcc19ae9acb5015ed78ea998"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))

@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -39,12 +41,25 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Release:
 
 
 @pytest.fixture
+def resp_ports() -> list[int]:
+    """Provide a Redis port for each node."""
+    return [free_port(), free_port()]
+
+
+@pytest.fixture
 def topology(
-    previous: Release, redis_servers: RedisServers, rabbitmq_cluster: RabbitCluster, database: Database, tmp_path: Path
+    previous: Release,
+    resp_ports: list[int],
+    redis_servers: RedisServers,
+    rabbitmq_cluster: RabbitCluster,
+    database: Database,
+    tmp_path: Path,
 ) -> Iterator[Topology]:
     """Provide the full stack on the previous release, which has also created the tables and the queues."""
     token_file = write_token_file(tmp_path, operator=FILE_TOKEN)
-    topology = Topology(redis_servers, rabbitmq_cluster, database, name="releases", token_file=token_file)
+    flags = {f"node-{number}": [f"--set=plugins.resp.port={port}"] for number, port in enumerate(resp_ports, 1)}
+    servers = (redis_servers, rabbitmq_cluster, database)
+    topology = Topology(*servers, name="releases", flags=lambda name: flags.get(name, ()), token_file=token_file)
     service = topology.service
 
     previous.kvctl("store", "migrate", f"--config={service.config}")
@@ -97,7 +112,16 @@ def create_token(node: NodeProcess) -> str:
         return client.admin.create_token("shop", scopes=["read", "write"]).token
 
 
-def test_a_cluster_is_upgraded_under_load_and_goes_back(previous: Release, topology: Topology, tmp_path: Path) -> None:
+def send(port: int, *words: str | int, token: str = FILE_TOKEN) -> Any:
+    """Send one command to a Redis port, and return the reply."""
+    client: Any = redis.Redis(HOST, port, password=token, socket_timeout=30)
+    with client:
+        return client.execute_command(*words)
+
+
+def test_a_cluster_is_upgraded_under_load_and_goes_back(
+    previous: Release, topology: Topology, resp_ports: list[int], tmp_path: Path
+) -> None:
     """With the steps of the guide, no request of either release's client fails, and no write or token is lost."""
     service, url = topology.service, topology.proxy.url
     first, second = service.nodes
@@ -114,7 +138,10 @@ def test_a_cluster_is_upgraded_under_load_and_goes_back(previous: Release, topol
         replace([first], CURRENT, applications)
         token = create_token(first)
         assert get(first, "/whoami", token).status_code == 200
-        assert get(second, "/whoami", token).status_code == 401
+        wait_until(lambda: get(second, "/whoami", token).is_success, timeout_s=30, what="the old node knows the token")
+        with ThreadPoolExecutor(8) as threads:
+            counts = threads.map(lambda port: send(port, "INCR", "visits"), resp_ports * 50)
+        assert sorted(counts) == list(range(1, 101))
         previous.kvctl("status", url=first.url)
         CURRENT.kvctl("status", url=second.url)
 
@@ -125,7 +152,7 @@ def test_a_cluster_is_upgraded_under_load_and_goes_back(previous: Release, topol
         assert topology.mutation_count() > 0, "no message of a new node has reached an old worker"
 
         replace(service.nodes, previous, applications)
-        assert get(first, "/whoami", token).status_code == 401
+        assert get(first, "/whoami", token).status_code == 200
 
     print(f"orders: {old.count_orders()} with the old client, {new.count_orders()} with the new client")
     CURRENT.check_orders(url, old.prefix, old.count_orders())
@@ -140,29 +167,30 @@ def test_a_cluster_is_upgraded_under_load_and_goes_back(previous: Release, topol
 
 
 def test_each_release_opens_the_sqlite_database_of_the_other(previous: Release, tmp_path: Path) -> None:
-    """Each node serves the other release's client. Stored tokens and the keys of Redis clients survive the way back."""
-    with sqlite_node(previous, tmp_path) as node:
-        CURRENT.place_order(node.url, "before/")
-
+    """Each node serves the other release's client. Tokens, the keys of Redis clients and scripts survive both ways."""
     port = free_port()
-    with sqlite_node(CURRENT, tmp_path, KVCORE_PLUGINS__RESP__PORT=str(port)) as node:
+    variables = {"KVCORE_PLUGINS__RESP__PORT": str(port)}
+
+    with sqlite_node(previous, tmp_path, **variables) as node:
+        CURRENT.place_order(node.url, "before/")
+        token = create_token(node)
+        assert send(port, "INCR", "visits", token=token) == 1
+
+    with sqlite_node(CURRENT, tmp_path, **variables) as node:
         previous.check_orders(node.url, "before/", 1)
         previous.place_order(node.url, "upgraded/")
+        digest = send(port, "SCRIPT LOAD", "return redis.call('INCR', KEYS[1])", token=token)
+        assert send(port, "EVALSHA", digest, 1, "visits", token=token) == 2
 
-        token = create_token(node)
-        with redis.Redis(HOST, port, password=token) as redis_client:
-            redis_client.set("greeting", "hello")
-
-    with sqlite_node(previous, tmp_path) as node, Client(node.url, token=FILE_TOKEN) as client:
+    with sqlite_node(previous, tmp_path, **variables) as node, Client(node.url, token=FILE_TOKEN) as client:
         CURRENT.check_orders(node.url, "upgraded/", 1)
         CURRENT.place_order(node.url, "back/")
-        assert get(node, "/kv/redis/0/greeting").text == "hello"
-        assert get(node, "/whoami", token).status_code == 401
+        assert send(port, "INCR", "visits", token=token) == 3
         client.admin.erase_history(prefix="")  # the history is stored next to the tokens
 
-    with sqlite_node(CURRENT, tmp_path) as node:
+    with sqlite_node(CURRENT, tmp_path, **variables) as node:
         previous.check_orders(node.url, "back/", 1)
-        assert get(node, "/whoami", token).status_code == 200
+        assert send(port, "EVALSHA", digest, 1, "visits", token=token) == 4
 
 
 def test_the_previous_release_opens_a_new_sqlite_database(previous: Release, tmp_path: Path) -> None:
@@ -175,14 +203,14 @@ def test_the_previous_release_opens_a_new_sqlite_database(previous: Release, tmp
         previous.place_order(node.url, "old/")
 
 
-@pytest.mark.parametrize("command", ["serve", "worker"])
-def test_the_previous_release_refuses_the_redis_port(previous: Release, tmp_path: Path, command: str) -> None:
-    """So the guide adds the setting after the upgrade, and removes the setting before the way back."""
+@pytest.mark.parametrize("setting", ["scripts = false", "outage_wait_s = 5"])
+def test_the_previous_release_refuses_the_new_settings(previous: Release, tmp_path: Path, setting: str) -> None:
+    """So the changelog adds these settings with the upgrade, and removes them before the way back."""
     config = tmp_path / "kvcore.toml"
-    config.write_text(f"[plugins.resp]\nport = {free_port()}\n")
+    config.write_text(f"[plugins.resp]\nport = {free_port()}\n{setting}\n")
 
-    with pytest.raises(ServerError, match=r"plugins\.resp"):
-        previous.kvctl(command, f"--config={config}", "--port=0")
+    with pytest.raises(ServerError, match=setting.split()[0]):
+        previous.kvctl("serve", f"--config={config}", "--port=0")
 
 
 def test_the_plugins_of_the_previous_release_work(previous: Release, tmp_path: Path) -> None:
