@@ -1,5 +1,6 @@
 """Generated commands get the same replies from a node as from Redis, down to the text of each error.
 
+They also leave the same keys, values and expiries, because a reply does not show all that its command has changed.
 The generator leaves out only what "Differences from Redis" in docs/use/redis-clients.md lists.
 """
 
@@ -10,6 +11,7 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +20,7 @@ import pytest
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerProcess
-from kvcore_resp.commands import COMMANDS
+from kvcore_resp.commands import COMMANDS, KeyCommand
 from tests.plugins.resp.lua_programs import generate_script
 from tests.plugins.resp.wire import Wire, Words
 from tests.support.fixtures import required
@@ -30,6 +32,7 @@ PATTERN_PARTS = [*"**??[]^-\\ab12", "user:", "[a-u]", "[^a]", "[2-1]"]
 STEP_S = 1000
 """Any two expiries differ by at least this much, so that `GT` and `LT` do not depend on the speed of the test."""
 ABOUT_THE_SERVER = {b"auth", b"hello", b"quit", b"info", b"command", b"config", b"time"}
+KEY_WRITERS = [name for name, command in COMMANDS.items() if isinstance(command, KeyCommand) and command.kind != "read"]
 
 
 class Generator:
@@ -37,7 +40,7 @@ class Generator:
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self._durations_s = [STEP_S * steps for steps in self.random.sample(range(1, 10**6), 20_000)]
+        self._durations_s = cycle(STEP_S * steps for steps in self.random.sample(range(1, 10**6), 20_000))
 
     def pick(self, *choices: Any) -> Any:
         """Return one of the arguments."""
@@ -50,7 +53,7 @@ class Generator:
             odd: int | str = self.pick(0, -1, "x", "1.5", -(2**63), 5 if is_absolute else 2**63 - 1)
             return odd
 
-        seconds = self._durations_s.pop() + (int(time.time()) if is_absolute else 0)
+        seconds = next(self._durations_s) + (int(time.time()) if is_absolute else 0)
         return seconds * 1000 if unit.startswith("P") else seconds
 
     def options(self, names: str) -> Iterator[Any]:
@@ -62,10 +65,11 @@ class Generator:
             elif name.startswith(("EX", "PX")):
                 yield self.expiry(name)
 
-    def on_keys(self) -> Words:
-        """Return a command that `MULTI` allows."""
+    def on_keys(self, *keys: str) -> Words:
+        """Return a command that `MULTI` allows, on two given keys or on any keys."""
         pick = self.pick
-        key, other, value = pick(*KEYS), pick(*KEYS), pick(*VALUES)
+        key, other = keys or (pick(*KEYS), pick(*KEYS))
+        value = pick(*VALUES)
         expire, unit = pick(("EXPIRE", "EX"), ("PEXPIRE", "PX"), ("EXPIREAT", "EXAT"), ("PEXPIREAT", "PXAT"))
         words: Words = pick(
             lambda: (pick("GET", "get", "STRLEN", "TYPE", "GETDEL", "PERSIST", "INCR", "DECR"), key),
@@ -101,6 +105,32 @@ class Generator:
         )
         return sequence
 
+    def sequences(self, count: int) -> Iterator[list[Words]]:
+        """Yield this many random sequences. A hundred times between them, four commands that write meet fresh keys.
+
+        Random sequences are not enough, because most writes remove an expiry, and overwrite each other's results.
+        """
+        names = cycle(KEY_WRITERS)
+        for number in range(count):
+            if number % (count // 100) == 0:
+                keys = self.random.sample(KEYS, len(KEYS))
+                yield [self.fill(key) for key in keys]
+                yield [self.named(next(names), key, other) for key, other in zip(keys[::2], keys[1::2], strict=True)]
+            yield self.sequence()
+
+    def named(self, name: bytes, key: str, other: str) -> Words:
+        """Return a command with this name."""
+        for _ in range(10_000):
+            words = self.on_keys(key, other)
+            if str(words[0]).lower().encode() == name:
+                return words
+        pytest.fail(f"`on_keys` lacks the command {name!r}")
+
+    def fill(self, key: str) -> Words:
+        """Return a command that gives a key a value, which is often a counter, and usually an expiry."""
+        expiry = ("EX", next(self._durations_s)) if self.random.random() < 0.75 else ()
+        return ("SET", key, self.pick(7, self.pick(*VALUES)), *expiry)
+
 
 def normalize(commands: list[Words], replies: list[Any]) -> list[Any]:
     """Sort listings, and round the TTLs. A node cannot know that Redis lacks a command too."""
@@ -124,6 +154,14 @@ def normalize(commands: list[Words], replies: list[Any]) -> list[Any]:
             case _:
                 normalized.append(reply)
     return normalized
+
+
+def read_keys(server: Wire) -> dict[bytes, tuple[bytes, int]]:
+    """Return all keys of the selected database, each with its value and its rounded TTL."""
+    keys = server("KEYS", "*")
+    commands: list[Words] = [(name, key) for key in keys for name in ("GET", "TTL")]
+    replies = normalize(commands, server.pipeline(*commands))
+    return {key: (value, ttl) for key, value, ttl in zip(keys, replies[::2], replies[1::2], strict=True)}
 
 
 @pytest.fixture(scope="module")
@@ -173,7 +211,7 @@ def kvcore_config(store: str, tmp_path: Path, request: pytest.FixtureRequest) ->
         pytest.param("database", 1000, marks=pytest.mark.slow),
     ],
 )
-def test_the_replies_are_those_of_redis(
+def test_commands_reply_and_write_as_in_redis(
     kvcore_config: dict[str, Any], redis_port: int, protocol: int, sequences: int
 ) -> None:
     """Half of the sequences are pipelines, because the node runs their commands together."""
@@ -183,20 +221,14 @@ def test_the_replies_are_those_of_redis(
         redis("FLUSHALL")
         assert type(node("HELLO", protocol)) is type(redis("HELLO", protocol))
 
-        for number in range(sequences):
-            commands = generator.sequence()
+        for number, commands in enumerate(generator.sequences(sequences)):
             replies = node.pipeline(*commands) if number % 2 else [node(*words) for words in commands]
             assert normalize(commands, replies) == normalize(commands, redis.pipeline(*commands)), commands
+            assert read_keys(node) == read_keys(redis), commands
             names += [str(words[0]).lower().encode() for words in commands]
 
     print(f"{len(names)} commands")
     assert COMMANDS.keys() - names == ABOUT_THE_SERVER
-
-
-def read_keys(server: Wire) -> list[Any]:
-    """Return the values and the rounded TTLs of the keys that scripts use."""
-    commands: list[Words] = [("MGET", "a", "b"), ("TTL", "a"), ("TTL", "b"), ("DBSIZE",)]
-    return normalize(commands, server.pipeline(*commands))
 
 
 def without_lines(reply: Any) -> Any:
