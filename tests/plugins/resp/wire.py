@@ -46,8 +46,9 @@ def write_tokens(file: Path, **grants: tuple[list[str], str]) -> str:
 class Wire:
     """One connection. A reply is bytes, an integer, a list, a dict, or else its line, such as "+OK" or "$-1"."""
 
-    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
-        plain = socket.create_connection((HOST, port), timeout=20)
+    def __init__(self, to: int | socket.socket, tls: ssl.SSLContext | None = None) -> None:
+        """Connect to a port, or use a socket that is connected already."""
+        plain = socket.create_connection((HOST, to), timeout=20) if isinstance(to, int) else to
         self.socket = plain if tls is None else tls.wrap_socket(plain, server_hostname=HOST)
         self._file = self.socket.makefile("rb")
 
