@@ -24,8 +24,6 @@ from tests.support.intercepting_proxy import Forward, intercepting_proxy
 from tests.support.kvctl import kvctl
 from tests.support.tokens import bearer, new_token, write_token_file
 
-pytestmark = pytest.mark.slow
-
 OPERATOR = new_token()
 
 
@@ -60,6 +58,7 @@ def test_kvctl_creates_lists_and_revokes(guarded: NodeProcess) -> None:
     assert "no token" in run(guarded, "token revoke shop", exit_code=1)
 
 
+@pytest.mark.slow
 def test_only_the_option_url_takes_precedence_over_a_token_file(guarded: NodeProcess, tmp_path: Path) -> None:
     """KVCORE_URL counts only without a token file, so scripts that manage a file keep working."""
     file = str(write_token_file(tmp_path, local=new_token()))
@@ -75,6 +74,7 @@ def test_only_the_option_url_takes_precedence_over_a_token_file(guarded: NodePro
     assert "either" in list_tokens("--url", guarded.url, "--file", file)
 
 
+@pytest.mark.slow
 async def test_a_lost_response_loses_no_token(guarded: NodeProcess) -> None:
     """The retry of a creation gets a token that works, and the retry of a revocation succeeds."""
     to_lose = {"POST", "DELETE"}
@@ -98,6 +98,7 @@ async def test_a_lost_response_loses_no_token(guarded: NodeProcess) -> None:
                 await client.admin.create_token("wide", scopes=["read"], prefixes="shop/")
 
 
+@pytest.mark.slow
 def test_the_log_and_the_status_name_a_busy_token(guarded: NodeProcess) -> None:
     """The fast path and the handlers count alike. Pages that need no token show no name."""
     token = run(guarded, "token create importer --scope read --prefix a/")
@@ -120,6 +121,7 @@ def test_the_log_and_the_status_name_a_busy_token(guarded: NodeProcess) -> None:
     assert token not in "".join(guarded.lines)
 
 
+@pytest.mark.slow
 def test_a_token_named_anybody_is_named_like_any_other(guarded: NodeProcess) -> None:
     """A node without tokens uses the same name for its callers, and names no author."""
     token = run(guarded, "token create anybody --scope read --scope write")
@@ -133,6 +135,7 @@ def test_a_token_named_anybody_is_named_like_any_other(guarded: NodeProcess) -> 
     )
 
 
+@pytest.mark.slow
 def test_tokens_survive_a_new_encryption_key_and_can_be_reset_after_damage(tmp_path: Path) -> None:
     """A rewrite includes their row, or removing the old key would lock every client out."""
     keys, database = tmp_path / "keys", tmp_path / "kv.db"
@@ -161,6 +164,7 @@ def test_tokens_survive_a_new_encryption_key_and_can_be_reset_after_damage(tmp_p
         assert json.loads(node.get("/health")[1])["status"] == "healthy"
 
 
+@pytest.mark.slow
 async def test_requests_that_wait_do_not_outlast_a_revocation(tmp_path: Path) -> None:
     """That holds for the fast path, for handlers, and for the routes of plugins."""
     settings = {"profile": "memory", "auth.file": str(write_token_file(tmp_path, operator=OPERATOR))}

@@ -13,6 +13,7 @@ import pytest
 
 from deploy.servers.process import wait_until
 from kvcore.http.server.gateway import NodeGateway
+from kvcore.node.auth.tokens import TokenAuthenticator
 from kvcore.node.auth.usage import TokenUsage
 from kvcore.plugin import (
     Entry,
@@ -259,13 +260,13 @@ def test_a_revoked_token_fails_on_its_open_connection(connect: Connect, redis: W
 
 
 @with_settings(store={"backend": "fake", "deadline_s": 7}, limits={"read_deadline_s": 30, "write_deadline_s": 30})
-@pytest.mark.parametrize("ending", ["revoked", pytest.param("expired", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("ending", ["revoked", "expired"])
 def test_the_end_of_a_token_frees_all_that_it_holds(
     connect: Connect, redis: Wire, http: httpx.Client, store: FakeStore, ending: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its connections are silent, leave replies unread, or wait for a listing."""
     redis("SET", "big", MEGABYTE)
-    expires_at = datetime.now(UTC) + timedelta(seconds=6 if ending == "expired" else 3600)
+    expires_at = datetime.now(UTC) + timedelta(hours=1)
     token = create_token(http, expires_at=expires_at.isoformat())
     idle, queueing, uploading, not_reading, listing = (connect(token) for _ in range(5))
 
@@ -284,6 +285,8 @@ def test_the_end_of_a_token_frees_all_that_it_holds(
 
     if ending == "revoked":
         http.delete("/admin/tokens", params={"name": "app"}).raise_for_status()
+    else:  # the property hides the clock of the authenticator that the node already has
+        monkeypatch.setattr(TokenAuthenticator, "_clock", property(lambda _: expires_at.timestamp), raising=False)
     assert idle.read() == "-NOAUTH the token has expired or was revoked"
     wait_until(lambda: metric(http, "kvcore_http_buffered_bytes") == 0, timeout_s=2, what="all memory is free")
     assert metric(http, "kvcore_resp_connections") == 1

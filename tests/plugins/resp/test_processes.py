@@ -144,7 +144,6 @@ def test_a_stopping_node_does_not_reset_a_client_that_still_sends(tmp_path: Path
         assert int(client("GET", "a")) == acknowledged
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_a_paused_node_drops_the_writes_of_clients_that_have_left() -> None:
     """The clients may have written newer values through another node."""
@@ -152,9 +151,16 @@ def test_a_paused_node_drops_the_writes_of_clients_that_have_left() -> None:
     with running_node({"plugins.resp.port": str(port)}) as node, Wire(port) as client:
         client("SET", "kept", 1)
         node.signal(signal.SIGSTOP)
-        for words in (("SET", "a", 1), ("INCR", "b"), ("MSET", *range(40)), ("FLUSHDB",)):
+        for payload in (
+            pack("SET", "a", 1),
+            pack("INCR", "b") * 3,
+            pack("MSET", *range(40)),
+            pack("MULTI") + pack("INCR", "c") + pack("EXEC"),
+            pack("EVAL", "redis.call('INCR', KEYS[1])", 1, "d"),
+            pack("FLUSHDB"),
+        ):
             with Wire(port) as leaver:
-                leaver.socket.sendall(pack(*words))
+                leaver.socket.sendall(payload)
         node.signal(signal.SIGCONT)
 
         def have_ended() -> bool:

@@ -242,8 +242,7 @@ async def test_no_token_key_or_address_is_shown(mode: Mode, caplog: pytest.LogCa
     assert not any(text in metrics for text in ("a-private-key", "127.0.0.1"))
 
 
-@pytest.mark.slow
-@only(WITH_TOKENS)
+@only(["jwt", *(pytest.param(mode, marks=pytest.mark.slow) for mode in WITH_TOKENS if mode != "jwt")])
 async def test_a_broken_file_changes_nothing_and_a_revoked_watcher_gets_nothing(mode: Mode) -> None:
     """The node counts the broken file. After the last token is revoked, it refuses everybody."""
     async with mode.serve() as client, asyncio.timeout(30):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import AsyncMock
@@ -24,8 +26,10 @@ from kvcore.node.logs import hash_key
 from kvcore.node.runtime import Node
 from kvcore.system.reloading import reload_all
 from tests.support.fake_plugins import FakePlugin, FakeStore
+from tests.support.fakes import loop_ms
 from tests.support.tokens import bearer, new_token, write_token_file
 from tests.unit.http.nodes import serve_node
+from tests.unit.http.test_fast_path import HOST, JSON_TYPE, open_server, request
 
 OPERATOR = new_token()
 EXPIRY = "2100-01-01T00:00:00Z"
@@ -104,6 +108,53 @@ async def test_a_change_counts_at_once_here_and_soon_elsewhere(api: Api, file: P
         assert "/problems/unauthenticated" in (await asyncio.wait_for(here, 0.01)).text
         assert "/problems/unauthenticated" in (await asyncio.wait_for(there, 1.1)).text
         assert await other.status(token) == 401
+
+
+async def test_the_expiry_of_a_token_ends_its_watchers(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing happens on the stream, and no row of the store changes."""
+    token = await api.create("shop", expires_at=EXPIRY)
+    watcher = asyncio.create_task(api.http.get("/changes", headers=bearer(token) | {"Accept": "text/event-stream"}))
+    await asyncio.sleep(3)
+    assert not watcher.done()
+
+    monkeypatch.setattr(api.node.authenticator, "_clock", datetime.fromisoformat(EXPIRY).timestamp)
+
+    assert "/problems/unauthenticated" in (await asyncio.wait_for(watcher, 1.1)).text
+    assert await api.status(token) == 401
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+async def test_a_read_that_waits_does_not_outlast_a_revocation(
+    file: Path, monkeypatch: pytest.MonkeyPatch, fast_path: bool
+) -> None:
+    """A client could otherwise ask in advance for a value that is written after the revocation."""
+    monkeypatch.setattr(auth, "_MIN_WAIT_S", 0)
+    token = new_token()
+    operator = (HOST, JSON_TYPE, f"Authorization: Bearer {OPERATOR}")
+    creation = json.dumps({"name": "shop", "scopes": ["read"], "token": token}).encode()
+
+    async with open_server(fast_path=fast_path, auth__file=str(file)) as server:
+        assert await server.statuses(request("POST /admin/tokens", creation, operator)) == [200]
+        line = f"GET /kv/a?min_version={version_at(loop_ms())}&wait=10000"
+        (reader,) = server.send(request(line, headers=(HOST, f"Authorization: Bearer {token}")))
+        await asyncio.sleep(0.1)
+
+        server.send(request("DELETE /admin/tokens?name=shop", headers=operator))
+        await asyncio.sleep(0.1)
+        assert not reader.written
+
+        assert await server.statuses(request("PUT /kv/a", b"1", operator)) == [200]
+        assert reader.count_responses(401) == 1
+
+
+async def test_a_token_outlives_the_token_that_created_it(api: Api) -> None:
+    """So after a leak, the operator must look for such tokens."""
+    lead = await api.create("lead", scopes=["read", "admin"])
+    token = await api.create("shop", caller=lead)
+
+    (await api.revoke("lead")).raise_for_status()
+
+    assert await api.status(token) == 200
 
 
 async def test_a_caller_grants_no_more_than_it_has(api: Api) -> None:
@@ -197,6 +248,7 @@ async def test_an_outage_keeps_known_tokens_and_leaves_others_undecided(api: Api
         assert await asyncio.wait_for(api.status(token), 0.01) == 200
         assert await api.status(new_token()) == 401
         assert "cannot read" in (await api.listing())["detail"]
+        assert (await api.revoke("shop")).status_code == 503
         assert await late.status(token) == 503
         assert await late.status("") == 401
         assert await late.status(OPERATOR) == 200
@@ -414,6 +466,16 @@ async def test_the_log_names_who_creates_deletes_and_undoes(api: Api, caplog: py
     assert deletion["fields"] == {"key": "cart/", "token": "operator"}
     assert undo["fields"] == {"token": "operator"}
     assert "cart/" not in caplog.text
+
+
+async def test_the_log_names_who_revokes(api: Api, caplog: pytest.LogCaptureFixture) -> None:
+    """After a restore, the operator needs these lines to revoke the tokens again."""
+    caplog.set_level("INFO", "kvcore")
+    await api.create("shop")
+
+    await api.revoke("shop")
+
+    assert "'operator' has asked to revoke the token 'shop': done" in caplog.text
 
 
 async def test_the_log_names_an_expired_token_once(
