@@ -26,6 +26,21 @@ _SLOW_CONFORMANCE_TESTS: Final = {
     "test_lists_each_stable_key_once[transact]",
     "test_lists_what_was_written_before_it[transact]",
     "test_reads_many_large_values[transact]",
+    "test_lists_an_entry_until_it_expires[transact]",
+    "test_a_purge_frees_a_value_once_it_expires[transact]",
+    # The memory backends run these in the short suite, and the other backends run a close variant.
+    "test_transactions_on_different_keys_save_one_result",
+    "test_delivers_a_message_as_often_as_it_was_published",
+    "test_many_publish_at_once",
+    "test_consumers_compete",
+    "test_settled_messages_are_not_redelivered[superseded]",
+    "test_settled_messages_are_not_redelivered[rejected]",
+    "test_unacked_messages_are_redelivered_when_the_consumer_fails",
+    "test_a_waiting_consumer_gets_requeued_messages",
+    "test_a_probe_waits_until_it_is_settled[different]",
+    "test_stays_usable_when_publishers_are_cancelled",
+    "test_dead_letters_rejected_mutations_if_declared",
+    "test_lists_a_rejected_probe_before_it_returns_if_declared",
 }
 """Left out of a sampled suite. They are in kvcore.testing, which cannot use this repository's markers."""
 

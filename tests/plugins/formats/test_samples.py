@@ -46,6 +46,11 @@ RELEASES = sorted(folder.name for folder in SAMPLES.glob("[0-9]*"))
 
 OpenNode = Callable[..., AbstractContextManager[str]]
 
+oldest_release_unless_slow = pytest.mark.parametrize(
+    "release", [RELEASES[0], *(pytest.param(name, marks=pytest.mark.slow) for name in RELEASES[1:])], indirect=True
+)
+"""For the tests that take seconds. The oldest release needs the most migrations."""
+
 
 @pytest.fixture(params=RELEASES)
 def release(request: pytest.FixtureRequest) -> Path:
@@ -185,6 +190,7 @@ def test_uses_the_sqlite_database(release: Path, open_node: OpenNode, tmp_path: 
     run_kvctl("sqlite", "check", "--path", path)
 
 
+@oldest_release_unless_slow
 def test_restores_the_sqlite_backup(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
     """The backup passes its check, and has everything that the database had."""
     path = tmp_path / "restored.db"
@@ -194,6 +200,7 @@ def test_restores_the_sqlite_backup(release: Path, open_node: OpenNode, tmp_path
         _check_database(client, _read_json(release / "sqlite.json"))
 
 
+@oldest_release_unless_slow
 def test_repairs_the_sqlite_database(release: Path, open_node: OpenNode, tmp_path: Path) -> None:
     """A migration does not rewrite rows, so a repair must recognise the rows of every release."""
     path = _unpack(release / "sqlite.db.gz", tmp_path)
@@ -207,6 +214,7 @@ def test_repairs_the_sqlite_database(release: Path, open_node: OpenNode, tmp_pat
         _check_database(client, _read_json(release / "sqlite.json"))
 
 
+@oldest_release_unless_slow
 def test_restores_the_postgresql_dump(release: Path, open_node: OpenNode, database: Database) -> None:
     """The dump works after the commands that the guide gives for a restore."""
     if database.kind != "postgresql":

@@ -84,7 +84,7 @@ def test_locking_and_unlocking_can_be_retried(http: httpx.Client) -> None:
     assert [send(http, method, "a") for method in ("UNLOCK", "LOCK")] == [423, 423]
 
 
-@pytest.mark.parametrize("address", ["shop", "shop/lock", "shop//lock/"])
+@pytest.mark.parametrize("address", ["shop", "shop/lock", pytest.param("shop//lock/", marks=pytest.mark.slow)])
 def test_no_method_harms_the_state_or_gives_a_false_lock(http: httpx.Client, address: str) -> None:
     """A run that gets 200 holds the lock. Only a release frees the lock, and a release can be retried."""
     http.post("shop", json={"serial": 1}).raise_for_status()

@@ -16,6 +16,7 @@ from kvcore_queue_rabbitmq import FACTORY
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 
+@pytest.mark.sampled
 class TestRabbitQueue(QueueConformance):
     """The suite."""
 

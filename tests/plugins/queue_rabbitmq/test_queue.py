@@ -146,6 +146,7 @@ async def test_an_unexpected_error_while_subscribing_is_reported(
     assert await drain(queue, 1)
 
 
+@pytest.mark.slow
 async def test_a_node_is_not_counted_in_place_of_a_worker(queue: RabbitQueue) -> None:
     """A reply from a consumer of "refreshes" says nothing about the writes that a silent worker holds."""
     async with queue.consume("refreshes", 1):
@@ -158,7 +159,7 @@ async def test_a_node_is_not_counted_in_place_of_a_worker(queue: RabbitQueue) ->
         assert await count({"writes": 1, "refreshes": 0}) is None
 
 
-@pytest.mark.parametrize("lost", ["queue", "exchange"])
+@pytest.mark.parametrize("lost", [pytest.param("queue", marks=pytest.mark.slow), "exchange"])
 async def test_held_writes_are_counted_again_after_a_silent_loss(
     settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:

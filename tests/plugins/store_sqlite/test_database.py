@@ -90,10 +90,11 @@ def write_and_kill(path: Path, first: int, lines: int) -> dict[str, int]:
     return confirmed
 
 
-async def test_a_killed_process_loses_no_confirmed_write(path: Path) -> None:
-    """After each of several kills the database is intact and has every confirmed batch, none of them in part."""
+@pytest.mark.parametrize("kills", [[150], pytest.param([0, 150, 287], marks=pytest.mark.slow)], ids=["once", "often"])
+async def test_a_killed_process_loses_no_confirmed_write(path: Path, kills: list[int]) -> None:
+    """After each kill the database is intact and has every confirmed batch, none of them in part."""
     confirmed: dict[str, int] = {}
-    for lines in (0, 150, 287):
+    for lines in kills:
         confirmed |= write_and_kill(path, max(confirmed.values(), default=0) + 1, lines)
         async with open_sqlite(SqliteSettings(path=str(path))) as store:
             for writer, number in confirmed.items():

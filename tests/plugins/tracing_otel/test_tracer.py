@@ -166,7 +166,10 @@ async def test_the_sdk_can_be_disabled(collector: Collector, monkeypatch: pytest
     assert collector.spans == []
 
 
-@pytest.mark.parametrize(("ack", "steps"), [("accepted", ["queue.publish", "writes process"]), ("stored", [])])
+@pytest.mark.parametrize(
+    ("ack", "steps"),
+    [("accepted", ["queue.publish", "writes process"]), pytest.param("stored", [], marks=pytest.mark.slow)],
+)
 async def test_a_write_is_one_trace(collector: Collector, ack: str, steps: list[str]) -> None:
     """Request, queue, worker and store belong to the trace of the caller; background work makes no spans."""
     plugins = load_plugins()
