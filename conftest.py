@@ -22,6 +22,7 @@ from kvcore.system import secret
 pytest_plugins = [
     "tests.support.encrypted_nodes",
     "tests.support.fixtures",
+    "tests.support.idle",
     "tests.support.isolation",
     "tests.support.results",
     "tests.support.short_suite",

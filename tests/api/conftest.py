@@ -3,29 +3,52 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import httpx
 import pytest
 
-from deploy.servers import Database, Service
+from deploy.servers import Database, ServerError, Service
 from deploy.servers.nodes import NodeProcess, running_node
+from deploy.servers.process import wait_until
 from tests.api.calls import Endpoint, make_client
 from tests.support.fixtures import required
 from tests.support.poison_node import PoisonNode, poison_node
 from tests.support.topology import SETTINGS, Topology, build_proxy
 
+_GAUGES = ("kvcore_http_buffered_bytes ", "kvcore_http_requests_in_progress ", "kvcore_watchers ")
+
+
+@contextmanager
+def _expect_idle_metrics_at_end(node: NodeProcess) -> Iterator[None]:
+    """Do what `tests/support/idle.py` does, as far as the metrics of another process allow."""
+
+    def read_gauges() -> list[str]:
+        with make_client(node) as client:
+            return [line for line in client.get("/metrics").text.splitlines() if line.startswith(_GAUGES)]
+
+    idle_gauges = read_gauges()  # they count the request that reads them
+    assert len(idle_gauges) == len(_GAUGES)
+
+    yield
+
+    with suppress(ServerError):  # the assertion shows the values
+        wait_until(lambda: read_gauges() == idle_gauges, timeout_s=20, what="the node is idle")
+    assert read_gauges() == idle_gauges, "still counted after the last test that used this node"
+
 
 @pytest.fixture(scope="session")
 def embedded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     """Provide a node on the embedded profile."""
-    with running_node({"store.sqlite.path": str(tmp_path_factory.mktemp("node") / "kvcore.db")}) as node:
+    settings = {"store.sqlite.path": str(tmp_path_factory.mktemp("node") / "kvcore.db")}
+    with running_node(settings) as node, _expect_idle_metrics_at_end(node):
         yield node
 
 
 @pytest.fixture(scope="session")
 def queue_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoisonNode]:
     """Provide a node with a queue, whose store can be told to refuse writes."""
-    with poison_node(tmp_path_factory.mktemp("queued")) as node:
+    with poison_node(tmp_path_factory.mktemp("queued")) as node, _expect_idle_metrics_at_end(node.process):
         yield node
 
 

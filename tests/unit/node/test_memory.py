@@ -14,6 +14,11 @@ from kvcore.node.metrics.families import Metrics
 MIB = 1 << 20
 
 
+@pytest.fixture
+def _idle_at_end() -> None:
+    """Turn the check for leaks off, because these tests make claims of their own and keep them."""
+
+
 def make_budget(wait_s: float = 60) -> MemoryBudget:
     """Return a budget whose levels are 4, 6 and 8 MiB, and whose queue has 8 places."""
     return MemoryBudget(LimitSettings(buffered_bytes=8 * MIB, read_deadline_s=wait_s), Metrics())

@@ -161,6 +161,8 @@ async def test_a_read_that_has_waited_for_its_version_keeps_the_deadline(monkeyp
         asyncio.get_running_loop().time() - started_at <= cluster.settings.limits.read_deadline_s + 0.1
     )  # of virtual time
 
+    cluster.heal()  # the call would otherwise hang for a minute after the test
+
 
 async def test_min_version_is_not_satisfied_by_an_older_entry_in_the_cache() -> None:
     """The store is asked instead."""
