@@ -429,7 +429,6 @@ def test_a_client_may_send_a_long_pipeline_before_it_reads(redis: Wire, http: ht
     wait_until(lambda: metric(http, "kvcore_http_buffered_bytes") == 0, timeout_s=10, what="all memory is free")
 
 
-@pytest.mark.slow
 @with_settings(http={"head_timeout_s": 1, "body_timeout_s": 1, "send_timeout_s": 1})
 def test_slow_clients_are_closed_but_idle_clients_are_not(connect: Connect, redis: Wire, http: httpx.Client) -> None:
     """Their memory becomes free."""

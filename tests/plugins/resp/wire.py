@@ -55,6 +55,10 @@ class Wire:
         return self
 
     def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection."""
         self._file.close()
         self.socket.close()
 
