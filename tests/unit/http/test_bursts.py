@@ -27,6 +27,7 @@ from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Node
 from kvcore.node.tuning import TierTuning, Tuning
 from kvcore.testing.waiting import eventually
+from tests.support.idle import expect_idle_at_end
 from tests.unit.http.nodes import open_app, serve_node
 from tests.unit.http.protocol_harness import CHUNKED, GET, FakeTransport, ProtocolHarness
 from tests.unit.http.test_fast_path import open_server
@@ -83,6 +84,7 @@ async def test_a_burst_of_batches_leaves_space_in_the_batchers(fast_path: bool) 
         assert not any(b'"status":503' in transport.written for transport in transports)
 
 
+@expect_idle_at_end()
 async def test_the_wait_for_a_turn_is_limited() -> None:
     """Waiting requests leave a part of `limits.concurrent_requests` free, and other kinds of work do not wait."""
     turns, loop = Turns(LimitSettings(concurrent_requests=4), Metrics()), asyncio.get_running_loop()
@@ -97,6 +99,7 @@ async def test_the_wait_for_a_turn_is_limited() -> None:
         assert await asyncio.gather(*(measure_refusal() for _ in range(4))) == [14, 14, 14, 0]
 
 
+@expect_idle_at_end()
 async def test_a_client_that_has_given_up_gets_no_turn() -> None:
     """Otherwise its retry would wait behind its own first attempt."""
     turns = Turns(LimitSettings(), Metrics())

@@ -16,6 +16,7 @@ PAYLOADS = (
     *REQUESTS.values(),
     encode("GET /kv/" + "k" * 20_000),
     encode("GET /changes?after=beginning&values=true"),
+    encode("POST /batch", {"operations": [{"op": "unknown", "key": "a"}] * 200}),  # refused once it has its memory
     *[encode("GET /keys")] * 4,  # more listings than there are turns
 )
 _PAST_ALL_TIMEOUTS_S = 100
