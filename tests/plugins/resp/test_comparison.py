@@ -145,6 +145,8 @@ def normalize(commands: list[Words], replies: list[Any]) -> list[Any]:
                 normalized.append(reply.replace("-UNSUPPORTED", "-ERR"))
             case "EXEC", list():
                 normalized.append(normalize(queued, reply))
+            case "HELLO", list() | dict():
+                normalized.append(type(reply))
             case "KEYS", list():
                 normalized.append(sorted(reply))
             case "SCAN", [cursor, names]:
@@ -256,3 +258,53 @@ def test_scripts_reply_and_write_as_in_redis(
             words: tuple[Any, ...] = ("EVAL", script, 2, "a", "b", rng.choice(VALUES), rng.choice(NUMBERS))
             assert without_lines(node(*words)) == without_lines(redis(*words)), words
             assert read_keys(node) == read_keys(redis), words
+
+
+RARE_COMMANDS = r"""
+AUTH a | AUTH a b c | AUTH default a | HELLO | HELLO 1 | HELLO 2 x | HELLO 2 AUTH a | HELLO 2 SETNAME | GET missing
+HELLO 3 AUTH default a SETNAME first | CLIENT GETNAME | HELLO | GET missing | MULTI | GET a | EXEC
+HELLO 2 setname second auth default a | CLIENT GETNAME | HELLO 3 SETNAME third x | CLIENT GETNAME | GET missing
+PING a b | MULTI | PING a b | INCRBY a x | EXEC | MULTI | EXEC x | EXEC | MULTI | GET | SET a 1 | EXEC
+WATCH | MULTI | EXEC | MULTI | WATCH a | EXEC | WATCH a | SET a 1 | MULTI | UNWATCH | EXEC
+WATCH a | SET a 2 | UNWATCH | MULTI | EXEC | WATCH a | SET a 3 | WATCH a | MULTI | EXEC
+DELEX a x | DELEX a x 3 | DELEX a IFEQ 3 x | DELEX a IFEQ 4 | DELEX a IFEQ 3 | DELEX a IFEQ 3
+SET a 1 | EXPIREAT a 4000000000 XX | EXPIREAT a 4000000000 GT | EXPIREAT a 4000000000 NX | EXPIREAT a 4000000000 GT
+EXPIREAT a 4000000000 LT | EXPIRE a 1 GT LT | EXPIRE a 1 NX GT | EXPIRE a 1 XX GT LT | RENAME a a | GETEX a | PERSIST a
+MULTI | SET a 1 PX 1 | DEL a | EXEC | SET a 1 | GETEX a IFNE 1 | GETEX a PERSIST | MSET a 1 b | MSETNX a 1 b
+SET a 1 PX 9223372036854775807 | EXPIRE a 9223372036854775807 | DECRBY a -9223372036854775808
+SCAN 0 COUNT 99 MATCH | SCAN 0 x 1 | SCAN 0 COUNT 99 MATCH a TYPE STRING | SCAN 0 COUNT 99 TYPE hash
+EVAL return -1 | EVAL return 1 | EVAL return 0 | EVAL return | EVALSHA a | EVALSHA a 0 | SCRIPT | SCRIPT LOAD | SCRIPT EXISTS
+MSET ab 1 abb 1 ba 1 b 1 - 1 ] 1 a* 1 a\ 1 | KEYS [] | KEYS [^] | KEYS [b-a] | KEYS [^a]* | KEYS [\]] | KEYS [a | KEYS a\
+KEYS a\* | KEYS a*b | KEYS ab*b | KEYS *b*b | KEYS *a*? | KEYS ?? | KEYS a**
+"""
+RARE_NUMBERS = (
+    "2^62, -2^62, 2^62 + 1024, 2^63, -2^63, -2^64, 1/0, -1/0, 1e-6, 1e-7, 1.5e-6, 1.2345678e-3, 1.2345678e-4, "
+    "1234.1234567, 12345.1234567, 12345.123456, 1234567890123e7, 50000000001e8, 12345678901234567e3"
+)
+RARE_SCRIPTS = [
+    *(f"return {{{number}, redis.call('ECHO', {number})}}" for number in RARE_NUMBERS.split(", ")),
+    "return redis.pcall()",
+    "return {true, false, type, 1}",
+    "return {ok = 'a\\0b'}",
+    "return {redis.call('MGET', KEYS[2])[1] == false, redis.call('GET', KEYS[2]) == false}",
+    "redis.call('SET', KEYS[1], 1) return {redis.call('DEL', KEYS[1]), redis.call('DEL', KEYS[1]), redis.call('GET', KEYS[1])}",
+    "\nerror('in the second line')",
+]
+
+
+@pytest.mark.servers
+@pytest.mark.usefixtures("kvcore_url")
+@pytest.mark.parametrize("store", ["memory"])
+def test_rare_cases_reply_and_write_as_in_redis(kvcore_config: dict[str, Any], redis_port: int) -> None:
+    """The generators seldom or never reach these boundaries."""
+    groups: list[list[Words]] = [
+        [tuple(command.split()) for command in line.split("|")] for line in RARE_COMMANDS.strip().splitlines()
+    ]
+    groups += [[("EVAL", script, 2, "a", "missing") for script in RARE_SCRIPTS]]
+
+    with Wire(kvcore_config["plugins"]["resp"]["port"]) as node, Wire(redis_port) as redis:
+        redis("FLUSHALL")
+        for commands in groups:
+            replies = normalize(commands, node.pipeline(*commands))
+            assert replies == normalize(commands, redis.pipeline(*commands)), commands
+            assert read_keys(node) == read_keys(redis), commands
