@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
 
+from kvcore.backends.operations import Requester
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError, unwrap
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tuning import TierTuning
@@ -18,12 +21,11 @@ from kvcore.node.tuning import TierTuning
 T = TypeVar("T")
 
 
-def make_batcher(
-    call: Any, *, size_of: Any = lambda item: 0, coalesce: bool = False, **limits: Any
-) -> Batcher[Any, Any]:
-    """Return a batcher that makes one call at a time, unless `limits` say otherwise."""
+def make_batcher(call: Any, **options: Any) -> Batcher[Any, Any]:
+    """Return a batcher that makes one call at a time. `options` are its limits and its other arguments."""
+    limits = {name: options.pop(name) for name in TierTuning.__struct_fields__ if name in options}
     tuning = TierTuning(**{"in_flight": 1, "batch": 100, "waiting": 100} | limits)
-    return Batcher(call, "the test", tuning, size_of=size_of, coalesce=coalesce)
+    return Batcher(call, "the test", tuning, **{"size_of": lambda item: 0} | options)
 
 
 class Echo:
@@ -262,3 +264,185 @@ async def test_closing_waits_for_all_results() -> None:
     tasks = await start_calls(batcher, "abc")
     await batcher.aclose()
     assert all(task.done() for task in tasks)
+
+
+async def sleep_for_items(items: Sequence[str]) -> Sequence[str]:
+    """Return the items, which are digits, after as many seconds as the first item says."""
+    await asyncio.sleep(int(items[0]))
+    return items
+
+
+def refuse_two(reply: str) -> None:
+    """Refuse the reply "2", as a memory budget refuses a large value."""
+    if int(reply) == 2:
+        raise OverloadedError("no memory")
+
+
+@pytest.mark.parametrize(
+    ("items", "limits", "chunks"),
+    [
+        pytest.param("11345", {"batch": 2}, ["11", "34", "5"], id="after each call"),
+        pytest.param("314", {"batch": 1, "in_flight": 3}, ["31", "4"], id="in order"),
+        pytest.param("121", {}, ["1!1"], id="a refusal in the last call"),
+        pytest.param("1211", {"batch": 1}, ["1", "!", "!!"], id="a refusal ends the other calls"),
+        pytest.param("231", {"batch": 1, "in_flight": 3}, ["!", "!1"], id="a refusal keeps the earlier replies"),
+        pytest.param("11", {"waiting": 1}, ["1!"], id="an error is not checked"),
+    ],
+)
+async def test_a_stream_yields_the_checked_replies(items: str, limits: dict[str, int], chunks: list[str]) -> None:
+    """In the table, "!" stands for an error."""
+    stream = make_batcher(sleep_for_items, **limits).stream(items, check_reply=refuse_two)
+
+    replies = [
+        ["!" if isinstance(reply, OverloadedError) else str(reply) for _, reply in chunk] async for chunk in stream
+    ]
+
+    assert list(map("".join, replies)) == chunks
+
+
+@pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "refused"])
+async def test_a_stream_that_has_ended_sends_no_more_items(*, is_closed: bool) -> None:
+    """Nobody would read their replies."""
+    counts: list[int] = []
+    batcher = make_batcher(sleep_for_items, batch=2, observe=counts.append)
+    stream = batcher.stream("2111111", check_reply=None if is_closed else refuse_two)
+
+    await anext(stream)
+    if is_closed:
+        await stream.aclose()
+    await batcher.aclose()
+    await stream.aclose()
+
+    assert counts == [2]
+
+
+@pytest.mark.parametrize(
+    ("options", "is_inline"),
+    [({"inline": True}, True), ({}, False), ({"inline": True, "deadline_at": math.inf}, False)],
+)
+async def test_a_call_is_inline_only_on_request(options: dict[str, Any], *, is_inline: bool) -> None:
+    """A deadline could not end an inline call. An earlier call that has ended does not matter."""
+    batcher = make_batcher(lambda items: asyncio.sleep(0, [asyncio.current_task()]))
+    await call(batcher, "a")
+
+    [[(_, task)]] = [chunk async for chunk in batcher.stream("a", **options)]
+
+    assert (task is asyncio.current_task()) == is_inline
+
+
+@pytest.mark.parametrize("is_stream", [True, False])
+async def test_an_unexpected_exception_is_raised_at_once(*, is_stream: bool) -> None:
+    """The waiter does not wait for its other items."""
+    batcher = make_batcher(sleep_for_items, batch=1, in_flight=2)
+
+    with pytest.raises(ValueError, match="'x'"):
+        await asyncio.wait_for(anext(batcher.stream("9x")) if is_stream else batcher.send("9x"), 1)
+    await batcher.aclose()
+
+
+async def test_a_call_without_results_is_not_repeated() -> None:
+    """The batcher would otherwise call the backend forever."""
+    results = iter([[], ["A"]])
+
+    with pytest.raises(BackendError, match="0 results for 1 items"):
+        await call(make_batcher(lambda items: asyncio.sleep(0, next(results))), "a")
+
+
+async def test_the_item_of_a_client_that_has_gone_is_not_sent() -> None:
+    """The client may since have written a newer value through another node."""
+    echo = Echo()
+    batcher = make_batcher(echo, drops_abandoned=True, argument_of=lambda item: item.key)
+    items = [SimpleNamespace(key=key, requester=Requester(is_gone=key == "a")) for key in "ab"]
+
+    error, _ = await send(batcher, items)
+
+    assert "closed the connection" in str(error)
+    assert echo.calls == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("items", "options", "calls"),
+    [("1111", {"batch": 2}, ["11", "11"]), ("11213", {"batch": 2, "coalesce": True}, ["12", "3"])],
+)
+async def test_only_items_that_are_sent_fill_a_call(items: str, options: dict[str, Any], calls: list[str]) -> None:
+    """Neither coalesced items count, nor the items of waiters that have left."""
+    echo = Echo(closed=True)
+    batcher = echo.batcher(**options)
+    running = await start_calls(batcher, "0")
+    await echo.wait_until_called()
+    cancelled, *others = await start_calls(batcher, "9" + items)
+
+    cancelled.cancel()
+    echo.gate.set()
+    await asyncio.gather(*running, *others)
+
+    assert echo.calls == ["0", *calls]
+
+
+async def test_the_waiting_bytes_are_those_of_the_items_that_wait() -> None:
+    """Refused items take no room. Items that wait again, because a call has stopped early, take their room again."""
+    batcher = make_batcher(lambda items: asyncio.sleep(1, items[:1]), size_of=int, waiting_bytes=8, batch=2)
+    first = asyncio.create_task(send(batcher, "22222"))
+    await asyncio.sleep(1.5)  # one item has its reply, two are in a call, and one waits
+
+    second = await send(batcher, "22222")
+
+    assert (await first).count("2") == 4
+    assert second.count("2") == 3
+
+
+@pytest.mark.parametrize(
+    ("arrivals", "limits", "first_call"),
+    [
+        pytest.param(["1 2", "3", "4", "", "", "5"], {}, "1234", id="while waiters arrive"),
+        pytest.param(["1 2", "3"], {"batch_bytes": 3}, "12", id="a full call"),
+        pytest.param(["1", "2"], {}, "1", id="an idle node"),
+        pytest.param(["123", "4"], {}, "123", id="a single waiter"),
+    ],
+)
+async def test_a_call_waits_only_for_arriving_waiters(arrivals: list[str], limits: Any, first_call: str) -> None:
+    """Each element of `arrivals` has the waiters that arrive in one iteration of the event loop."""
+    echo = Echo()
+    batcher = echo.batcher(size_of=int, **limits)
+
+    async with asyncio.TaskGroup() as tasks:
+        for waiters in arrivals:
+            for items in waiters.split():
+                tasks.create_task(batcher.send(items))
+            await asyncio.sleep(0)
+
+    assert echo.calls[0] == first_call
+
+
+async def test_other_tasks_run_while_many_waiters_wake_up() -> None:
+    """A large call would otherwise delay all other requests."""
+    tasks = await start_calls(Echo().batcher(batch=500, waiting=500), "a" * 500)
+
+    await tasks[0]
+
+    assert 1 < sum(task.done() for task in tasks) < 500
+    await asyncio.wait_for(asyncio.gather(*tasks), 0.001)  # of virtual time
+
+
+async def test_a_reply_is_freed_when_its_waiter_drops_it() -> None:
+    """A large value must wait neither for the deadline nor for the garbage collector."""
+    batcher = make_batcher(lambda items: asyncio.sleep(0, [set()]))
+
+    reference = weakref.ref((await send(batcher, "a", asyncio.get_running_loop().time() + 60))[0])
+    await asyncio.sleep(1)
+
+    assert reference() is None
+
+
+async def test_each_waiter_has_its_own_deadline() -> None:
+    """The deadlines share a timer, and can arrive in any order."""
+    loop = asyncio.get_running_loop()
+    started_at = loop.time()
+    batcher = make_batcher(sleep_for_items)
+
+    async def measure(timeout_s: float) -> float:
+        await send(batcher, "9", started_at + timeout_s)
+        return loop.time() - started_at
+
+    assert await asyncio.gather(*map(measure, [5, 1, 8])) == pytest.approx([5, 1, 8])
+    await batcher.aclose()
