@@ -15,19 +15,22 @@ import httpx
 import pytest
 
 from kvcore.backends.capabilities import Capability
+from kvcore.backends.operations import Requester
 from kvcore.client import AsyncClient
 from kvcore.errors import DamagedStoreError, RequestError, UnauthenticatedError
 from kvcore.http import auth
-from kvcore.model import TOKENS_ROW, Entry, Limits, version_at
+from kvcore.model import TOKENS_ROW, Entry, Limits, to_datetime, version_at
 from kvcore.node.auth import token_admin
 from kvcore.node.auth.authentication import explain_missing_tokens
 from kvcore.node.auth.rate_limit import RateLimit
+from kvcore.node.auth.token_row import MAX_TIME_MS
+from kvcore.node.auth.tokens import TokenAuthenticator
 from kvcore.node.logs import hash_key
 from kvcore.node.runtime import Node
 from kvcore.system.reloading import reload_all
 from tests.support.fake_plugins import FakePlugin, FakeStore
 from tests.support.fakes import loop_ms
-from tests.support.tokens import bearer, new_token, write_token_file
+from tests.support.tokens import bearer, hash_token, new_token, write_token_file
 from tests.unit.http.nodes import serve_node
 from tests.unit.http.test_fast_path import HOST, JSON_TYPE, open_server, request
 
@@ -123,6 +126,20 @@ async def test_the_expiry_of_a_token_ends_its_watchers(api: Api, monkeypatch: py
     assert await api.status(token) == 401
 
 
+async def test_the_expiry_of_a_token_ends_a_wait_within_a_second(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node's poll ends the wait, although the block itself never checks the token again."""
+    token = await api.create("shop", expires_at=EXPIRY)
+    assert api.node.token_store is not None
+
+    async def wait(authenticator: TokenAuthenticator) -> None:
+        async with authenticator.while_valid(token):
+            monkeypatch.setattr(authenticator, "_clock", datetime.fromisoformat(EXPIRY).timestamp)
+            await asyncio.sleep(1.1)
+
+    with pytest.raises(UnauthenticatedError):
+        await wait(api.node.token_store.authenticator)
+
+
 @pytest.mark.parametrize("fast_path", [True, False])
 async def test_a_read_that_waits_does_not_outlast_a_revocation(
     file: Path, monkeypatch: pytest.MonkeyPatch, fast_path: bool
@@ -202,6 +219,7 @@ async def test_invalid_and_conflicting_changes_are_refused(api: Api) -> None:
     assert "--file" in (await api.revoke("operator")).text
     assert (await api.http.post("/admin/tokens/reset", json={})).status_code == 409
     assert await api.listing() == before
+    assert not before.get("damaged")
 
 
 async def test_a_full_row_drops_only_expired_tokens(
@@ -491,3 +509,106 @@ async def test_the_log_names_an_expired_token_once(
         assert await api.status(token) == 401
         assert caplog.text.count("'shop': expired") == line_count
         await asyncio.sleep(1.1)
+
+
+async def test_a_repeated_creation_gets_the_same_response(api: Api) -> None:
+    """A client whose response was lost can therefore send its request again."""
+    token = new_token()
+    first, second = [(await api.post("shop", token=token)).json() for _ in range(2)]
+
+    assert second == first
+    assert [token["name"] for token in (await api.listing())["data"]] == ["operator", "shop"]
+
+
+async def test_a_token_must_expire_between_now_and_the_year_10000(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The last millisecond of the year 9999 is allowed."""
+    monkeypatch.setattr(token_admin, "now_ms", lambda: 1000)
+
+    for expires_at_ms, status in ((1000, 400), (1001, 200), (MAX_TIME_MS, 200)):
+        response = await api.post(f"t{expires_at_ms}", expires_at=to_datetime(expires_at_ms).isoformat())
+        assert response.status_code == status
+
+
+async def test_each_source_of_tokens_has_its_own_way_to_revoke(file: Path, store: FakeStore) -> None:
+    """The list names the source, and has the tokens that another node has just created."""
+    configured = json.dumps([{"name": "fixed", "sha256": hash_token(new_token()).hex(), "scopes": ["read"]}])
+    async with serve(file, store, auth__tokens=configured) as api, serve(file, store) as other:
+        await other.create("shop")
+        await other.create("web")
+
+        sources = [token["source"] for token in (await api.listing())["data"]]
+
+        assert sources == ["configuration", "file", "store", "store"]
+        assert "restart the nodes" in (await api.revoke("fixed")).text
+        assert (await api.revoke("web")).json()["data"]["name"] == "web"
+
+
+async def test_a_row_can_be_filled_to_the_last_byte(
+    api: Api, store: FakeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An expired token stays in the list until its space is needed."""
+    monkeypatch.setattr(token_admin, "now_ms", lambda: 5 * 10**9)
+    await api.create("a", expires_at="2000-01-01T00:00:00Z")
+    await api.create("b", expires_at="2200-01-01T00:00:00Z")
+    store.limits = Limits(max_key_bytes=100, max_value_bytes=len(store.entries[TOKENS_ROW].value or b""))
+    await api.revoke("b")
+    monkeypatch.setattr(token_admin, "now_ms", lambda: 10**12)
+
+    for name, stored_names in (("b", ["a", "b"]), ("c", ["b", "c"])):
+        await api.create(name, expires_at="2200-01-01T00:00:00Z")
+        assert [token["name"] for token in (await api.listing())["data"]] == [*stored_names, "operator"]
+
+
+async def test_an_unchanged_row_is_read_only_once_a_minute(
+    file: Path, store: FakeStore, caplog: pytest.LogCaptureFixture
+) -> None:
+    """In between, a node asks for the version once a second. An outage and damage are each logged once."""
+    get, versions = AsyncMock(wraps=store.get), AsyncMock(wraps=store.versions)
+    vars(store).update(get=get, versions=versions)
+    async with serve(file, store) as api:
+        await api.create("shop")
+        get.reset_mock()
+        await asyncio.sleep(60.5)
+        assert get.call_count == 1
+        assert versions.call_count == 59
+
+        get.side_effect = DamagedStoreError("repair it")
+        await api.listing()
+        await asyncio.sleep(3)
+        assert caplog.text.count("this process keeps those that it knows") == 1
+
+        get.side_effect = None
+        store.entries[TOKENS_ROW] = Entry(store.entries[TOKENS_ROW].version, b"\xc1")
+        await asyncio.sleep(3)
+        assert caplog.text.count("damaged or unreadable") == 1
+
+
+async def test_a_row_that_becomes_readable_is_used_at_once(api: Api, file: Path, store: FakeStore) -> None:
+    """The version stays the same if the node only lacked an encryption key."""
+    token = await api.create("shop")
+    row = store.entries[TOKENS_ROW]
+    store.entries[TOKENS_ROW] = Entry(row.version, b"\xc1")
+
+    async with serve(file, store) as late:
+        store.entries[TOKENS_ROW] = row
+        await asyncio.sleep(1.1)
+        assert await late.status(token) == 200
+
+
+async def test_a_revocation_works_after_a_change_by_a_node_whose_clock_is_ahead(api: Api, store: FakeStore) -> None:
+    """The store would ignore a row with a lower version."""
+    token = await api.create("shop")
+    store.entries[TOKENS_ROW] = Entry(version_at(2**47), store.entries[TOKENS_ROW].value)
+
+    (await api.revoke("shop")).raise_for_status()
+
+    assert store.entries[TOKENS_ROW].version > version_at(2**47)
+    assert await api.status(token) == 401
+
+
+async def test_the_creation_of_a_client_that_has_gone_is_dropped(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The creation could otherwise bring back a token that was revoked since."""
+    monkeypatch.setattr("kvcore.node.auth.token_store.get_requester", lambda: Requester(is_gone=True))
+
+    assert (await api.post("shop")).status_code == 503
+    assert [token["name"] for token in (await api.listing())["data"]] == ["operator"]

@@ -13,7 +13,7 @@ from kvcore.backends.authenticator import AuthenticatorFactory
 from kvcore.config import ResolvedSettings, describe, resolve
 from kvcore.errors import PluginError, SettingsError
 from kvcore.hookspecs import hookimpl
-from kvcore.node.auth.authentication import build_token_authenticator, check_exposure
+from kvcore.node.auth.authentication import build_token_authenticator, check_exposure, explain_missing_tokens
 from kvcore.node.auth.tokens import hash_token
 from kvcore.node.runtime import open_node, open_worker
 from kvcore.registry import PluginRegistry, load_plugins
@@ -168,3 +168,15 @@ def test_a_node_without_tokens_listens_to_its_own_machine() -> None:
     """Every loopback address is accepted."""
     for host in ("127.0.0.1", "127.1.2.3", "::1", "localhost", "LOCALHOST"):
         check_exposure(resolve_settings(host=host))
+
+
+def test_a_missing_token_file_is_named_with_its_setting() -> None:
+    """The operator must know where the path comes from."""
+    with pytest.raises(SettingsError, match=r"auth\.file = 'nowhere\.toml' \(.+\): the file does not exist"):
+        build_token_authenticator(resolve_settings(file="nowhere.toml"))
+
+
+@pytest.mark.parametrize("mode", [None, "none"])
+def test_the_remedy_for_missing_tokens_removes_the_mode_none(mode: str | None) -> None:
+    """With that mode, the node would ignore the new token file."""
+    assert ("remove auth.mode" in explain_missing_tokens(mode)) == (mode == "none")

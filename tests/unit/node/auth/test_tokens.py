@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -11,8 +12,10 @@ import pytest
 
 from kvcore.backends.authenticator import Authenticator, Grant, Scope
 from kvcore.config.settings import Token
-from kvcore.errors import ForbiddenError, SettingsError
+from kvcore.errors import ForbiddenError, SettingsError, UnauthenticatedError, UnavailableError
+from kvcore.node.auth.token_row import MAX_TIME_MS
 from kvcore.node.auth.tokens import TokenAuthenticator, hash_token, parse_tokens
+from kvcore.system.reloading import reload_all
 from kvcore.testing import AuthenticatorConformance
 from kvcore.wire.tokens import new_token
 
@@ -149,3 +152,42 @@ def test_a_malformed_file_is_refused(part: str, wrong: str) -> None:
     with pytest.raises(SettingsError, match=r"tokens\.toml") as caught:
         parse_tokens(content, "tokens.toml")
     assert "kvc_pasted" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("expires", "expires_at_ms"), [("0001-01-01T00:00:00+12:00", 0), ("9999-12-31T23:59:59-12:00", MAX_TIME_MS)]
+)
+def test_an_extreme_expiry_becomes_a_time_that_can_be_shown(expires: str, expires_at_ms: int) -> None:
+    """The list of tokens would otherwise fail."""
+    (token,) = TokenAuthenticator(parse_tables(f"{VALID}expires = {expires}")).local_tokens()
+    assert token.expires_at_ms == expires_at_ms
+
+
+async def test_a_token_that_leaves_the_file_ends_only_its_own_blocks(tmp_path: Path) -> None:
+    """The token begins no new block either. A timeout within a block is not taken for a revocation."""
+    file = tmp_path / "tokens.toml"
+    file.write_text(VALID + token_toml("two", "kvc_two"), encoding="utf-8")
+    tokens = TokenAuthenticator((), str(file))
+
+    async def wait(token: str) -> None:
+        async with tokens.while_valid(token), asyncio.timeout(5):
+            await asyncio.sleep(60)
+
+    kept, revoked = (asyncio.create_task(wait(token)) for token in ("kvc_one", "kvc_two"))
+    await asyncio.sleep(1)
+    file.write_text(VALID, encoding="utf-8")
+    reload_all()
+    tokens.interrupt_invalid()
+    await asyncio.sleep(0)  # the block is cancelled, but has not ended yet
+    tokens.interrupt_invalid()
+
+    errors = await asyncio.gather(kept, revoked, wait("kvc_two"), return_exceptions=True)
+    assert list(map(type, errors)) == [TimeoutError, UnauthenticatedError, UnauthenticatedError]
+
+    file.write_text(token_toml("three", "kvc_three"), encoding="utf-8")
+    reload_all()
+    assert [token.name for token in tokens.local_tokens()] == ["three"]
+
+    tokens.forget_stored()  # this also looks for blocks of "kvc_one", which have all ended
+    with pytest.raises(UnavailableError):
+        await wait("kvc_two")
