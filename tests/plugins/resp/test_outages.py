@@ -201,7 +201,7 @@ def test_a_large_write_is_committed_apart_from_small_ones(
         return await commit(*arguments, is_long_running=is_long_running, **options)
 
     monkeypatch.setattr(Committer, "commit", record)
-    pairs = [(f"key-{number}", bytes(1 << 20)) for number in range(5)]
+    pairs: list[Words] = [(f"key-{number}", bytes(1 << 20)) for number in range(5)]
     if in_multi:
         commands: list[Words] = [("MULTI",), *(("SET", *pair) for pair in pairs), ("EXEC",)]
     else:
