@@ -94,7 +94,7 @@ async def test_every_method_of_the_contracts_is_forwarded(name: str) -> None:
         result: Any = member(*arguments)
         result = await result if inspect.isawaitable(result) else result
         getattr(inner, name).assert_called_once_with(*arguments)
-        is_void = inspect.signature(member).return_annotation is None
+        is_void = inspect.signature(member).return_annotation == "None"
         assert is_void or result is getattr(inner, name).return_value
 
 
