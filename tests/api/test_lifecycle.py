@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import threading
 from contextlib import ExitStack
 from pathlib import Path
@@ -143,3 +144,14 @@ def test_sigterm_ends_a_node_that_is_starting(waits_for: str, tmp_path: Path) ->
     assert process.returncode == 0, log
     assert "Traceback" not in log, log
     assert "is ready" not in log, log
+
+
+def test_a_failed_start_leaves_the_garbage_collector_little_to_do() -> None:
+    """On a busy machine, collecting the objects of all imports takes longer than a process may need for its exit."""
+    program = "import atexit, gc, kvcore.cli; atexit.register(lambda: print(len(gc.get_objects()))); kvcore.cli.main()"
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        command = [sys.executable, "-c", program, "serve", f"--port={taken.getsockname()[1]}"]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+    assert "in use" in result.stderr
+    assert int(result.stdout) < 10_000

@@ -92,8 +92,8 @@ def _run(coroutine: Coroutine[Any, Any, None]) -> None:
                 runner.run(wait())  # the runner turns a cancellation by Ctrl-C into KeyboardInterrupt
             except asyncio.CancelledError:
                 announce(f"stopped during the start, process {os.getpid()}")
-                gc.freeze()  # as after a start; on a busy machine, the last collections would outlast `_EXIT_TIMEOUT_S`
             finally:
+                gc.freeze()  # on a busy machine, the interpreter's last collections would outlast `_EXIT_TIMEOUT_S`
                 _exit_within(_EXIT_TIMEOUT_S)
 
 
