@@ -117,13 +117,17 @@ class CommandBatch:
     _requester: RespRequester
 
     def __init__(
-        self, operations: Sequence[KeyOperation], max_bytes: int, watched: Mapping[str, Version | None] | None = None
+        self,
+        operations: Sequence[KeyOperation],
+        max_bytes: int,
+        watched: Mapping[str, Version | None] | None = None,
+        size_bytes: int = 0,
     ) -> None:
         self.replies: list[Reply] = []
         self.spare_bytes = SMALL_BYTES
         self.is_slow = False
         self.may_write = True
-        self.size_bytes = 0
+        self.size_bytes = size_bytes
         self._operations = operations
         self._max_bytes = max_bytes
         self._is_pipeline = watched is None
@@ -356,8 +360,7 @@ class Storage:
         parts = [operation] if operation.for_part is None else map(operation.for_part, self._split(operation.keys))
         replies: list[Reply] = []
         for part in parts:
-            batch = CommandBatch([part], self.max_reply_bytes)
-            batch.size_bytes = size_bytes
+            batch = CommandBatch([part], self.max_reply_bytes, size_bytes=size_bytes)
             try:
                 (reply,) = await self.transact(batch, caller)
                 replies.append(unwrap(reply))

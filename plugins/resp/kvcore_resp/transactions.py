@@ -30,11 +30,9 @@ async def exec_(state: State, caller: RespCaller) -> Reply:
         for operation, is_write in prepared.queued:  # the grant may have changed since the command was queued
             authorize(caller.grant, operation, is_write)
 
-        batch = CommandBatch(
-            [operation for operation, _ in prepared.queued], state.storage.max_reply_bytes, prepared.watched
-        )
+        operations = [operation for operation, _ in prepared.queued]
+        batch = CommandBatch(operations, state.storage.max_reply_bytes, prepared.watched, prepared.size_bytes)
         batch.may_write = any(is_write for _, is_write in prepared.queued)
-        batch.size_bytes = prepared.size_bytes
         return await state.storage.transact(batch, caller)
     except WatchError:
         return NullArray()
