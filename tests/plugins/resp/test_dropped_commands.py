@@ -7,7 +7,7 @@ import httpx
 
 from deploy.servers.process import wait_until
 from tests.api.calls import metric
-from tests.plugins.resp.wire import MEGABYTE, Connect, Wire, on_fake_store, pack, with_settings
+from tests.plugins.resp.wire import MEGABYTE, Connect, Wire, pack, with_settings
 from tests.support.fakes import FakeStore
 
 WORD = bytes(50_000)
@@ -40,11 +40,11 @@ def reach_stage(stage: str, connect: Connect, http: httpx.Client) -> list[Wire]:
     return clients
 
 
-@on_fake_store
+@with_settings(store={"backend": "fake", "deadline_s": 20}, limits={"read_deadline_s": 60, "write_deadline_s": 60})
 def test_nothing_stays_counted_after_a_reset(
     connect: Connect, redis: Wire, http: httpx.Client, store: FakeStore
 ) -> None:
-    """The store hangs until the clients have gone."""
+    """The store hangs until the clients have gone. The deadlines are long, so that no command leaves its stage."""
     redis.pipeline(("SET", "big", MEGABYTE), ("GET", "big"))
     store.faults.always = "hang"
     clients = [client for stage in STAGES for client in reach_stage(stage, connect, http)]

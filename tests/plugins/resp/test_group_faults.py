@@ -232,10 +232,11 @@ async def open_both_ports() -> AsyncIterator[tuple[Server, Callable[[], RespServ
 )
 @pytest.mark.parametrize("group", GROUPS)
 async def test_each_reply_tells_what_happened_to_its_write(
-    group: str, scenarios: list[Scenario], caplog: pytest.LogCaptureFixture
+    group: str, scenarios: list[Scenario], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second fault meets what the node does about the first failure, such as a retry or a half of the group."""
     caplog.set_level(logging.CRITICAL, "kvcore")  # formatting the tracebacks would take most of the time
+    monkeypatch.setattr("kvcore_resp.storage.MAX_S", 10)  # a garbage collection counts as the time of a script
     numbers = count()
     outcomes: set[Outcome] = set()
 
