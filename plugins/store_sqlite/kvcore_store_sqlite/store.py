@@ -25,6 +25,7 @@ import apsw
 
 from kvcore.plugin import (
     MAX_KEY_BYTES,
+    TOKENS_ROW,
     ZERO,
     ApplyResult,
     ApplyStatus,
@@ -378,9 +379,11 @@ class SqliteStore(Store, Status):
         A conditional delete that fails writes nothing but the saved result for its idempotency key. That delete
         must get its response on a full disk too. But a failed conditional put looks the same here, and many failed puts
         could use up the space that deletes need. So a commit that only saves results may use half of that space.
+
+        A change of the tokens counts as a delete, so that an operator can revoke the token that has filled the disk.
         """
         if commit.writes:
-            return not _has_puts(commit.writes)
+            return commit.writes[0].key == TOKENS_ROW or not _has_puts(commit.writes)
         return self._database.space.has_half_the_spare_space()
 
     def _execute(self, name: str, bindings: apsw.Bindings) -> WorkResult[None]:

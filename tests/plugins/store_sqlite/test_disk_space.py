@@ -207,7 +207,7 @@ def test_expired_values_do_not_make_the_database_grow(tmp_path: Path) -> None:
 
 
 def test_the_token_that_has_filled_the_disk_can_be_revoked(path: Path) -> None:
-    """The row of the tokens shrinks, so it needs no new space."""
+    """The revocation may use the space that is kept for deletes, even if deletes have used a part of that space."""
     operator = new_token()
     settings = {"store.sqlite.path": str(path), "auth.file": str(write_token_file(path.parent, operator=operator))}
     with running_node(settings) as node, make_client(node) as client:
@@ -218,5 +218,8 @@ def test_the_token_that_has_filled_the_disk_can_be_revoked(path: Path) -> None:
         fill_node(client, "large", VALUE)
         take_free_space(path)
         fill_node(client, "small", bytes(1000))
+        tombstones = [{"op": "delete", "key": f"{number:0300}"} for number in range(600)]
+        results = client.post("/batch", json={"operations": tombstones}).json()["data"]
+        assert all(result["status"] == 200 for result in results)
 
         client.delete("/admin/tokens?name=importer").raise_for_status()
