@@ -238,6 +238,11 @@ def test_the_cache_of_laravel(url: str) -> None:
     for name in ("Cache", "Redis"):
         require_library(f"php-illuminate-{name.lower()}", "php", "-r", f"require 'Illuminate/{name}/autoload.php';")
 
+    # Laravel's limiter can lose a hit at the start of a window, on Redis too. If process A creates the counter and
+    # process B is the first to increment it, B then sets the counter to 1, and so overwrites the increment of A.
+    with redis.Redis.from_url(url) as client:
+        client.set("laravel:login", 1)
+
     outputs = run_together(lambda: json.loads(run("php", str(PROGRAMS / "laravel.php"), REDIS_URL=url)), 4)
     added, passed, are_limited, refusals = zip(*outputs, strict=True)
     assert sum(added) == 10

@@ -13,7 +13,7 @@ $limiter = new RateLimiter($cache);
 $added = $passed = 0;
 for ($round = 0; $round < 10; $round++) {
     $added += $cache->add("once:$round", "value", 600);
-    $passed += $limiter->hit("login", 600) <= 15;
+    $passed += $limiter->hit("login", 600) <= 16; // the test has counted the first hit
 
     $lock = $cache->lock("count:lock", 600);
     while (!$lock->get(fn () => $cache->forever("count", $cache->get("count", 0) + 1))) {
