@@ -161,8 +161,8 @@ def _find_impossible_value(operations: Sequence[Operation]) -> str | None:
 
 
 def _has_etag_and_value(operation: Operation) -> bool:
-    succeeded = isinstance(operation, Read) or operation.result == "ok"
-    return succeeded and operation.etag is not None and operation.value is not None
+    may_have_succeeded = isinstance(operation, Read) or operation.result in ("ok", "unknown")
+    return may_have_succeeded and operation.etag is not None and operation.value is not None
 
 
 def _iter_bits(bits: int) -> Iterator[int]:
