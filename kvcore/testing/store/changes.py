@@ -21,7 +21,7 @@ from kvcore.testing.store.fixtures import StoreFixtures, Write, follow_log, purg
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS
 from kvcore.testing.waiting import cancel_midway, now_ms
 
-_LARGE_RECORDS: Final = 80
+_BYTES_PER_WRITER: Final = 20 << 20
 _LARGE_RECORD_BYTES: Final = 512 << 10
 
 
@@ -140,9 +140,11 @@ class ChangeLogTests(StoreFixtures):
         """With a sequence, a record can commit before one with a lower number, which leaves a gap for a moment.
 
         A large record takes long to write after it has got its number, so single keys overtake it. The readers fetch
-        only headers, to be quick enough to see that.
+        only headers, to be quick enough to see that. A store with short keys gets smaller records, whose gaps are
+        easier to miss, so it gets more records.
         """
         key_bytes = min(nodes[0].limits.max_key_bytes, MAX_KEY_BYTES)
+        keys_per_record = min(500, _LARGE_RECORD_BYTES // key_bytes)
         readers = [await follow_log(node) for node in nodes]
         numbers = itertools.count()
 
@@ -151,8 +153,8 @@ class ChangeLogTests(StoreFixtures):
             await write(store, dict.fromkeys(keys, Entry(version(1), b"x")))
 
         async def write_large_records(store: Store) -> None:
-            for _ in range(_LARGE_RECORDS // 2):
-                await write_keys(store, min(500, _LARGE_RECORD_BYTES // key_bytes), key_bytes)
+            for _ in range(_BYTES_PER_WRITER // (keys_per_record * key_bytes)):
+                await write_keys(store, keys_per_record, key_bytes)
                 await asyncio.sleep(0)  # let the others run, even if the store never yields
 
         async def repeat(call: Callable[[], Awaitable[object]]) -> None:
