@@ -187,7 +187,7 @@ def _to_checker_write(write: Write) -> checker.Write:
         accepted=write.accepted,
         condition=None if write.expected is None else "absent" if write.expected == ZERO else "match",
         if_match=write.expected,
-        etag=write.version,
+        etag=None if write.version == ZERO else write.version,
     )
 
 

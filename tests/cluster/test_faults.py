@@ -127,7 +127,7 @@ async def test_guarantees_hold_when(
     """What does not need the dead part is served, everything is served afterwards, and no guarantee is broken."""
     report = await run_with_fault(fault_topology, fault, seed=seed)
     fault_reports.append(report)
-    assert report.violations == []
+    assert report.violations == [], str(report.violations)  # pytest would cut out the reason
     if fault is not node_killed:  # its clients lose a connection each
         assert report.failed(Service.CACHED) == 0
 

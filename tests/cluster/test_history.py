@@ -50,6 +50,7 @@ CASES = [
     (None, make_history(X1, Y2, get("y", "2"), stored=Y, cached=Y)),
     (None, make_history(X1, put("y", UNKNOWN), stored=X)),
     (None, make_history(X1, put("y", UNKNOWN), get("y", "2"), stored=Y)),
+    (None, make_history(X1, put("y", UNKNOWN), put("z", UNKNOWN), stored=X)),
     (None, make_history(X1, put(None, OK, "2"), get(None), stored=NONE, cached=NONE)),
     (None, make_history(X1, put(None, UNKNOWN), stored=NONE)),
     (
