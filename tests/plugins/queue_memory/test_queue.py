@@ -78,7 +78,7 @@ async def test_returned_messages_are_delivered_first_and_in_order() -> None:
 
 
 async def test_knows_the_oldest_unacked_write() -> None:
-    """The suite accepts a queue that never knows it."""
+    """The conformance suite allows `oldest_unacked_ms` to be None, but this queue must report the time."""
     queue = MemoryQueue(MemoryQueueSettings())
     await queue.publish("writes", [Mutation("key", Entry(version_at(2000)))])
 

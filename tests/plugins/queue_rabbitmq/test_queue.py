@@ -183,7 +183,7 @@ async def test_held_writes_are_counted_again_after_a_silent_loss(
 
 
 async def test_knows_the_oldest_unacked_write(settings: RabbitSettings) -> None:
-    """The suite accepts a queue that never knows it."""
+    """The conformance suite allows `oldest_unacked_ms` to be None, but this queue must report the time."""
     async with connected_queue(settings) as queue, queue.consume("writes", 1) as deliveries:
         await queue.publish("writes", [Mutation("key", Entry(version_at(2000)))])
         await next_delivery(deliveries)
