@@ -92,6 +92,10 @@ class _Config(uvicorn.Config):
 def run_server() -> Iterator[BackgroundServer]:
     """Start the server on a free loopback port, yield it, and stop it."""
     with socket.create_server(("127.0.0.1", 0)) as listener, start_blocking_portal() as portal:
+        # If a node refuses a request without reading its body, closing resets the connection and discards what is still
+        # unsent. So the response must leave at once. asyncio sets this option only on sockets that name their protocol.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
         app = BackgroundServer(portal, listener.getsockname()[1])
         server = uvicorn.Server(_Config(app, lifespan="off", ws="none", workers=1, headers=[("connection", "close")]))
         stopped = portal.start_task_soon(server.serve, [listener])

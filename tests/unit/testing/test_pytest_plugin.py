@@ -62,6 +62,12 @@ async def test_watch(kvcore_async_client, kvcore_client):
 def test_a_node_with_a_queue_queues(kvcore_client, is_stored):
     assert (kvcore_client.put("a", 1).stored, kvcore_client.delete("a").stored) == (is_stored, is_stored)
 
+def test_the_refusal_of_an_unread_body_arrives_whole(kvcore_url):
+    import httpx
+    with httpx.Client(trust_env=False) as client:
+        for _ in range(500):  # a race with the client's acknowledgement once lost a few refusals in a hundred
+            assert client.put(kvcore_url + "/kv", content=b" " * (4 << 20)).json()["status"] == 413
+
 def test_a_stream_is_left_open(kvcore_url):
     from urllib.request import ProxyHandler, Request, build_opener
     streams.append(build_opener(ProxyHandler({})).open(Request(kvcore_url + "/changes", headers={"accept": "text/event-stream"})))
