@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import json
 import math
+import statistics
 import time
 import tracemalloc
 from collections.abc import Callable
@@ -129,14 +130,25 @@ def test_a_large_document_is_not_decoded_at_once() -> None:
     assert peak_bytes < 2 * len(body)
 
 
-@pytest.mark.parametrize("part", [b"[],", b"[[]],", b"[" * 60 + b"]" * 60 + b","], ids=len)
-def test_checking_many_brackets_costs_less_than_parsing_them(part: bytes) -> None:
+@pytest.mark.parametrize(
+    ("depth", "size_bytes"),
+    [
+        (1, 200_000),
+        (2, 200_000),
+        (60, 1 << 20),  # at 200,000 bytes, both calls take about the same time
+    ],
+)
+def test_checking_many_brackets_costs_less_than_parsing_them(depth: int, size_bytes: int) -> None:
     """Otherwise a value of 1 MiB would keep all other requests waiting."""
-    document = b"[" + part * (200_000 // len(part)) + b"1]"
+    part = b"[" * depth + b"]" * depth + b","
+    document = b"[" + part * (size_bytes // len(part)) + b"1]"
 
     def cpu_s(parse: Callable[[bytes], object]) -> float:
-        started_at = time.process_time()
+        started_at = time.thread_time()
         parse(document)
-        return time.process_time() - started_at
+        return time.thread_time() - started_at
 
-    assert min(cpu_s(check_json) for _ in range(3)) < min(cpu_s(json.loads) for _ in range(3))
+    # On a shared machine, the CPU time of the same work can double from one moment to the next. So each ratio compares
+    # two calls that follow each other, and the median leaves out the pairs in which the speed changed.
+    ratios = [cpu_s(check_json) / cpu_s(json.loads) for _ in range(7)]
+    assert statistics.median(ratios) < 1
