@@ -14,7 +14,7 @@ from deploy.servers.process import wait_until
 from tests.api.calls import Endpoint, make_client
 from tests.support.fixtures import required
 from tests.support.poison_node import PoisonNode, poison_node
-from tests.support.topology import SETTINGS, Topology, build_proxy
+from tests.support.topology import LONG_DEADLINES, SETTINGS, Topology, build_proxy
 
 _GAUGES = ("kvcore_http_buffered_bytes ", "kvcore_http_requests_in_progress ", "kvcore_watchers ")
 
@@ -39,8 +39,10 @@ def _expect_idle_metrics_at_end(node: NodeProcess) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def embedded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    """Provide a node on the embedded profile."""
-    settings = {"store.sqlite.path": str(tmp_path_factory.mktemp("node") / "kvcore.db")}
+    """Provide a node on the embedded profile, with the deadlines of the topologies that run the same tests."""
+    settings = {path: str(deadline_s) for path, deadline_s in LONG_DEADLINES.items()}
+    settings["store.sqlite.path"] = str(tmp_path_factory.mktemp("node") / "kvcore.db")
+
     with running_node(settings) as node, _expect_idle_metrics_at_end(node):
         yield node
 

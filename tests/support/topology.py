@@ -19,16 +19,20 @@ from kvcore.backends.queue import Queue
 from kvcore.config import resolve
 from kvcore.registry import load_plugins
 
-SETTINGS: Final[dict[str, SettingValue]] = {
-    "http.trusted_proxies": [HOST],
-    "log.requests": True,
-    "history.prefixes": ["history/"],
-    # For a machine whose cores are all busy. NGINX waits longer than these.
+LONG_DEADLINES: Final = {
     "cache.deadline_s": 2.0,
     "limits.read_deadline_s": 4.0,
     "limits.write_deadline_s": 4.0,
     "queue.deadline_s": 4.0,
     "store.deadline_s": 4.0,
+}
+"""For a machine whose cores are all busy. NGINX waits longer than these."""
+
+SETTINGS: Final[dict[str, SettingValue]] = {
+    "http.trusted_proxies": [HOST],
+    "log.requests": True,
+    "history.prefixes": ["history/"],
+    **LONG_DEADLINES,
 }
 
 
