@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from deploy.nginx.configuration import render, render_resp
 from deploy.nginx.proxy import Proxy
@@ -67,11 +68,15 @@ class Topology(ServerGroup):
         if resp_port:
             self._check_resp_port(resp_port, port)
 
-        table = {path.removeprefix("limits."): value for path, value in settings.items() if path.startswith("limits.")}
+        tables: dict[str, Any] = {"profile": "production"}
+        for path, value in settings.items():
+            table, _, name = path.partition(".")
+            if table == "limits" or name == "deadline_s":
+                tables.setdefault(table, {})[name] = value
         try:
-            limits = build_limits(table)
+            limits = build_limits(tables)
         except ValueError as error:
-            raise ServerError(f"limits: {error}") from None
+            raise ServerError(f"limits or deadlines: {error}") from None
         super().__init__()
         self._on_progress = on_progress
         self._keeps_data = data is not None

@@ -112,7 +112,7 @@ def main(
     ] = None,
     limits: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="kvcore.toml of the nodes, if its [limits] are not the defaults."),
+        typer.Option(metavar="FILE", help="kvcore.toml of the nodes, for their size limits and deadlines."),
     ] = None,
     output: Annotated[
         Path | None, typer.Option(metavar="FILE", help="File to write. Default: standard output.")
@@ -162,16 +162,16 @@ def main(
 
 
 def _load_limits(file: Path | None) -> LimitSettings:
-    """Return the limits in a kvcore.toml.
+    """Return the limits of nodes with this kvcore.toml. Without a file, the nodes have the default settings.
 
     Raises:
         SettingsError: The file cannot be read, or its limits are invalid.
     """
     if file is None:
-        return LimitSettings()
+        return build_limits({})
     try:
-        return build_limits(tomllib.loads(decode_text(file.read_bytes())).get("limits", {}))
-    except (OSError, ValueError) as error:  # malformed TOML and wrong values are ValueErrors
+        return build_limits(tomllib.loads(decode_text(file.read_bytes())))
+    except (OSError, ValueError, SettingsError) as error:  # malformed TOML and wrong values are ValueErrors
         raise SettingsError(f"{file}: {error}") from None
 
 

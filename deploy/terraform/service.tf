@@ -73,6 +73,7 @@ resource "aws_ecs_task_definition" "this" {
     healthCheck = {
       command     = ["CMD", "python", "-I", "/opt/kvcore/is_ready.py"]
       interval    = 10
+      timeout     = 10
       startPeriod = local.start_period_s
     }
     logConfiguration = {

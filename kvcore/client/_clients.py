@@ -76,7 +76,7 @@ DEFAULT_WAIT_S: Final = 20
 DEFAULT_LOCK_TTL_S: Final = 15
 _DEFAULT_CACHE_BYTES: Final = 64 << 20
 _SHORT_FILL_TIMEOUT_S: Final = 0.9
-"""By default, a node reports a store that hangs after 0.8 s. The rest of the second is for asking the node's cache."""
+"""A node with a queue reports a store that hangs after 0.8 s. The rest of the second is for asking the node's cache."""
 _MAX_LOCK_WATCHES: Final = 50
 """The most locks that wait on the change feed. Each of them takes a connection, and is woken by every release."""
 _SSL_CONTEXT_BASE: Final = SSLContext.__mro__[-2]

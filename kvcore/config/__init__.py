@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kvcore.config._large_values import add_large_value_defaults, build_limits
+from kvcore.config._derived import add_derived_defaults, build_limits
 from kvcore.config._layers import SourcedValue, build_layers, read_layers
 from kvcore.config._resolved import ResolvedSettings, build
 from kvcore.config._schema import SettingDescription, SettingPath, build_schema, describe
@@ -68,7 +68,7 @@ def _resolve_layers(plugins: PluginRegistry, layers: list[dict[SettingPath, Sour
         values = drop_unknown_plugin_tables(schema, values, plugins.factories)
 
     tree, sources = convert_values(schema, values)
-    add_large_value_defaults(tree, sources)
+    add_derived_defaults(tree, sources)
     resolved = build(plugins, tree, sources)
 
     check_trusted_proxies(resolved)

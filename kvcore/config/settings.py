@@ -27,13 +27,17 @@ AUTH_TOKENS: Final = "tokens"
 MAX_VERSIONS: Final = 100
 """The highest `history.versions`. A write locks one row for each version."""
 
-_MAX_DURATION_S: Final = 100 * 366 * 86_400.0
+MAX_DURATION_S: Final = 100 * 366 * 86_400.0
 """A hundred years. Longer times would overflow in milliseconds."""
-Seconds = Annotated[float, Meta(gt=0, le=_MAX_DURATION_S)]
+Seconds = Annotated[float, Meta(gt=0, le=MAX_DURATION_S)]
 Count = Annotated[int, Meta(ge=1)]
-ClientTimeout = Annotated[float, Meta(ge=1, le=_MAX_DURATION_S)]
+ClientTimeout = Annotated[float, Meta(ge=1, le=MAX_DURATION_S)]
 """Timeouts of clients, which are checked once a second."""
 Rate = Annotated[float, Meta(gt=0, le=1e6)]
+_FOLLOWS_TIERS: Final = (
+    "Without a queue, the default is 7.5, because it is at least 2.5 times the longest `deadline_s` of the cache, the"
+    " queue and the store."
+)
 
 
 class ClockSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -78,10 +82,15 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             description="Maximum number of bytes in a page of a listing, or of the values that a batch reads. A single value may be larger."
         ),
     ] = 8 << 20
-    write_deadline_s: Annotated[Seconds, Meta(description="Deadline of a write. After it, the client gets 503.")] = 2.0
+    write_deadline_s: Annotated[
+        Seconds, Meta(description=f"Deadline of a write. After it, the client gets 503. {_FOLLOWS_TIERS}")
+    ] = 2.0
     read_deadline_s: Annotated[
         Seconds,
-        Meta(description="Deadline of a read that does not wait for a version. After it, the client gets 503."),
+        Meta(
+            description="Deadline of a read that does not wait for a version. After it, the client gets 503."
+            f" {_FOLLOWS_TIERS}"
+        ),
     ] = 2.0
     token_rate_per_s: Annotated[
         Rate | None,
@@ -214,7 +223,7 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         float,
         Meta(
             ge=0,
-            le=_MAX_DURATION_S,
+            le=MAX_DURATION_S,
             description="How long the node still serves requests after SIGTERM, while `/health/ready` returns 503.",
         ),
     ] = 0.0
@@ -331,6 +340,13 @@ class QueueSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The store."""
 
+    deadline_s: Annotated[
+        Seconds,
+        Meta(
+            description="Deadline of a call to the backend. Without a queue, the default is 3. Raise it for a slow or"
+            " distant store: the deadlines of requests follow."
+        ),
+    ] = 0.8
     auto_migrate: Annotated[
         bool,
         Meta(
@@ -374,7 +390,7 @@ class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     undo_s: Annotated[
         float,
         SHOULD_AGREE,
-        Meta(ge=0, le=_MAX_DURATION_S, description="How long a deletion by prefix can be undone. 0: it keeps nothing."),
+        Meta(ge=0, le=MAX_DURATION_S, description="How long a deletion by prefix can be undone. 0: it keeps nothing."),
     ] = 86_400.0
     max_bytes: Annotated[
         int,

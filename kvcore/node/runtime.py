@@ -61,6 +61,8 @@ _INVALIDATOR_START_TIMEOUT_S: Final = 2.0
 _FIRST_MIGRATION_TIMEOUT_S: Final = 5.0
 _IDENTITY_TIMEOUT_S: Final = 5.0
 _READINESS_INTERVAL_S: Final = 1.0
+_SLOW_HEALTH_CHECK_S: Final = 1.0
+"""A request shares a running check that takes longer than this. Two checks of a hung store would outlast a probe."""
 
 Phase = Literal["starting", "ready", "draining"]
 
@@ -135,7 +137,7 @@ class Instance:
 
     async def health(self) -> Health:
         """Ping every tier, and return the result."""
-        return await self._health.fresh()
+        return await self._health.fresh(slow_s=_SLOW_HEALTH_CHECK_S)
 
     def become_ready(self, on_ready: Callable[[], None] = lambda: None) -> None:
         """Become ready and call `on_ready`: now if a health check has reached the store, or else as soon as one does.

@@ -289,7 +289,8 @@ class Worker:
             async with asyncio.timeout(deadline_s):
                 await delivery.settle(results)
         except TimeoutError:
-            raise UnavailableError(f"the queue did not acknowledge a delivery within {deadline_s:g} s") from None
+            message = f"the queue did not acknowledge a delivery within {deadline_s:g} s (worker.deadline_s)"
+            raise UnavailableError(message) from None
 
 
 def _reject_if_below_horizon(result: ApplyResult) -> ApplyResult:

@@ -11,10 +11,11 @@ import pytest
 from deploy.servers import Database, ServerError, Service
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
+from kvcore.config import build_limits
 from tests.api.calls import Endpoint, make_client
 from tests.support.fixtures import required
 from tests.support.poison_node import PoisonNode, poison_node
-from tests.support.topology import LONG_DEADLINES, SETTINGS, Topology, build_proxy
+from tests.support.topology import SETTINGS, Topology, build_proxy
 
 _GAUGES = ("kvcore_http_buffered_bytes ", "kvcore_http_requests_in_progress ", "kvcore_watchers ")
 
@@ -39,9 +40,8 @@ def _expect_idle_metrics_at_end(node: NodeProcess) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def embedded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    """Provide a node on the embedded profile, with the deadlines of the topologies that run the same tests."""
-    settings = {path: str(deadline_s) for path, deadline_s in LONG_DEADLINES.items()}
-    settings["store.sqlite.path"] = str(tmp_path_factory.mktemp("node") / "kvcore.db")
+    """Provide a node on the embedded profile."""
+    settings = {"store.sqlite.path": str(tmp_path_factory.mktemp("node") / "kvcore.db")}
 
     with running_node(settings) as node, _expect_idle_metrics_at_end(node):
         yield node
@@ -68,7 +68,7 @@ def database_only(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
     )
     with (
         Service(SETTINGS, nodes=2, flags=lambda _: ("--store", url)) as service,
-        required(lambda: build_proxy(service)) as proxy,
+        required(lambda: build_proxy(service, build_limits({}))) as proxy,
     ):
         yield proxy, service.nodes[0]
 

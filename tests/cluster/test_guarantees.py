@@ -278,7 +278,7 @@ def test_the_cache_follows_a_store_that_has_lost_writes_in_a_failover(
         settings = production_settings(redis_servers, rabbitmq_cluster, postgres, name="failover")
         (server,) = postgres.nodes
         data, standby = server.folder / "data", server.folder / "standby"
-        with running_node(settings | LONG_TIMEOUTS | {"queue.backend": "none"}) as node:
+        with running_node(settings | {"queue.backend": "none"}) as node:
             url = f"{node.url}/kv/counter"
             kept_etag = put_and_cache(http, url, "kept")
             server.stop()

@@ -15,7 +15,7 @@ from deploy.servers.group import ServerGroup
 from deploy.servers.process import wait_until
 from deploy.servers.production import connection_settings, migrate
 from tests.support.tokens import bearer, new_token, write_token_file
-from tests.support.topology import SETTINGS
+from tests.support.topology import LONG_DEADLINES, SETTINGS
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ def service(
     servers = connection_settings(
         redis_servers, rabbitmq_cluster, database, name="tokens", database_name=database.create_database()
     )
-    service = Service({**servers, **SETTINGS, "auth.file": str(file)}, nodes=3, workers=1)
+    service = Service({**servers, **SETTINGS, **LONG_DEADLINES, "auth.file": str(file)}, nodes=3, workers=1)
     migrate(service.config)
     with service:
         yield service

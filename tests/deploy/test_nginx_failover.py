@@ -144,11 +144,13 @@ def test_requests_that_may_wait_get_more_time() -> None:
     with (
         FakeNode(hangs=True) as node,
         running_proxy(node.address, limits=SHORT_DEADLINES) as proxy,
-        ThreadPoolExecutor(len(targets) + 1) as pool,
+        ThreadPoolExecutor(len(targets) + 3) as pool,
     ):
         futures = [pool.submit(send_raw, proxy.port, request_head(b"GET %s HTTP/1.1" % target)) for target in targets]
         batch = request_head(b"POST /batch HTTP/1.1", b"Content-Length: 2000") + bytes(2000)
-        futures.append(pool.submit(send_raw, proxy.port, batch))
+        undo = request_head(b"POST /undo HTTP/1.1", b"Content-Length: 0")
+        deletion = request_head(b"DELETE /keys?prefix=a HTTP/1.1")
+        futures += [pool.submit(send_raw, proxy.port, request) for request in (batch, undo, deletion)]
         wait_until(lambda: len(node.requests) == len(futures), timeout_s=60, what="all requests have arrived")
         assert_unavailable(send_request(proxy.url, "GET", "/kv?key=wait&min_version=1"), "not-applied")
         node.released.set()

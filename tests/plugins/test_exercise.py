@@ -39,7 +39,6 @@ PGWIRE_NOT_FOR_CLIENTS = {
     "the end of the retention": "raise_horizon trim_log",
     "ranges without an end, while a client's ranges end before the history": "scan_rest scan_rest_reverse",
 }
-PATIENT_LIMITS = {"read_deadline_s": 8.0, "write_deadline_s": 8.0}
 
 
 def list_statements(folder: Path) -> set[str]:
@@ -70,7 +69,7 @@ class TestSqlite:
         """Return the settings of the node. A node on SQLite uses only a queue that claims to be durable."""
         monkeypatch.setattr(MemoryQueue, "capabilities", MemoryQueue.capabilities | {Capability.DURABLE})
         store = {"backend": "sqlite", "deadline_s": 8.0, "sqlite": {"path": str(tmp_path / "kvcore.db")}}
-        return {"profile": "memory", "store": store, "limits": PATIENT_LIMITS}
+        return {"profile": "memory", "store": store}
 
     def test_it_reaches_every_statement(self, kvcore_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
         """A new statement needs a step of the self-test, or a reason in `SQLITE_NOT_FOR_CLIENTS`."""
@@ -100,10 +99,10 @@ class TestPgwire:
         # With SERIALIZABLE, a transaction that reads a whole table would conflict with every writer.
         database.execute(f"ALTER DATABASE {name} SET enable_seqscan = off")
         login = {"hosts": database.hosts, "database": name, "username": database.user, "password": database.password}
-        store = {"backend": "postgres", "deadline_s": 8.0, "postgres": login}
+        store = {"backend": "postgres", "postgres": login}
 
         with disguise_as_cockroachdb() if dialect == "cockroachdb" else nullcontext():
-            yield {"store": store, "cache": {"backend": "none"}, "limits": PATIENT_LIMITS}
+            yield {"store": store, "cache": {"backend": "none"}}
         database.drop_database(name)
 
     @pytest.mark.parametrize("dialect", ["cockroachdb", pytest.param("postgresql", marks=pytest.mark.slow)])

@@ -17,6 +17,7 @@ from deploy.servers.production import connection_settings, migrate
 from deploy.servers.service import Flags, SettingValue
 from kvcore.backends.queue import Queue
 from kvcore.config import resolve
+from kvcore.config.settings import LimitSettings
 from kvcore.registry import load_plugins
 
 LONG_DEADLINES: Final = {
@@ -26,13 +27,12 @@ LONG_DEADLINES: Final = {
     "queue.deadline_s": 4.0,
     "store.deadline_s": 4.0,
 }
-"""For a machine whose cores are all busy. NGINX waits longer than these."""
+"""For nodes with a queue, on a machine whose cores are all busy. NGINX waits longer than these."""
 
 SETTINGS: Final[dict[str, SettingValue]] = {
     "http.trusted_proxies": [HOST],
     "log.requests": True,
     "history.prefixes": ["history/"],
-    **LONG_DEADLINES,
 }
 
 
@@ -66,8 +66,8 @@ class Topology:
         access: dict[str, SettingValue] = {"http.cors_origins": cors_origins}
         if token_file is not None:
             access["auth.file"] = str(token_file)
-        self.service = Service(settings | SETTINGS | access, nodes=2, workers=2, flags=flags)
-        self.proxy = build_proxy(self.service, cors_origins)
+        self.service = Service(settings | SETTINGS | LONG_DEADLINES | access, nodes=2, workers=2, flags=flags)
+        self.proxy = build_proxy(self.service, LimitSettings(), cors_origins)
 
     def __enter__(self) -> Self:
         try:
@@ -123,12 +123,13 @@ def _read_mutation_count(url: str) -> int:
     return sum(int(float(line.split()[-1])) for line in lines if line.startswith("kvcore_mutations_total{"))
 
 
-def build_proxy(service: Service, cors_origins: tuple[str, ...] = ()) -> NginxProxy:
+def build_proxy(service: Service, limits: LimitSettings, cors_origins: tuple[str, ...] = ()) -> NginxProxy:
     """Return NGINX in front of the nodes, not started yet."""
     port = free_port()
     proxy = Proxy(
         nodes=tuple(node.address for node in service.nodes),
         listen=(f"{HOST}:{port}",),
+        limits=limits,
         cors_origins=cors_origins,
         access_log="access.log",
         maintenance_file="maintenance",

@@ -13,7 +13,7 @@ PORTS = (8000, 8001)
 """The port of a node, and the port of a worker."""
 
 for port in PORTS:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=3)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=8)
     try:
         connection.request("GET", "/health/ready")
         response = connection.getresponse()

@@ -22,14 +22,13 @@ from kvcore.backends.tracer import REQUEST_CONTEXT, RequestContext, merge_contex
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError, without_frames
 from kvcore.node.requester import abandoned_error
 from kvcore.node.tiers.bisection import BulkCall, FailedCall, Recover, bisect, split_on_bug
-from kvcore.node.tiers.deadlines import Deadlines
+from kvcore.node.tiers.deadlines import Deadlines, describe_request_deadline
 from kvcore.node.tuning import TierTuning
 
 _MAX_LINGER_ITERATIONS: Final = 16
 """For how many iterations of the event loop, at most, a batch waits for more items."""
 _WAKE_BATCH_SIZE: Final = 100
 """How many waiters to wake at once. Waking thousands would delay all other tasks by milliseconds."""
-_TOO_LATE: Final = "no response within the deadline of the request (limits.read_deadline_s, limits.write_deadline_s)"
 _PENDING: Final[Any] = object()
 _get_argument: Final = attrgetter("argument")
 _get_item_and_reply: Final = attrgetter("item", "reply")
@@ -68,6 +67,7 @@ class _WaitingTask:
 
     context: RequestContext
     pending_count: int
+    timeout_message: str
     wakeup: asyncio.Future[None] | None = None
     tickets: list[_Ticket] = field(init=False)
     is_waiting: bool = True
@@ -80,7 +80,7 @@ class _WaitingTask:
 
     def expire(self) -> None:
         """Give up the pending tickets, because the deadline has passed."""
-        self.abort(UnavailableError(_TOO_LATE))
+        self.abort(UnavailableError(self.timeout_message))
 
     def abort(self, error: KvcoreError) -> None:
         """Make an error the reply to every pending ticket, and ignore later replies."""
@@ -119,6 +119,7 @@ class Batcher(Generic[ItemT, Reply]):
             wait for the next call.
         name: The backend, for error messages.
         limits: Bounds the calls and the waiting items.
+        kind: The tier whose deadline an error recommends to raise.
         size_of: Returns the approximate size of an argument in bytes.
         argument_of: Returns what `call` gets for an item. By default, `call` gets the item itself.
         recover: Decides what happens after `call` has raised a `KvcoreError`.
@@ -135,6 +136,7 @@ class Batcher(Generic[ItemT, Reply]):
         name: str,
         limits: TierTuning,
         *,
+        kind: str = "store",
         size_of: Callable[[Any], int],
         argument_of: Callable[[ItemT], object] | None = None,
         recover: Recover[Any, Reply | KvcoreError] = split_on_bug,
@@ -145,6 +147,7 @@ class Batcher(Generic[ItemT, Reply]):
     ) -> None:
         self._call = call
         self._name = name
+        self._timeout_message = f"{name} did not respond within {describe_request_deadline(kind)}"
         self._limits = limits
         self._size_of = size_of
         self._argument_of = argument_of
@@ -236,7 +239,7 @@ class Batcher(Generic[ItemT, Reply]):
         """Put items on the waiting list, and return their waiter. Items that do not fit get `BatcherFullError`."""
         arguments = items if self._argument_of is None else list(map(self._argument_of, items))
         sizes = list(map(self._size_of, arguments))
-        waiter = _WaitingTask(REQUEST_CONTEXT.get(), len(items))
+        waiter = _WaitingTask(REQUEST_CONTEXT.get(), len(items), self._timeout_message)
         waiter.tickets = list(map(_Ticket, items, arguments, sizes, repeat(waiter)))
         if deadline_at is not None:
             self._deadlines.add(waiter, deadline_at)

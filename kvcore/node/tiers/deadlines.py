@@ -8,6 +8,14 @@ from typing import Any, Protocol
 import msgspec
 
 
+def describe_request_deadline(kind: str) -> str:
+    """Return the deadline of a request as text for an error, with the setting that helps if this tier is slow."""
+    return (
+        f"the deadline of the request: raise {kind}.deadline_s, or limits.read_deadline_s and limits.write_deadline_s"
+        " if you have set them"
+    )
+
+
 class Expirable(Protocol):
     """Something that has a deadline."""
 

@@ -38,15 +38,22 @@ class SharedCall(Generic[T]):
         self._error: UnavailableError | None = None
         self.last: T | None = None
 
-    async def fresh(self) -> T:
-        """Return the result of a call that begins after now, or raise its error. The result is not kept."""
+    async def fresh(self, *, slow_s: float = math.inf) -> T:
+        """Return the result of a call that begins after now, or raise its error. The result is not kept.
+
+        If a call is running, and takes more than `slow_s` in all, use its result instead of waiting for two slow calls.
+        """
         # A call that has already begun may have read old data, so let it end. The first waiter to wake up then starts
         # the next call, and the others join that call.
         earlier = self._task
         if earlier is not None and self._has_begun:
+            started_at = self._started_at
+            was_running = not earlier.done()
             await asyncio.wait([earlier])
             if self._task is earlier:
                 self._task = None
+            if was_running and self._now_s() - started_at > slow_s:
+                return _unwrap(await _wait_for_result(earlier))
 
         task = self._task or self._start(keep=False)
         result = await _wait_for_result(task)

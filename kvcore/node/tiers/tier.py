@@ -5,7 +5,7 @@ There are two kinds of calls, and both have a deadline:
 * The ordinary calls of requests share the tier's circuit breaker. After a few failures in a row the breaker opens, and
   these calls fail at once until a trial call succeeds. Writes to the store have a breaker of their own (see
   `Tier.for_writes`), because a database whose commits are slow can still answer reads.
-* Background work, administration, listings and calls with large values use `Tier.without_breaker`. Their results say
+* Background work, administration, listings and heavy writes use `Tier.without_breaker`. Their results say
   little about ordinary calls: a purge can time out while reads work, and a poll of the change log can succeed while
   writes fail.
 """
@@ -153,9 +153,12 @@ class Tier(Generic[B]):
         return guarded.call if self.tracer is None else partial(guarded.call_in_span, self.tracer)
 
     def describe_deadline(self, timeout_s: float) -> str:
-        """Return a timeout as text for an error. If it is the tier's deadline, name the setting that raises it."""
-        advice = f": check its server with `kvctl doctor`, or raise {self.kind}.deadline_s if the server is far away"
-        return f"{timeout_s:g} s{advice if timeout_s == self.settings.deadline_s else ''}"
+        """Return a timeout as text for an error, with the setting that raises it."""
+        # A call with a deadline of its own gets the longer of the two, so the tier's deadline helps for every call.
+        setting = f"{self.kind}.deadline_s"
+        if timeout_s > self.settings.deadline_s:
+            setting += f" above {timeout_s:g}"
+        return f"{timeout_s:g} s: check its server with `kvctl doctor`, or raise {setting} if it is slow or far away"
 
     @property
     def breaker_state(self) -> BreakerState:
@@ -179,7 +182,7 @@ class Tier(Generic[B]):
     ) -> Batcher[Any, Result]:
         """Return a `Batcher` with this tier's limits. `in_flight` overrides how many calls run at once."""
         limits = self.tuning if in_flight is None else replace(self.tuning, in_flight=in_flight)
-        return Batcher(call, self.name, limits, traced=self.tracer is not None, **options)
+        return Batcher(call, self.name, limits, kind=self.kind, traced=self.tracer is not None, **options)
 
 
 @dataclass

@@ -10,6 +10,7 @@ versions (`kvcore.model.successor`), so the queued write still takes effect afte
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.store import Store
@@ -19,6 +20,9 @@ from kvcore.model import ZERO, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.reads import ReadPath
 from kvcore.node.writes.direct import DirectWriter
+
+_BRIEF_WAIT_S: Final = 0.5
+"""A node without a queue has a long deadline, but a worker can only bring it a write of another node."""
 
 
 class Backlog:
@@ -44,6 +48,8 @@ class Backlog:
         self.may_be_cached = self.may_exist and cache.shows_accepted_writes
 
         self._deadline_s = settings.limits.write_deadline_s
+        # A client can name a version that never existed, so wait for only a part of the request's time.
+        self._worker_wait_s = self._deadline_s / 4 if has_queue else min(self._deadline_s / 4, _BRIEF_WAIT_S)
         self._cache_reader = cache.reader
         self._read_path = read_path
         self._direct_writer = direct_writer
@@ -100,5 +106,4 @@ class Backlog:
         """
         stored = await self.store(cached, deadline_at)
         lost = {key: version for key, version in expected.items() if version > stored.get(key, ZERO)}
-        # A client can also name a version that never existed, so wait for only a part of the request's time.
-        await self._read_path.wait_for_versions(lost, self._deadline_s / 4)
+        await self._read_path.wait_for_versions(lost, self._worker_wait_s)

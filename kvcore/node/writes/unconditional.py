@@ -35,6 +35,7 @@ from kvcore.node.clock import HybridClock
 from kvcore.node.items import WriteItem
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
+from kvcore.node.tiers.deadlines import describe_request_deadline
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.queued import QueuedWriter, SendResult
@@ -44,6 +45,7 @@ from kvcore.wire.validation.entries import EntryValidator
 _APPLIED: Final = ApplyStatus.APPLIED  # in Python 3.11, looking up a member of an enum costs as much as three calls
 _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
+_TOO_LATE: Final = f"the write needed another attempt, which did not fit into {describe_request_deadline('store')}"
 
 _Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult | KvcoreError]]]
 
@@ -100,7 +102,7 @@ class WritePath:
             superseded = await self._attempt(superseded, ack, started_ms, deadline_at)
 
         for item in superseded:
-            _fail(item, UnavailableError("the write did not succeed in time: try again", outcome="not-applied"))
+            _fail(item, UnavailableError(_TOO_LATE, outcome="not-applied"))
 
     def _check(self, items: Iterable[WriteItem], caller: str, now_ms: int) -> list[WriteItem]:
         """Fail the writes that are invalid or that a plugin refuses, and return the others."""

@@ -109,8 +109,7 @@ def test_a_stopping_node_finishes_its_commands(tmp_path: Path) -> None:
     """The command waits for a lock until the port is closed. Its result survives a restart, and so a crash."""
     port = free_port()
     file = str(tmp_path / "kv.db")
-    patient = {"store.deadline_s": "8", "limits.write_deadline_s": "20", "limits.read_deadline_s": "20"}
-    settings = {"plugins.resp.port": str(port), "store.sqlite.path": file, **patient}
+    settings = {"plugins.resp.port": str(port), "store.sqlite.path": file}
     with running_node(settings) as node, Wire(port) as idle, Wire(port) as busy, closing(apsw.Connection(file)) as lock:
         lock.set_busy_timeout(5000)
         lock.execute("BEGIN IMMEDIATE")

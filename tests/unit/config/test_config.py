@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import pickle
+import tomllib
 from collections.abc import Mapping
 from contextlib import nullcontext
 from pathlib import Path
@@ -13,8 +14,9 @@ from typing import Annotated, Any
 
 import pytest
 from msgspec import Meta
+from msgspec.structs import replace
 
-from kvcore.config import ResolvedSettings, describe, resolve
+from kvcore.config import ResolvedSettings, build_limits, describe, resolve, resolve_mapping
 from kvcore.errors import SettingsError
 from kvcore.hookspecs import hookimpl
 from kvcore.registry import load_plugins
@@ -324,4 +326,33 @@ def test_other_defaults_follow_the_size_of_values() -> None:
     assert settings.store.deadline_s == 6.4
     assert settings.cache.deadline_s == 0.8
     assert "limits.max_value_bytes" in resolved.sources["store.deadline_s"]
-    assert resolve_settings(f"[limits]\nmax_value_bytes = {4 << 20}").settings.limits.write_deadline_s == 2
+    assert resolve_settings(f"[limits]\nmax_value_bytes = {4 << 20}").settings.limits == replace(
+        resolve_settings().settings.limits, max_value_bytes=4 << 20
+    )
+
+
+@pytest.mark.parametrize(
+    ("toml", "store_s", "read_s", "write_s"),
+    [
+        ("", 3, 7.5, 7.5),
+        ('profile = "memory"', 0.8, 2, 2),
+        ('queue = "memory"', 0.8, 2, 2),
+        ('profile = "memory"\nqueue = "none"\nworker.in_node = false', 3, 7.5, 7.5),
+        ("store.deadline_s = 0.8", 0.8, 2, 2),
+        ("store.deadline_s = 0.1", 0.1, 2, 2),
+        ("store.deadline_s = 10", 10, 25, 25),
+        ("store.deadline_s = 10\nlimits.read_deadline_s = 1", 10, 1, 25),
+        ('profile = "memory"\nqueue.deadline_s = 2', 0.8, 5, 5),
+        (f"limits.max_value_bytes = {8 << 20}", 3, 7.5, 7.5),
+        (f"limits.max_value_bytes = {64 << 20}", 12.8, 32, 32),
+        (f"limits.max_value_bytes = {64 << 20}\nstore.deadline_s = 20", 20, 50, 50),
+    ],
+)
+def test_deadlines_follow_the_queue_and_the_tiers(toml: str, store_s: float, read_s: float, write_s: float) -> None:
+    """A node without a queue is patient, and one setting is enough. The generator for NGINX finds the same limits."""
+    settings = resolve_mapping(load_plugins(), tomllib.loads(toml)).settings
+
+    assert settings.store.deadline_s == store_s
+    assert settings.limits.read_deadline_s == read_s
+    assert settings.limits.write_deadline_s == write_s
+    assert build_limits(tomllib.loads(toml)) == settings.limits

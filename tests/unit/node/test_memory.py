@@ -42,7 +42,7 @@ async def start_waiting(claim: MemoryClaim, size_bytes: int) -> asyncio.Task[Non
 @pytest.mark.parametrize(("value_mib", "budget_mib"), [(1, 192), (32, 512)])
 def test_the_default_follows_the_largest_value(value_mib: int, budget_mib: int) -> None:
     """So several of them fit at once."""
-    assert build_limits({"max_value_bytes": value_mib << 20}).buffered_bytes == budget_mib << 20
+    assert build_limits({"limits": {"max_value_bytes": value_mib << 20}}).buffered_bytes == budget_mib << 20
 
 
 async def test_small_requests_pass_while_large_ones_are_refused() -> None:

@@ -32,6 +32,17 @@ async def test_a_fresh_result_is_not_from_a_call_that_has_begun() -> None:
     assert call.last is None
 
 
+@pytest.mark.parametrize(("slow_s", "number"), [(0.9, 1), (1.1, 2)])
+async def test_a_caller_need_not_wait_for_two_slow_calls(slow_s: float, number: int) -> None:
+    """A health check of a store that hangs must end within the timeout of a probe."""
+    call = numbered_calls()
+    early = asyncio.create_task(call.fresh())
+    await asyncio.sleep(0.5)
+
+    assert await call.fresh(slow_s=slow_s) == number
+    assert await early == 1
+
+
 async def test_fresh_callers_share_a_call_after_the_running_call() -> None:
     """Only one call runs at a time, also if another method has started the running call."""
     call = numbered_calls()

@@ -279,12 +279,12 @@ async def hang_in_retries() -> None:
     ("hang", "deadline_s", "message"),
     [
         (partial(asyncio.sleep, 60), 0, r"within 0\.5 s: .* raise store\.deadline_s"),
-        (partial(asyncio.sleep, 60), 9, "within 9 s$"),
+        (partial(asyncio.sleep, 60), 9, r"within 9 s: .* raise store\.deadline_s above 9"),
         (hang_in_retries, 0, "during retries after this error: the password is wrong"),
     ],
 )
 async def test_a_timeout_says_what_helps(hang: Any, deadline_s: float, message: str) -> None:
-    """The error names the setting only if that setting has ended the call."""
+    """The error names the setting, which also extends a call that has a deadline of its own."""
     with pytest.raises(UnavailableError, match=message):
         await make_tier(FakeStore()).guarded("get", hang, deadline_s=deadline_s)()
 
