@@ -108,6 +108,10 @@ class Connection(AsyncConnection[TupleRow]):
     address: ServerAddress
     server: Server
     opened_at: float
+    round_trip_s = 0.0
+    """How long a small query took while the connection was opened."""
+    checked_at = 0.0
+    """The monotonic time at which the pool last found that the server replies on this connection."""
     waiting_since = 0.0
     """The monotonic time at which the last statement was sent."""
     database: str
@@ -429,13 +433,17 @@ async def time_limit(settings: PgwireSettings) -> AsyncIterator[None]:
     Raises:
         psycopg.Error: The step took longer than `connect_timeout_s`.
     """
-    timeout_s = Target.from_settings(settings).timeout_s
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(Target.from_settings(settings).timeout_s):
             yield
     except TimeoutError as error:
-        message = f"no reply within {timeout_s:g} s (store.{settings.backend}.connect_timeout_s)"
-        raise psycopg.errors.ConnectionTimeout(message) from error
+        raise psycopg.errors.ConnectionTimeout(describe_timeout(settings)) from error
+
+
+def describe_timeout(settings: PgwireSettings) -> str:
+    """Return the message for a server that has not replied within `connect_timeout_s`."""
+    timeout_s = Target.from_settings(settings).timeout_s
+    return f"no reply within {timeout_s:g} s (store.{settings.backend}.connect_timeout_s)"
 
 
 async def _prepare(connection: Connection, target: Target) -> None:

@@ -20,6 +20,7 @@ CHANGED_TABLE: Final = (
     "import them into a new schema. Otherwise restore a backup"
 )
 MIGRATE_REMEDY: Final = "run `kvctl store migrate`, or read its error if it has already run"
+IDLE_REMEDY: Final = "if the link is slow or this node is busy, raise store.deadline_s"
 NO_FREE_CONNECTION: Final = "too many (clients|connections)|connection slots|no more connections"
 """Matches the message of a server or pooler that is at its connection limit. A failed login has no SQLSTATE."""
 
@@ -63,6 +64,13 @@ class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
 
 class WrongServerError(psycopg.OperationalError):
     """The server has a different database than the process must use, or an outdated copy of it."""
+
+
+class SlowTransactionError(psycopg.OperationalError):
+    """The connection was lost during a transaction that had been open for longer than its idle timeout.
+
+    If the server ends an idle transaction while a message is still on its way, its explanation often gets lost.
+    """
 
 
 _UNSENT_MESSAGES: Final = ("client_idle_timeout", "query_wait_timeout")
@@ -119,7 +127,9 @@ def classify_error(error: psycopg.Error) -> Failure:
     # The idle timeout of our transaction has ended the session. The server has not failed, so its other connections
     # need not be replaced.
     elif state == "25P03":
-        retry, reason = Retry.SAME_CONNECTION, "this node was too slow to finish a transaction"
+        retry, reason = Retry.SAME_CONNECTION, f"the server has ended a transaction that was idle: {IDLE_REMEDY}"
+    elif isinstance(error, SlowTransactionError):
+        reason = f"the connection was lost in a transaction that may have been idle for too long: {IDLE_REMEDY}"
     elif error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
         retry = Retry.IN_DOUBT
 

@@ -8,6 +8,9 @@ If the caller of a statement is cancelled, the statement gets a moment to finish
 cost many round trips. If it does not finish, the connection is closed, and the server then aborts the statement. The
 exception is a commit that waits for a synchronous standby: it goes on waiting, and keeps its session. More writes would
 use up all sessions of the server in this way, so no write is sent while such a commit waits.
+
+A statement that does not finish may have met a server that hangs, or may merely be heavy. So the other connections to
+that server are neither used nor closed: each must first answer a small query, while the pool opens a new connection.
 """
 
 from __future__ import annotations
@@ -37,10 +40,11 @@ from kvcore.plugin import (
     UnavailableError,
     exponential_delays,
 )
-from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
+from kvcore_store_cockroach.connection import Connection, Server, connect_to_any, describe_timeout
 from kvcore_store_cockroach.errors import (
     Failure,
     Retry,
+    SlowTransactionError,
     WrongServerError,
     classify_error,
     translate_errors,
@@ -59,6 +63,11 @@ _FAILURE_COOLDOWN_S: Final = 10.0
 """For this time after a server has failed a call, new connections go to the other servers first."""
 _IDLE_TIMEOUT_S: Final = 10.0
 """A connection that was not used for this time is closed, so that other processes can use the server's capacity."""
+_DISTANT_S: Final = 0.05
+"""If a round trip takes longer than this, all connections are opened in advance, and stay open while they are idle.
+
+Opening a connection takes about 15 round trips. A call that found all connections busy could not wait that long.
+"""
 _FREE_CONNECTION_TIMEOUT_S: Final = 5.0
 """How long a process that has no connection keeps trying when the server is at its connection limit."""
 _MAX_WAITING: Final = 1000
@@ -68,9 +77,11 @@ _MAX_ATTEMPTS: Final = 8
 _MIN_RETRY_DELAY_S: Final = 0.005
 _MAX_RETRY_DELAY_S: Final = 0.32
 _REPLY_SHARE: Final = 0.25
-"""The fraction of `connect_timeout_s` that an abandoned statement may take before its server counts as failed."""
+"""The fraction of `connect_timeout_s` that an abandoned statement may take before its server is doubted."""
 _MIN_REPLY_WAIT_S: Final = 0.02
 """An abandoned statement gets at least this long. If this process was the slow side, the reply has already arrived."""
+_READ_ONLY_RETRY_S: Final = 1.0
+"""While the database stays read-only, one connection is replaced at this interval, to find a server that can write."""
 _STALLED: Final = "commits of the database wait for a synchronous standby: start the standby, or replace it"
 _FAILED_SERVER: Final = (Retry.IN_DOUBT, Retry.OTHER_CONNECTION)
 
@@ -92,6 +103,9 @@ class Database:
         # True after a statement has timed out on PostgreSQL. The next write then checks for a missing standby.
         self._commits_may_wait = False
         self._failed_at: dict[ServerAddress, float] = {}  # when a server last failed a call
+        self._doubted_at: dict[ServerAddress, float] = {}  # when a call to a server was last too slow
+        # When a connection was last closed for refusing a write. None while writes succeed.
+        self._read_only_at: float | None = None
         self._connect_failure = (0.0, "")  # when the last failed attempt to connect began, and its error
         self._limit_error = ""  # the server's message, while `_connect` waits for a free connection
         self._succeeded_at = 0.0  # when a statement last succeeded
@@ -150,7 +164,7 @@ class Database:
             async with asyncio.timeout(target.timeout_s):
                 ((version,),) = await self.run("server_version")
         except (TimeoutError, UnavailableError) as error:
-            detail = str(error).removeprefix(f"{host}: ") or f"no reply within {target.timeout_s:g} s"
+            detail = str(error).removeprefix(f"{host}: ") or describe_timeout(self._settings)
             return [ServerState(address=host, role="server", status="down", detail=detail)]
 
         server = Server.parse(version)
@@ -198,11 +212,15 @@ class Database:
 
         failures: list[Failure] = []
         try:
-            return await self._retry(action, on_in_doubt, failures)
+            result = await self._retry(action, on_in_doubt, failures)
         except asyncio.CancelledError as cancellation:
             if failures:  # the node reports this note instead of a missing response
                 cancellation.add_note(self._report(failures[-1]))
             raise
+
+        if writes:
+            self._read_only_at = None
+        return result
 
     async def _retry(
         self, action: Callable[[Connection], Awaitable[T]], on_in_doubt: Callable[[], None], failures: list[Failure]
@@ -267,8 +285,7 @@ class Database:
                 raise psycopg.OperationalError("a commit has not waited for the synchronous standby")
             self._succeeded_at = time.monotonic()
         except psycopg.Error as error:
-            if classify_error(error).retry in _FAILED_SERVER:
-                await self._give_up(connection)
+            await self._handle_error(connection, error)
             raise
         finally:
             if not connection.is_busy:
@@ -284,6 +301,15 @@ class Database:
                 # The caller was cancelled while its statement runs. Let the statement finish in the background.
                 self._start_task(self._reclaim(connection))
 
+    async def _handle_error(self, connection: Connection, error: psycopg.Error) -> None:
+        """Close the connections that an error makes useless."""
+        if type(error) is psycopg.errors.ReadOnlySqlTransaction:
+            await self._handle_read_only(connection)
+        elif isinstance(error, SlowTransactionError):
+            await self._doubt(connection)
+        elif classify_error(error).retry in _FAILED_SERVER:
+            await self._give_up(connection)
+
     async def _reclaim(self, connection: Connection) -> None:
         """Let an abandoned statement finish and return its connection to the pool. If it takes too long, close it."""
         remaining_s = connection.waiting_since + self._reply_timeout_s - time.monotonic()
@@ -293,7 +319,7 @@ class Database:
         except TimeoutError:
             # The statement may be waiting for a missing standby. The next write checks for that.
             self._commits_may_wait = connection.server.kind == "PostgreSQL"
-            await self._give_up(connection)
+            await self._doubt(connection)
         except psycopg.Error:
             await connection.close()
         finally:
@@ -306,6 +332,42 @@ class Database:
         self._failed_at[connection.address] = time.monotonic()
         self.servers.expect_failover()
         await connection.close()
+
+    async def _doubt(self, connection: Connection) -> None:
+        """Close a connection whose server may have failed, look for a new primary, and doubt the other connections."""
+        self._doubted_at[connection.address] = time.monotonic()
+        self.servers.expect_failover()
+        await connection.close()
+
+    async def _check_doubted(self, connection: Connection) -> None:
+        """Return a connection to the pool if its doubted server replies. Otherwise the server has failed."""
+        started_at = time.monotonic()
+        try:
+            async with asyncio.timeout(self._reply_timeout_s):
+                # Read a table, because a node of CockroachDB that is cut off from its cluster could answer `SELECT 1`.
+                await connection.run("identity", prepare=False)
+            connection.checked_at = started_at
+        except (TimeoutError, psycopg.Error):
+            await self._give_up(connection)
+        finally:
+            if connection.is_busy:
+                await connection.close()
+            await self._pool.putconn(connection)
+
+    async def _handle_read_only(self, connection: Connection) -> None:
+        """React to a refused write. A new connection may reach a new primary, or get a session that may write.
+
+        So the first refusal replaces all connections. If the new connections refuse writes too, the database is
+        read-only, and reads still need them.
+        """
+        now_s = time.monotonic()
+        if self._read_only_at is None:
+            self._read_only_at = now_s
+            await self._give_up(connection)
+        elif now_s - self._read_only_at > _READ_ONLY_RETRY_S:
+            self._read_only_at = now_s
+            self.servers.expect_failover()
+            await connection.close()
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
@@ -338,15 +400,18 @@ class Database:
                 # Discard the connection if its server has failed or been replaced since it was opened, or if the other
                 # end has closed it. This must be checked first: if a statement fails on a closed connection, we cannot
                 # tell whether it ran.
-                if (
+                is_usable = (
                     connection.opened_at > self._failed_at.get(connection.address, -math.inf)
                     and self.servers.is_current(connection)
                     and not connection.was_dropped
-                ):
+                )
+                if not is_usable:
+                    await connection.close()
+                    await self._pool.putconn(connection)
+                elif connection.checked_at < self._doubted_at.get(connection.address, -math.inf):
+                    self._start_task(self._check_doubted(connection))
+                else:
                     return connection
-
-                await connection.close()
-                await self._pool.putconn(connection)
             finally:
                 self._waiters.discard(waiter)
 
@@ -379,12 +444,14 @@ class Database:
             self._limit_error = ""
 
         connection.is_in_own_pool = True
+        connection.checked_at = connection.opened_at
         self._connections.add(connection)
         self.server = connection.server
 
         # Use at most half of the server's connection limit, so that other nodes and kvctl can connect too.
         share = max(connection.limit // 2, 1) if connection.limit else self._settings.max_connections
-        await self._pool.resize(1, min(share, self._settings.max_connections))
+        max_size = min(share, self._settings.max_connections)
+        await self._pool.resize(max_size if connection.round_trip_s > _DISTANT_S else 1, max_size)
         return connection
 
     async def _order_addresses(self) -> list[ServerAddress]:
@@ -394,15 +461,18 @@ class Database:
 
         # Forget the failures that are older than any connection.
         now_s = time.monotonic()
-        self._failed_at = {key: at for key, at in self._failed_at.items() if at > now_s - 2 * _MAX_CONNECTION_AGE_S}
+        forget_before = now_s - 2 * _MAX_CONNECTION_AGE_S
+        self._failed_at = {key: at for key, at in self._failed_at.items() if at > forget_before}
+        self._doubted_at = {key: at for key, at in self._doubted_at.items() if at > forget_before}
 
-        # Likely primaries come first. Within a rank, the servers that have failed recently come last.
+        # Likely primaries come first. Within a rank, the servers that have failed or were too slow recently come last.
+        recent = {
+            address
+            for address, at in (*self._failed_at.items(), *self._doubted_at.items())
+            if at > now_s - _FAILURE_COOLDOWN_S
+        }
         return sorted(
-            addresses[first:] + addresses[:first],
-            key=lambda address: (
-                self.servers.rank(address),
-                self._failed_at.get(address, -math.inf) > now_s - _FAILURE_COOLDOWN_S,
-            ),
+            addresses[first:] + addresses[:first], key=lambda address: (self.servers.rank(address), address in recent)
         )
 
 

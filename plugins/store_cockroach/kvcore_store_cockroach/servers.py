@@ -13,6 +13,7 @@ newest identity that the process knows: see `kvcore.backends.identity`. It learn
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import IntEnum
@@ -271,13 +272,14 @@ class Servers:
 
 
 async def identify(connection: Connection) -> None:
-    """Check the schema, and set `identity` and `replaced_by` of a connection.
+    """Check the schema, and set `identity`, `replaced_by` and `round_trip_s` of a connection.
 
     Raises:
         psycopg.Error: This version cannot use the schema.
     """
     await check(connection)
     ((seed, accepted_at_ms, replaced_by),) = await connection.run("identity", prepare=False)
+    connection.round_trip_s = time.monotonic() - connection.waiting_since
 
     # A dump copies the seed, so the id also includes the cluster, the database and the schema. A copy then counts as
     # another store, unless it is restored in the place of the original.

@@ -48,8 +48,8 @@ from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import Int8Array, TextArray
 from kvcore_store_cockroach.transact import TransactionRunner
 
-_MAX_STATEMENT_BYTES: Final = 4 * MAX_READ_BYTES
-"""The maximum number of bytes of values that one statement returns for several keys."""
+_MAX_STATEMENT_BYTES: Final = 2 * MAX_READ_BYTES
+"""The maximum number of bytes of values that one statement returns for several keys. 20 Mbit/s carry it in 3.4 s."""
 _UNLIMITED: Final = 1 << 62
 _IDS_PER_PARTITION: Final = 1 << 48
 """The id of a row in `kvcore_changes` is its partition times this, plus its number."""

@@ -4,6 +4,7 @@ Each round trip is a single message with several statements. A pipeline of separ
 server's idle timeout does not run in the middle of a pipeline, so a node that froze there would keep its locks forever.
 """
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Final
@@ -15,7 +16,7 @@ from psycopg.types.numeric import Int8
 from kvcore.plugin import ZERO, Commit, Entry, RejectedByStoreError, Snapshot, Transaction, UnavailableError
 from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, split
 from kvcore_store_cockroach.connection import Connection
-from kvcore_store_cockroach.errors import note_statement
+from kvcore_store_cockroach.errors import IDLE_REMEDY, SlowTransactionError, format_error, note_statement
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
@@ -27,7 +28,10 @@ locks can still meet their deadlines. The timeout is not fixed, because the time
 silence too, and the deadline grows with the size limit for values.
 """
 _MIN_IDLE_TIMEOUT_MS: Final = 500
-_MAX_IDLE_TIMEOUT_MS: Final = 8_000
+_MAX_IDLE_TIMEOUT_MS: Final = (1 << 31) - 1
+"""The highest value that PostgreSQL takes."""
+_MAX_DOUBLED_TIMEOUT_MS: Final = 8_000
+"""Each further attempt doubles the idle timeout, up to this value."""
 _MESSAGE_BYTES: Final = 1 << 20
 """Larger commits are split, so that the node builds and sends each message within the idle timeout."""
 _MAX_COCKROACH_MESSAGE_BYTES: Final = (16 << 20) - 1024
@@ -45,6 +49,7 @@ class TransactionRunner:
         timeout_ms = int(1000 * _IDLE_SHARE * transaction.deadline_s)
         self._idle_timeout_ms = max(min(timeout_ms, _MAX_IDLE_TIMEOUT_MS), _MIN_IDLE_TIMEOUT_MS)
         self._has_sent_commit = False
+        self._may_have_idled = False
 
         self._snapshot_parameters = {
             "value_keys": TextArray(transaction.value_keys),
@@ -63,17 +68,24 @@ class TransactionRunner:
             await self._database.call(self._attempt, on_in_doubt=self._check_not_committed, writes=True)
 
     def _check_not_committed(self) -> None:
-        if self._has_sent_commit:
-            raise UnavailableError("the database did not confirm the commit", outcome="unknown")
+        if not self._has_sent_commit:
+            return
+
+        message = "the database did not confirm the commit"
+        if self._may_have_idled:
+            message += f" of a transaction that may have been idle for too long: {IDLE_REMEDY}"
+        raise UnavailableError(message, outcome="unknown")
 
     async def _attempt(self, connection: Connection) -> None:
         """Run the transaction once: lock and read its keys, let `decide` choose the writes, and commit them."""
-        self._has_sent_commit = False
-        try:
-            script = await connection.render_begin(self._idle_timeout_ms)
-            # The node may be merely slow, so its next attempt gets more time.
-            self._idle_timeout_ms = min(self._idle_timeout_ms * 2, _MAX_IDLE_TIMEOUT_MS)
+        self._has_sent_commit = self._may_have_idled = False
+        started_at = time.monotonic()
+        timeout_ms = self._idle_timeout_ms
+        # The node may be merely slow, so its next attempt gets more time.
+        self._idle_timeout_ms = max(timeout_ms, min(2 * timeout_ms, _MAX_DOUBLED_TIMEOUT_MS))
 
+        try:
+            script = await connection.render_begin(timeout_ms)
             script += await connection.render("lock_keys", {"keys": TextArray(self._transaction.keys)})
             script += await connection.render("snapshot", self._snapshot_parameters)
             snapshot = self._parse_snapshot(await _send(connection, script, ["lock_keys", "snapshot"]))
@@ -84,6 +96,12 @@ class TransactionRunner:
             # standby, so the result is safe before the client gets it.
             if commit.writes or commit.results or snapshot.results:
                 await self._commit(connection, snapshot, commit)
+        except psycopg.OperationalError as error:
+            is_lost_connection = error.sqlstate is None
+            self._may_have_idled = is_lost_connection and 1000 * (time.monotonic() - started_at) > timeout_ms
+            if self._may_have_idled:
+                raise SlowTransactionError(format_error(error)) from error
+            raise
         finally:
             await connection.release_locks()
 

@@ -22,7 +22,7 @@ COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
     # https://www.cockroachlabs.com/docs/stable/session-variables
     "statement_timeout = '30s'",
     # Unlike in PostgreSQL, a plain read waits for a writer of its row. After this time the statement fails and is sent
-    # again. Without the limit, the pool would take the silence for a failed server and replace all its connections.
+    # again. Without the limit, the pool would close the connection, and doubt that the server works.
     "lock_timeout = '250ms'",
     "default_transaction_isolation = 'serializable'",  # prefix fences and the purge rely on this level
     "default_transaction_use_follower_reads = off",  # follower reads return data that is seconds old
