@@ -29,6 +29,8 @@ See https://www.rabbitmq.com/docs/direct-reply-to.
 """
 _AMQP_HEARTBEAT_S: Final = 10
 _CLOSE_TIMEOUT_S: Final = 0.5
+_BUSY_BYTES: Final = 16 << 10
+"""A connection that receives this much while it waits for a reply is receiving messages, and not only heartbeats."""
 
 
 class QueueCounts(NamedTuple):
@@ -36,6 +38,16 @@ class QueueCounts(NamedTuple):
 
     waiting: int
     consumers: int
+
+
+class _CountingReader(asyncio.StreamReader):
+    """Counts the bytes that a socket has received."""
+
+    received_bytes = 0
+
+    def feed_data(self, data: bytes) -> None:  # type: ignore[override]  # transports pass only bytes
+        self.received_bytes += len(data)
+        super().feed_data(data)
 
 
 class RabbitConnection(aio_pika.Connection, TransportFactory):
@@ -57,6 +69,7 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
     def __init__(self, url: URL, **options: Any) -> None:
         super().__init__(url, **options)
         self.kwargs["transport_factory"] = self
+        self._reader = _CountingReader()
         self._writer: asyncio.StreamWriter | None = None
 
     def __del__(self) -> None:
@@ -67,8 +80,29 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
         tls = options.pop("ssl_context_provider")
         if url.scheme == "amqps":  # without the timeout, closing takes 30 s if the server hangs
             options |= {"ssl": await tls.get_context(), "ssl_shutdown_timeout": _CLOSE_TIMEOUT_S}
-        reader, self._writer = await asyncio.open_connection(url.host, url.port, **options)
-        return reader, self._writer
+
+        loop = asyncio.get_running_loop()
+        protocol = asyncio.StreamReaderProtocol(self._reader)
+        transport, _ = await loop.create_connection(lambda: protocol, url.host or "", url.port or 0, **options)
+        self._writer = asyncio.StreamWriter(transport, protocol, self._reader, loop)
+        return self._reader, self._writer
+
+    async def wait_for_reply(self, call: asyncio.Task[Any], timeout_s: float) -> bool:
+        """Wait until a call has ended, and return True. Return False if the server is silent for `timeout_s` seconds.
+
+        A reply waits behind the messages that the server has already sent to consumers. On a slow link, these can take
+        much longer than the timeout, so the wait goes on for as long as they arrive.
+        """
+        # Wait in two halves. If this process was suspended, the first wait times out before the event loop has read the
+        # reply, which must not count against the server.
+        await asyncio.wait({call}, timeout=timeout_s / 2)
+
+        is_receiving = True
+        while is_receiving and not call.done():
+            bytes_before = self._reader.received_bytes
+            await asyncio.wait({call}, timeout=timeout_s / 2)
+            is_receiving = self._reader.received_bytes - bytes_before >= _BUSY_BYTES
+        return call.done()
 
     def abort(self, reason: str = "") -> None:
         """End the connection without a handshake. All calls that wait for a reply fail."""

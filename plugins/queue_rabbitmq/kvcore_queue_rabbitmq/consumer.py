@@ -32,6 +32,7 @@ from kvcore.plugin import (
 from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack
+from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,6 @@ Each delivery costs a commit in the store and a commit in RabbitMQ. At 200 write
 share these commits, which leaves the brokers more time to confirm new writes. Readers do not notice the pause, because
 the cache shows accepted writes.
 """
-_SUBSCRIBE_TIMEOUT_S: Final = 2.0
 _CLOSE_TIMEOUT_S: Final = 1.0
 _REPLY_TIMEOUT_S: Final = 1.0
 """How long to wait for the counts of other processes. Both the request and the reply pass a possibly distant broker."""
@@ -121,7 +121,7 @@ class RabbitConsumer:
         connection: RabbitConnection,
         publisher: Publisher,
         channel: Channel,
-        queue: str,
+        settings: RabbitSettings,
         limit: int,
         idle_s: float,
     ) -> None:
@@ -134,7 +134,8 @@ class RabbitConsumer:
         """
 
         self._connection = connection
-        self._queue = queue
+        self._queue = settings.queue(channel)
+        self._subscribe_timeout_s = settings.connect_timeout_s
         self._limit = limit
         self.publisher = publisher
         self._idle_s = idle_s
@@ -157,9 +158,9 @@ class RabbitConsumer:
         Raises `UnavailableError` if the server refuses or does not reply.
         """
         self._subscribe_task = in_background(self._subscribe())
-        done, _ = await asyncio.wait({self._subscribe_task}, timeout=_SUBSCRIBE_TIMEOUT_S)
-        if not done:
-            self._fail(f"no reply within {_SUBSCRIBE_TIMEOUT_S:g} s")
+        has_replied = await self._connection.wait_for_reply(self._subscribe_task, self._subscribe_timeout_s)
+        if not has_replied:
+            self._fail(f"no reply within {self._subscribe_timeout_s:g} s (queue.rabbitmq.connect_timeout_s)")
         self.check()
 
     async def _subscribe(self) -> None:

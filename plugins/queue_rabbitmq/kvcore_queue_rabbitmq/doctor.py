@@ -63,7 +63,7 @@ async def _check_host(
         async with asyncio.timeout(settings.connect_timeout_s):
             connection = await stack.enter_async_context(connect(settings, host, tls))
     except (TimeoutError, UnavailableError) as error:
-        evidence = str(error) or f"no reply within {settings.connect_timeout_s:g} s"
+        evidence = str(error) or f"no reply within {settings.connect_timeout_s:g} s (queue.rabbitmq.connect_timeout_s)"
         return _error(subject, "cannot connect", evidence, _remedy(error, settings)), None
 
     major_and_minor = tuple(int(number) for number in re.findall(r"\d+", connection.server)[:2])

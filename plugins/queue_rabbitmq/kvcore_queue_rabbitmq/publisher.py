@@ -36,7 +36,7 @@ REMOVED_HEADER: Final = "x-kvcore-removed"
 _CONTENT_TYPE: Final = "application/vnd.kvcore.pack"
 _MAX_REASON_CHARS: Final = 4096  # all headers of a message must fit into one frame
 _ALARM_CHECK_INTERVAL_S: Final = 0.05
-_CONFIRM_TIMEOUT_S: Final = 3.0
+_MIN_CONFIRM_TIMEOUT_S: Final = 3.0
 _ALMOST_FULL_RATIO: Final = 0.7
 """A queue with less than this fraction of `max_length` cannot be refusing messages because it is full.
 
@@ -74,6 +74,7 @@ class Publisher:
         self.confirmed_at = float("-inf")
         self.unconfirmed: set[asyncio.Task[None]] = set()
         self._settings = settings
+        self._confirm_timeout_s = max(_MIN_CONFIRM_TIMEOUT_S, 2 * settings.heartbeat_s)
         self._confirm_channel: AbstractChannel
         self._reply_channel: AbstractChannel
         self._replies: dict[str, asyncio.Future[bool]] = {}  # by message id; the result False means a lost connection
@@ -173,7 +174,7 @@ class Publisher:
         with translate_errors("unknown"):
             try:
                 exchange = self._confirm_channel.default_exchange
-                await exchange.publish(message, queue, mandatory=mandatory, timeout=_CONFIRM_TIMEOUT_S)
+                await exchange.publish(message, queue, mandatory=mandatory, timeout=self._confirm_timeout_s)
             except (DeliveryError, TimeoutError) as error:
                 raise await self._handle_failure(queue, error) from error
         self.confirmed_at = time.monotonic()
@@ -188,7 +189,10 @@ class Publisher:
         outcome: FailureOutcome = "unknown"
         if isinstance(error, TimeoutError):
             await self.connection.check("unknown")
-            problem = f"did not confirm a message within {_CONFIRM_TIMEOUT_S:g} s"
+            problem = (
+                f"did not confirm a message within {self._confirm_timeout_s:g} s: if the broker is slow or far away,"
+                f" raise queue.rabbitmq.heartbeat_s above {self._confirm_timeout_s / 2:g}"
+            )
         elif isinstance(error, PublishError):
             problem = "is missing"
             outcome = "not-applied"

@@ -233,12 +233,8 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
             # AMQP has no ping, so send a command that has no effect and needs a reply.
             reply = in_background(channel.set_qos(prefetch_count=1))
-            # Wait in two halves. If this process was suspended, the first wait times out before the event loop has read
-            # the reply, which must not count against the server.
-            for _ in range(2):
-                await asyncio.wait({reply}, timeout=interval_s / 2)
-
-            if not reply.done():
+            has_replied = await consumer_connection.wait_for_reply(reply, interval_s)
+            if not has_replied:
                 publisher_connection.abort()
                 consumer_connection.abort()
                 raise UnavailableError(f"no reply within {interval_s:g} s (queue.rabbitmq.heartbeat_s)")
@@ -266,7 +262,7 @@ class RabbitQueue(Queue, QueueAdministration, Status):
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
         publisher, connection, *_ = self.session
-        consumer = RabbitConsumer(connection, publisher, channel, self._settings.queue(channel), limit, self._idle_s)
+        consumer = RabbitConsumer(connection, publisher, channel, self._settings, limit, self._idle_s)
         self._consumers.add(consumer)
 
         try:

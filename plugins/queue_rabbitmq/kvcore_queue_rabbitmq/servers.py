@@ -14,6 +14,6 @@ async def ask_broker(settings: RabbitSettings, host: str, tls: ssl.SSLContext | 
         async with asyncio.timeout(settings.connect_timeout_s), connect(settings, host, tls) as connection:
             version = connection.server.removesuffix(f" at {host}")
     except (TimeoutError, UnavailableError) as error:
-        detail = str(error) or f"no reply within {settings.connect_timeout_s:g} s"
+        detail = str(error) or f"no reply within {settings.connect_timeout_s:g} s (queue.rabbitmq.connect_timeout_s)"
         return ServerState(address=host, role="broker", status="down", detail=detail)
     return ServerState(address=host, role="broker", status="up", version=version)

@@ -85,9 +85,15 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         ),
     ] = 1_000_000
     connect_timeout_s: Annotated[
-        Seconds, Meta(description="Time for each step of connecting, before trying the next host.")
+        Seconds, Meta(description="Time for each step of connecting, before trying the next host, and for subscribing.")
     ] = 2.0
-    heartbeat_s: Annotated[Seconds, Meta(description="Time between checks of a connection, and for a reply.")] = 1.5
+    heartbeat_s: Annotated[
+        Seconds,
+        Meta(
+            description="Time between checks of a connection, and for a reply. The confirmation of a message may take"
+            " twice as long, and at least 3 seconds."
+        ),
+    ] = 1.5
 
     def __post_init__(self) -> None:
         """Check the addresses. The `SettingsError` does not repeat them, since they may contain a password."""
