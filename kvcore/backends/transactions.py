@@ -19,8 +19,9 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         max_bytes: The maximum total size of the values of `value_keys`.
         digests: The digests of idempotency keys whose saved results it needs: 16 bytes each, each once, sorted.
         read_only: Its `Commit` will be empty, so a snapshot is enough and the store need not lock anything.
-        deadline_s: How long other calls wait for the store. If this node hangs in the middle of the transaction, the
-            store should release its locks in less time, so that those calls still succeed.
+        deadline_s: How long other calls wait for the store, in seconds, or more for a large transaction. If this node
+            hangs in the middle of the transaction, the store should release its locks in less time, so that those calls
+            still succeed.
     """
 
     keys: Sequence[str]

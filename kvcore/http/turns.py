@@ -27,7 +27,7 @@ _SHORT_KEYS: Final = 100
 _BYTES_PER_KEY: Final = 4096
 """This many bytes of values are about as much work as one key."""
 _WAIT_S: Final = 4.0
-"""The longest wait for a turn. Our configuration for NGINX takes a node for failed if a response needs 6 seconds."""
+"""The longest wait for a turn. Our configuration for NGINX gives up on a node with a queue after 6 seconds."""
 _LONG_WAIT_S: Final = 14.0
 """The same for a long listing or batch, for which that configuration allows 16 seconds."""
 
@@ -90,7 +90,7 @@ class Turns:
         # A waiting request counts as in progress, so a part of that limit must remain for small requests.
         self._max_waiters = max(1, limits.concurrent_requests * 3 // 4)
         self._waiters = 0
-        self._min_wait_s = limits.read_deadline_s  # it grows with the size of values
+        self._min_wait_s = limits.read_deadline_s  # it grows with the size of values and the deadlines of the tiers
 
         # These count requests, because each request needs a connection to the database. By default, there are 8.
         self._short_listings = WeightedSemaphore(3)

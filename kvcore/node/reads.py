@@ -43,7 +43,9 @@ from kvcore.node.items import ReadItem
 from kvcore.node.memory import CURRENT_CLAIM, NoMemoryError, response_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher, BatcherFullError
+from kvcore.node.tiers.bisection import BulkCall
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.system.backoff import exponential_delays
 from kvcore.wire.validation.entries import EntryValidator
 
@@ -97,12 +99,20 @@ class ReadPath:
         self._max_version_waiters = max(1, settings.limits.concurrent_requests // 2)
         self._version_waiters = 0
 
-        self._store_get = store.guarded("get", store.backend.get, results_for="first")
+        load = partial(_load, store.guarded("get", store.backend.get, results_for="first"))
         observer = metrics.tiers.batch_observer
         self._store_batcher: Batcher[ReadItem, Entry] = store.batcher(
-            self._load, argument_of=get_key, size_of=len, coalesce=True, observe=observer("store", "get")
+            load, argument_of=get_key, size_of=len, coalesce=True, observe=observer("store", "get")
         )
-        fill = partial(cache.reader.fill, load=self._load)
+        # The values of a listing have their own calls, so that on a slow link no other read waits or fails with them.
+        self._page_deadline_s = max(self._deadline_s, PAGE_DEADLINE_S)
+        get_page = store.without_breaker().guarded(
+            "get", store.backend.get, results_for="first", deadline_s=PAGE_DEADLINE_S
+        )
+        self._page_batcher: Batcher[ReadItem, Entry] = store.batcher(
+            partial(_load, get_page), argument_of=get_key, size_of=len, coalesce=True, observe=observer("store", "get")
+        )
+        fill = partial(cache.reader.fill, load=load)
         self._fill_batcher: Batcher[ReadItem, Entry | NotFilled] = store.batcher(
             fill, argument_of=get_key, size_of=len, coalesce=True, observe=observer("store", "fill")
         )
@@ -113,7 +123,7 @@ class ReadPath:
 
     async def aclose(self) -> None:
         """Wait for running calls."""
-        for batcher in (self._fill_batcher, self._store_batcher, self._version_batcher):
+        for batcher in (self._fill_batcher, self._store_batcher, self._page_batcher, self._version_batcher):
             await batcher.aclose()
 
     async def read(
@@ -130,10 +140,21 @@ class ReadPath:
         if remaining and not counter.refusal:
             await self.serve(remaining, wait_s=wait_s, from_store=from_store, count=counter.count)
 
-        counter.claim_small_values()
-        if counter.refusal:  # the whole read fails, so the values that did fit are freed too
-            return [copy_error(counter.refusal) for _ in keys]
-        return [item.result for item in items]
+        return counter.collect(items)
+
+    async def read_listed(self, keys: Sequence[str], *, max_bytes: float) -> list[ReadResult | KvcoreError]:
+        """Read keys of a listing from the store, as `read` does with `from_store`, but with the deadline of a page."""
+        counter = _ValueCounter(max_bytes, ZERO)
+        items = list(map(ReadItem, keys))
+        valid = self._finish_invalid(items)
+        self._reads["bypass"].inc(len(valid))
+
+        now_ms = self._clock.now_ms()
+        deadline_at = asyncio.get_running_loop().time() + self._page_deadline_s
+        async for stored in self._page_batcher.stream(valid, deadline_at, counter.count):
+            self._finish(stored, now_ms)
+
+        return counter.collect(items)
 
     async def serve_hits(self, items: list[ReadItem], count: _CountEntry = None) -> list[ReadItem]:
         """Finish the items that the cache alone can serve. Return the others, which no metric has counted yet."""
@@ -161,12 +182,7 @@ class ReadPath:
         inline: bool = False,
     ) -> None:
         """Finish all items: first from the cache, and then from the store. For `inline`, see `Batcher.stream`."""
-        invalid = self._validator.invalid_keys(list(map(get_key, items)))
-        if invalid:
-            for item in items:
-                if item.key in invalid:
-                    item.finish(invalid[item.key])
-            items = [item for item in items if item.key not in invalid]
+        items = self._finish_invalid(items)
 
         now_ms = self._clock.now_ms()
         if from_store or not self._cache.exists:
@@ -180,6 +196,17 @@ class ReadPath:
             outdated = await self._ask_store(items, now_ms, count)
             if outdated:
                 await self._wait_and_ask_again(outdated, wait_s, count)
+
+    def _finish_invalid(self, items: list[ReadItem]) -> list[ReadItem]:
+        """Finish the items whose keys are not valid, and return the others."""
+        invalid = self._validator.invalid_keys(list(map(get_key, items)))
+        if not invalid:
+            return items
+
+        for item in items:
+            if item.key in invalid:
+                item.finish(invalid[item.key])
+        return [item for item in items if item.key not in invalid]
 
     # --- the cache ----------------------------------------------------------------------------------------------------
 
@@ -402,10 +429,11 @@ class ReadPath:
         """
         return {key: unwrap(version) for key, version in await self._version_batcher.send(keys, deadline_at)}
 
-    async def _load(self, keys: Sequence[str]) -> list[Entry | KvcoreError]:
-        """Make one call to the store. It may return entries for the first keys only."""
-        pairs = zip(keys, await self._store_get(keys), strict=False)
-        return [Entry(ZERO) if entry is None else find_unreadable(key, entry) or entry for key, entry in pairs]
+
+async def _load(get: BulkCall[str, Entry | None], keys: Sequence[str]) -> list[Entry | KvcoreError]:
+    """Make one call to the store. It may return entries for the first keys only."""
+    pairs = zip(keys, await get(keys), strict=False)
+    return [Entry(ZERO) if entry is None else find_unreadable(key, entry) or entry for key, entry in pairs]
 
 
 class _ValueCounter:
@@ -456,6 +484,13 @@ class _ValueCounter:
             self.refusal = self.refusal or claim.budget.refuse()
             raise copy_error(self.refusal)
         claim.add(size_bytes)
+
+    def collect(self, items: Sequence[ReadItem]) -> list[ReadResult | KvcoreError]:
+        """End the counting, and return the results of the finished items."""
+        self.claim_small_values()
+        if self.refusal:  # the whole read fails, so the values that did fit are freed too
+            return [copy_error(self.refusal) for _ in items]
+        return [item.result for item in items]
 
     def claim_small_values(self) -> None:
         """Add the small values since the last step to the memory of the request."""

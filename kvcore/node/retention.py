@@ -21,11 +21,11 @@ from kvcore.backends.store import PurgeResult, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, version_at
-from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, TrimResult
+from kvcore.node.changes.log import ChangeLogReader, TrimResult
 from kvcore.node.cluster.report import Report
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.tuning import Tuning
+from kvcore.node.tuning import PAGE_DEADLINE_S, Tuning
 from kvcore.wire.decoding import json_decoder
 
 logger = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class _QueueProgress:
     """
 
     def __init__(self, queue: Tier[Queue], redelivery_s: float) -> None:
-        self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=DEADLINE_S)
+        self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=PAGE_DEADLINE_S)
         self._redelivery_s = redelivery_s
         self._now_s = asyncio.get_running_loop().time
         self._sampling_since = self._now_s()
@@ -139,14 +139,14 @@ class Retention:
         store: Tier[Store] = tiers["store"].without_breaker()
         backend = store.backend
         self._purge = store.guarded("purge", partial(backend.purge, limit=_MAX_PURGE_ROWS), deadline_s=_PURGE_TIMEOUT_S)
-        self._store_now_ms = store.guarded("now_ms", backend.now_ms, deadline_s=DEADLINE_S)
+        self._store_now_ms = store.guarded("now_ms", backend.now_ms, deadline_s=PAGE_DEADLINE_S)
         self._log = ChangeLogReader(store) if Capability.CHANGES in backend.capabilities else None
 
         self._queue = _QueueProgress(tiers["queue"], tuning.redelivery_s) if "queue" in tiers else None
         self._reports = None
         if self._queue is None and Capability.REPORTS in backend.capabilities:
             self._reports = store.guarded(
-                "reports", require(backend, Capability.REPORTS).reports, deadline_s=DEADLINE_S
+                "reports", require(backend, Capability.REPORTS).reports, deadline_s=PAGE_DEADLINE_S
             )
         self._purge_below = ZERO
 

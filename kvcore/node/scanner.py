@@ -10,13 +10,14 @@ from kvcore.backends.store import Listing, ScanPage, Store
 from kvcore.errors import outcome_not_applied
 from kvcore.node.memory import CURRENT_CLAIM, take_memory
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import PAGE_DEADLINE_S
 
 _ITEM_BYTES: Final = 512
 """The memory of a listed key and of its part of the response, without the key itself."""
 
 
 class Scanner:
-    """Calls `kvcore.plugin.Listing.scan` through a tier. For `deadline_s`, see `Tier.guarded`.
+    """Calls `kvcore.plugin.Listing.scan` through a tier.
 
     A scan opens no circuit breaker, because one range of keys can be slow to list while the store serves all reads.
 
@@ -24,9 +25,9 @@ class Scanner:
     memory budget, and `UnavailableError` if the store does not respond.
     """
 
-    def __init__(self, store: Tier[Store], *, deadline_s: float = 0) -> None:
+    def __init__(self, store: Tier[Store]) -> None:
         self._store = store
-        self._scan = store.without_breaker().guarded("scan", _scan, deadline_s=deadline_s)
+        self._scan = store.without_breaker().guarded("scan", _scan, deadline_s=PAGE_DEADLINE_S)
 
     async def page(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return the first keys of a range, and count them in the memory of the current request."""

@@ -237,11 +237,20 @@ class KeyValueService:
         changed), `UnavailableError` (`outcome` says whether the write may have happened).
         """
         items = list(map(WriteItem, writes))
-        await self.serve_writes(items, ack, caller)
+        await self.serve_writes(items, ack, caller, is_bulk=len(items) > 1)
         return [item.result for item in items]
 
-    def serve_writes(self, items: Iterable[WriteItem], ack: Ack | None, caller: str) -> Awaitable[object]:
-        """Like `write`, but finish each item as soon as it has its result."""
+    async def _write_page(
+        self, writes: Sequence[Write], ack: Ack | None, caller: str
+    ) -> list[WriteResult | KvcoreError]:
+        items = list(map(WriteItem, writes))
+        await self.serve_writes(items, ack, caller, is_bulk=True)
+        return [item.result for item in items]
+
+    def serve_writes(
+        self, items: Iterable[WriteItem], ack: Ack | None, caller: str, *, is_bulk: bool = False
+    ) -> Awaitable[object]:
+        """Like `write`, but finish each item once it has its result. `TransactionPath.run` explains `is_bulk`."""
         unconditional, transactional = [], []
         for item in items:
             has_history = self._history.prefixes and self._history.covers(item.write.key)
@@ -253,11 +262,11 @@ class KeyValueService:
         ack = ack or self.default_ack
         if not transactional:
             return self._write_path.write(unconditional, ack, caller)
+
+        transactions = self.transactions.run(transactional, caller, is_bulk=is_bulk)
         if not unconditional:
-            return self.transactions.run(transactional, caller)
-        return asyncio.gather(
-            self.transactions.run(transactional, caller), self._write_path.write(unconditional, ack, caller)
-        )
+            return transactions
+        return asyncio.gather(transactions, self._write_path.write(unconditional, ack, caller))
 
     async def transact(
         self, operations: Sequence[TransactionOperation], *, idempotency_key: bytes = b"", caller: str = ""
@@ -359,7 +368,7 @@ class KeyValueService:
             UnsupportedError: the store cannot list keys.
             UnavailableError: a tier does not respond. `outcome` says whether some keys may have been deleted.
         """
-        write = partial(self.write, ack=ack, caller=caller)
+        write = partial(self._write_page, ack=ack, caller=caller)
         return await self._prefixes.delete(
             prefix, after=after, limit=limit, caller=caller, undo=undo, idempotency_key=idempotency_key, write=write
         )

@@ -4,6 +4,25 @@ from typing import Final
 
 import msgspec
 
+PAGE_DEADLINE_S: Final = 5.0
+"""The shortest deadline of a call to the store that handles a page of a listing, a deletion, the feed or the history.
+
+The client has not chosen the size of such a call, so the call must succeed on a slow link too. At 20 Mbit/s, this is
+enough to read and write again the largest page that a deletion keeps.
+"""
+HEAVY_BYTES: Final = 256 << 10
+HEAVY_WRITES: Final = 250
+"""A request that writes more bytes or more keys than these is *heavy*.
+
+Heavy requests have their own calls to the store, which may take as long as the request and open no circuit breaker.
+Otherwise, on a slow link, small writes would wait behind them, and would fail with them.
+"""
+HEAVY_TRANSACTION_DEADLINE_S: Final = 2.0
+"""The lowest `Transaction.deadline_s` of a heavy request or a page.
+
+A store ends a transaction whose node is silent for most of that time, and the transfer of values counts as silence.
+"""
+
 
 class TierTuning(msgspec.Struct, frozen=True, kw_only=True):
     """The circuit breaker of a tier, and the limits of each of its operations.

@@ -8,14 +8,15 @@ kvctl reads `a = 1`, a client writes `a = 2`, and kvctl stores `b = 1` and delet
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from kvcore.cli.transfer.request_size import count_bytes, create_request_size
 from kvcore.client import Client, Delete, Get, Put, Value
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, UnsupportedError
+from kvcore.system.page_size import PageSize
 
 _MAX_GROUP_KEYS: Final = 250
-_MAX_GROUP_BYTES: Final = 2 << 20
 _MAX_READS: Final = 20
 """How often a move reads a source that keeps changing."""
 
@@ -35,6 +36,7 @@ class Copier:
     target: str
     is_move: bool
     overwrite: bool
+    _group_size: PageSize = field(default_factory=create_request_size, init=False)
 
     def copy_key(self) -> Outcome:
         """Copy or move the key `source`."""
@@ -45,8 +47,8 @@ class Copier:
         group: list[str] = []
         group_bytes = 0
         for item in self.client.keys(self.source):
-            item_bytes = len(item.key) + item.size_bytes
-            if len(group) == _MAX_GROUP_KEYS or group_bytes + item_bytes > _MAX_GROUP_BYTES:
+            item_bytes = count_bytes(item.key, item.size_bytes)
+            if len(group) == _MAX_GROUP_KEYS or group_bytes + item_bytes > self._group_size.limit:
                 yield from self._copy(group)
                 group = []
                 group_bytes = 0
@@ -74,8 +76,10 @@ class Copier:
 
     def _commit(self, values: dict[str, Value], reads: int) -> Iterator[tuple[str, Outcome]]:
         """Write the values in one transaction. If some keys fail it, write the other keys without them."""
+        size_bytes = sum(count_bytes(key, len(value.data)) for key, value in values.items())
         try:
-            self.client.transaction(self._build_operations(values))
+            with self._group_size.measure(size_bytes):
+                self.client.transaction(self._build_operations(values))
         except ConditionFailedError as error:
             yield from self._resolve_conflicts(values, {failure.key for failure in error.operations}, reads)
         except UnsupportedError:

@@ -20,8 +20,10 @@ import msgspec
 from kvcore.cli.files import fsync_path, is_stream, open_output, replace_file, translate_write_errors
 from kvcore.cli.transfer.entries import OCTET_STREAM, ImportItem, parse_item
 from kvcore.cli.transfer.reader import Record, Source, read_records
+from kvcore.cli.transfer.request_size import count_bytes, create_request_size
 from kvcore.client import Client, EntryToRestore, Put
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
+from kvcore.system.page_size import count_fitting
 from kvcore.wire.decoding import convert, json_decoder
 
 Origin = TypeVar("Origin")
@@ -107,18 +109,26 @@ class ItemWriter:
     def __init__(self, client: Client, *, keep_versions: bool) -> None:
         self._client = client
         self._keep_versions = keep_versions
+        self._request_size = create_request_size()
 
     def __call__(self, items: Sequence[ImportItem]) -> list[Result]:
-        """Write items and return the result of each.
-
-        If the node rejects the batch, bisect it to find the invalid items.
+        """Write items and return the result of each. The slower the node is, the more requests this makes.
 
         Raises:
             KvcoreError: the node is unavailable, or refuses every request.
         """
-        if not items:
-            return []
+        sizes = [count_bytes(item.key, len(item.value)) for item in items]
 
+        results: list[Result] = []
+        while len(results) < len(items):
+            start = len(results)
+            end = start + count_fitting(sizes[start:], self._request_size.limit)
+            with self._request_size.measure(sum(sizes[start:end])):
+                results += self._write(items[start:end])
+        return results
+
+    def _write(self, items: Sequence[ImportItem]) -> list[Result]:
+        """Write items in one request. If the node rejects the request, bisect it to find the invalid items."""
         try:
             return self._restore(items) if self._keep_versions else self._put(items)
         except UnsupportedError:
@@ -128,7 +138,7 @@ class ItemWriter:
                 return [error]
 
         middle = len(items) // 2
-        return self(items[:middle]) + self(items[middle:])
+        return self._write(items[:middle]) + self._write(items[middle:])
 
     def _put(self, items: Sequence[ImportItem]) -> list[Result]:
         operations = [

@@ -1,5 +1,6 @@
 """`/keys`: listing and deleting the keys that begin with a prefix."""
 
+import asyncio
 import re
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Sequence
@@ -21,8 +22,9 @@ from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
 from kvcore.http.turns import Turns
 from kvcore.model import JSON, Version, to_datetime
-from kvcore.node.prefixes.folders import FolderRequest
+from kvcore.node.prefixes.folders import MAX_PAGE_S, FolderRequest
 from kvcore.node.service import KeyValueService
+from kvcore.system.page_size import count_fitting
 from kvcore.wire.keys import (
     DeletedCount,
     DeletedPage,
@@ -37,6 +39,8 @@ from kvcore.wire.validation.errors import InvalidRequestError
 _DIGEST_BYTES: Final = 6
 _MAX_GROWTH_BYTES: Final = 8 << 20
 """Values can grow between the scan and the read. If a page grows by more than this, the request gets 503."""
+_PART_BYTES: Final = 1 << 20
+"""A page reads its values from the store in parts of this size."""
 _WRONG_CURSOR: Final = (
     "the cursor does not belong to this prefix, range, direction or delimiter:"
     " send it unchanged, or start again without it"
@@ -111,7 +115,8 @@ async def _list_range(service: KeyValueService, query: ListQuery, limits: LimitS
     key_range = KeyRange(query.start, query.end, query.reverse)
     page = await service.scan(query.prefix, key_range=key_range, after=_parse_position(query), limit=query.limit)
     page = truncate_page(page, limits.page_bytes, with_values=query.values)
-    return KeyPage(await _build_items(service, query, page.items), _build_cursor(query, page.after))
+    items, count = await _build_items(service, query, page.items)
+    return KeyPage(items, _build_cursor(query, page.first(count).after))
 
 
 async def _list_folder(
@@ -133,11 +138,13 @@ async def _list_folder(
         with_values=query.values,
     )
     page = await service.scan_folder(request)
+    items, count = await _build_items(service, query, page.items)
+    page = page.first(count, request)
 
     cursor = None
     if page.rest is not None:
         cursor = _build_cursor(query, page.rest.end if query.reverse else page.rest.start)
-    return KeyPage(await _build_items(service, query, page.items), cursor, page.folders)
+    return KeyPage(items, cursor, page.folders)
 
 
 def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanPage:
@@ -160,20 +167,48 @@ def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanP
     return page
 
 
-async def _build_items(service: KeyValueService, query: ListQuery, items: Sequence[KeyMetadata]) -> list[ListedKey]:
+async def _build_items(
+    service: KeyValueService, query: ListQuery, listed: Sequence[KeyMetadata]
+) -> tuple[list[ListedKey], int]:
+    """Return the items of a response, and how many of the listed keys they cover. The page must end after those."""
     if query.values:
-        return await _read_items_with_values(service, items)
-    return [
+        return await _read_in_parts(service, listed)
+
+    items = [
         ListedKey(item.key, item.version, item.size_bytes, item.media_type, to_datetime(item.expires_at_ms))
-        for item in items
+        for item in listed
     ]
+    return items, len(listed)
 
 
-async def _read_items_with_values(service: KeyValueService, listed: Sequence[KeyMetadata]) -> list[ListedKey]:
+async def _read_in_parts(service: KeyValueService, listed: Sequence[KeyMetadata]) -> tuple[list[ListedKey], int]:
+    """Read values until the page is complete or its time is over. So a slow link to the store makes pages shorter."""
+    loop = asyncio.get_running_loop()
+    deadline_at = loop.time() + MAX_PAGE_S
+    sizes = [metadata.size_bytes for metadata in listed]
+    free_bytes = sum(sizes) + _MAX_GROWTH_BYTES
+
+    items: list[ListedKey] = []
+    count = 0
+    while count < len(listed):
+        end = count + count_fitting(sizes[count:], _PART_BYTES)
+        part = await _read_items_with_values(service, listed[count:end], free_bytes)
+        items += part
+        count = end
+
+        free_bytes -= sum(item.size_bytes for item in part)
+        if loop.time() > deadline_at or free_bytes <= 0:
+            break
+
+    return items, count
+
+
+async def _read_items_with_values(
+    service: KeyValueService, listed: Sequence[KeyMetadata], max_bytes: int
+) -> list[ListedKey]:
     """Return keys with their current values. Keys that were deleted since the scan are missing."""
     keys = [metadata.key for metadata in listed]
-    size_bytes = sum(metadata.size_bytes for metadata in listed)
-    results = await service.read(keys, from_store=True, max_bytes=size_bytes + _MAX_GROWTH_BYTES)
+    results = await service.reads.read_listed(keys, max_bytes=max_bytes)
 
     items = []
     for key, result in zip(keys, results, strict=True):

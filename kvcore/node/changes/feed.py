@@ -25,9 +25,11 @@ from kvcore.backends.transactions import read_versions
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, outcome_not_applied
 from kvcore.model import RESERVED_PREFIX, Entry, Version
-from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, LogEntry, Position
+from kvcore.node.changes.log import ChangeLogReader, LogEntry, Position
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import PAGE_DEADLINE_S
+from kvcore.system.page_size import PageSize
 from kvcore.wire.changes import MAX_CHANGES
 
 _POLL_INTERVAL_S: Final = 0.025
@@ -87,9 +89,13 @@ class Feed:
 
         store = store.without_breaker()
         self._log = ChangeLogReader(store)
-        self._get = store.guarded("get", store.backend.get, results_for="first", deadline_s=DEADLINE_S)
-        self._transact = store.guarded("transact", store.backend.transact, deadline_s=DEADLINE_S)
+        self._get = store.guarded("get", store.backend.get, results_for="first", deadline_s=PAGE_DEADLINE_S)
+        self._transact = store.guarded("transact", store.backend.transact, deadline_s=PAGE_DEADLINE_S)
         self.page_bytes = min(settings.limits.page_bytes, _MAX_PAGE_BYTES)
+        # The log does not have the sizes of values, so only the number of keys can make a slow read smaller.
+        self._read_size = PageSize(
+            start=MAX_CHANGES, minimum=1, maximum=MAX_CHANGES, target_s=1.0, clock=asyncio.get_running_loop().time
+        )
         self._metrics = metrics.changes
 
         self._watchers: dict[_Watcher, None] = {}  # an ordered set: the watcher served longest ago is first
@@ -136,7 +142,7 @@ class Feed:
         self.wake()
 
     async def entries(self, keys: Sequence[str]) -> list[Entry | None]:
-        """Return the current entries of the keys, or of the first keys if all are too large for a page.
+        """Return the current entries of the keys, or of the first keys if all are too large or too slow for a page.
 
         An expired entry is returned as a tombstone. Expiry is judged by the time before the store is asked, because the
         key may be renewed while a slow reply is on its way.
@@ -144,9 +150,13 @@ class Feed:
         Raises:
             UnavailableError: the store does not respond.
         """
+        if not keys:
+            return []
+
+        keys = keys[: self._read_size.limit]
         now_ms = self._now_ms()
-        with outcome_not_applied():
-            stored = await self._get(keys) if keys else ()
+        with outcome_not_applied(), self._read_size.measure(len(keys)):
+            stored = await self._get(keys)
         entries = [entry if entry is None or entry.is_live(now_ms) else Entry(entry.version) for entry in stored]
 
         # Cut the list before the entry that overfills the page, but always keep the first entry.

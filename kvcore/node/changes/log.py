@@ -18,9 +18,7 @@ from kvcore.backends.store import MAX_READ_BYTES, Store
 from kvcore.errors import CursorExpiredError, RequestError
 from kvcore.model import RESERVED_PREFIX, Version
 from kvcore.node.tiers.tier import Tier
-
-DEADLINE_S: Final = 5.0
-"""The deadline of the feed's calls to the store. It is generous, because a failed call disconnects watchers."""
+from kvcore.node.tuning import PAGE_DEADLINE_S
 
 _MAX_TRIM_ROUNDS: Final = 100
 """A trim returns after so many rounds, so that the purge can follow a long trim step by step."""
@@ -117,7 +115,7 @@ class ChangeLogReader:
     All methods raise UnavailableError if the store does not respond.
     """
 
-    def __init__(self, store: Tier[Store], deadline_s: float = DEADLINE_S) -> None:
+    def __init__(self, store: Tier[Store], deadline_s: float = PAGE_DEADLINE_S) -> None:
         log = cast("ChangeLog", store.backend)
         self.watermarks = store.guarded("log_watermarks", log.log_watermarks, deadline_s=deadline_s)
         self._headers = store.guarded("log_headers", log.log_headers, results_for="all", deadline_s=deadline_s)

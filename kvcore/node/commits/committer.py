@@ -34,6 +34,7 @@ from kvcore.node.commits.history_rows import list_name, record_versions, version
 from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.node.writes.apply import WriteObserver
 
 T = TypeVar("T")
@@ -109,8 +110,9 @@ class Committer:
         refusals = (ResponseTooLargeError, RejectedByStoreError)
         self._transact = store.for_writes().guarded("transact", store.backend.transact, refusals=refusals)
         self._transact_read_only = store.guarded("transact", store.backend.transact, refusals=refusals)
+        long_deadline_s = max(settings.limits.write_deadline_s, PAGE_DEADLINE_S)
         self._transact_long_running = store.without_breaker().guarded(
-            "transact", store.backend.transact, deadline_s=settings.limits.write_deadline_s, refusals=refusals
+            "transact", store.backend.transact, deadline_s=long_deadline_s, refusals=refusals
         )
 
     def filter_history_keys(self, keys: Iterable[str]) -> list[str]:
@@ -135,7 +137,7 @@ class Committer:
             history_keys: The keys whose writes `fill` may add to `CommitBuilder.versions`.
             leases: The caller's leases in the cache. Without a lease, a write only updates a key that is cached
                 already. So a large deletion or undo does not push other keys out of the cache.
-            is_long_running: The commit may take `limits.write_deadline_s`, and its failure opens no circuit breaker.
+            is_long_running: The commit may take as long as a request or a page. Its failure opens no circuit breaker.
 
         Raises:
             ResponseTooLargeError: the values exceed `transaction.max_bytes`.

@@ -55,7 +55,7 @@ class HistorySize:
         self.max_deletion_bytes = int(_DELETION_SHARE * self._max_bytes)
         self.problem = ""
         self._metrics = metrics.history
-        self._scanner = Scanner(store, deadline_s=settings.limits.write_deadline_s)
+        self._scanner = Scanner(store)
         self._measurement = SharedCall(self._measure)
 
         self._measured_bytes = 0

@@ -20,11 +20,9 @@ purge keeps them until then: see `kvcore.plugin.Store.purge`.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
-from itertools import accumulate
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -67,14 +65,13 @@ from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import check_requester, get_requester
+from kvcore.system.page_size import PageSize, count_fitting
 from kvcore.wire.history import SkippedKey
 from kvcore.wire.idempotency import result_ttl_s
 
 _MAX_PAGE_BYTES: Final = 2 << 20
 _MISSING: Final = Entry(ZERO)
 _LISTED_ROWS: Final = 1000
-_MEASURE_S: Final = 3.0
-"""After this time, a deletion stops measuring its keys and begins. It then finds out page by page whether it fits."""
 _OPT_OUT: Final = "send it with undo=false"
 _DAMAGED_VALUE: Final = "its value is damaged"
 _DAMAGED_PAGE: Final = "this list of deleted keys is damaged, so its keys cannot be restored or named"
@@ -126,6 +123,9 @@ class Deletions:
         self._size = size
         self._clock = clock
         self._undone_keys = metrics.history.undone
+        self._page_size = PageSize(
+            start=512 << 10, minimum=128 << 10, maximum=_MAX_PAGE_BYTES, clock=asyncio.get_running_loop().time
+        )
 
     @property
     def are_kept(self) -> bool:
@@ -135,11 +135,22 @@ class Deletions:
     # --- deleting -----------------------------------------------------------------------------------------------------
 
     async def begin(
-        self, new_id: Version, prefix: str, key_range: KeyRange, author: str, idempotency_key: bytes, *, is_fenced: bool
+        self,
+        new_id: Version,
+        prefix: str,
+        key_range: KeyRange,
+        author: str,
+        idempotency_key: bytes,
+        *,
+        is_fenced: bool,
+        measure_until: float,
     ) -> Version:
         """Save the record of a deletion of the keys in `key_range`, and return `new_id`. This changes no key.
 
         For a retry, with the same prefix, author and idempotency key, return the id of the first attempt instead.
+
+        At `measure_until`, a time of the event loop, the deletion stops measuring its keys and begins. It then finds
+        out page by page whether it fits.
 
         Raises:
             HistoryFullError: the history or the disk has no space for the keys.
@@ -162,13 +173,12 @@ class Deletions:
             return new_id
 
         with outcome_not_applied(), _explain_refusals():  # a record without pages is invisible to clients
-            await self._size.check_deletion(await self._measure(key_range))
+            await self._size.check_deletion(await self._measure(key_range, measure_until))
             return await self._store.commit(decide, lock_rows=[DELETIONS + new_id], digests=digests)
 
-    async def _measure(self, key_range: KeyRange) -> int:
+    async def _measure(self, key_range: KeyRange, deadline_at: float) -> int:
         """Return the space that the keys in a range need. Stop early if that takes too long, or is too much already."""
         loop = asyncio.get_running_loop()
-        deadline_at = loop.time() + _MEASURE_S
         size_bytes = 0
 
         async for page in self._store.scanner.pages(key_range):
@@ -186,8 +196,9 @@ class Deletions:
             NotInHistoryError: the deletion is gone, or belongs to another prefix or author.
             UnreadableValueError: a value cannot be decoded, so it cannot be kept.
         """
+        max_bytes = min(self._page_size.limit, self._store.tier.backend.limits.max_value_bytes)
         sizes = _kept_sizes(listed.items)
-        listed = listed.first(self._count_fitting(sizes))
+        listed = listed.first(count_fitting(sizes, max_bytes))
         keys = [item.key for item in listed.items]
         page = PageName(deletion_id, self._clock.stamp())
         size_bytes = sum(sizes[: len(keys)])
@@ -203,7 +214,8 @@ class Deletions:
 
             # The keys may have changed since the listing. Some may be gone, and larger values may shorten the page.
             entries = [(key, builder.snapshot.entries.get(key, _MISSING)) for key in keys]
-            count = self._count_fitting(kept_bytes(key, old.media_type, len(old.value or b"")) for key, old in entries)
+            new_sizes = (kept_bytes(key, old.media_type, len(old.value or b"")) for key, old in entries)
+            count = count_fitting(new_sizes, max_bytes)
             existing = [(key, old) for key, old in entries[:count] if old.value is not None]
 
             # Each tombstone must get a higher version than the entry that it replaces.
@@ -223,20 +235,17 @@ class Deletions:
 
         with _explain_refusals():
             async with self._size.adding_page(size_bytes + self._version_bytes(listed.items)):
-                return await self._store.commit(
-                    decide,
-                    read_values=[DELETIONS + deletion_id, *keys],
-                    lock_rows=page.rows,
-                    client_keys=keys,
-                    author=author,
-                    # Leave room for values that have grown since the listing.
-                    max_bytes=2 * (size_bytes + _MAX_PAGE_BYTES),
-                )
-
-    def _count_fitting(self, sizes: Iterable[int]) -> int:
-        """Return how many of the first keys fit into a page, given their sizes. The first key always fits."""
-        max_bytes = min(_MAX_PAGE_BYTES, self._store.tier.backend.limits.max_value_bytes)
-        return max(1, bisect_right([*accumulate(sizes)], max_bytes))
+                with self._page_size.measure(size_bytes):
+                    return await self._store.commit(
+                        decide,
+                        read_values=[DELETIONS + deletion_id, *keys],
+                        lock_rows=page.rows,
+                        client_keys=keys,
+                        author=author,
+                        # Leave room for values that have grown since the listing.
+                        max_bytes=2 * (size_bytes + _MAX_PAGE_BYTES),
+                        has_oversized_values=size_bytes > max_bytes,
+                    )
 
     def _version_bytes(self, items: Sequence[KeyMetadata]) -> int:
         """Return the space for the versions that deleting keys and an undo will record."""

@@ -173,7 +173,8 @@ class Eraser:
             put_deletion(builder, page.deletion_id, record)
 
         if erased:
-            await self._store.commit(decide, read_values=[name, *page.rows], lock_rows=[item.key for item in erased])
+            keys = [item.key for item in erased]
+            await self._store.commit(decide, read_values=[name, *page.rows], lock_rows=keys, has_oversized_values=True)
         return len(erased)
 
     async def _read_keys(self, page: PageName) -> list[KeptKey]:

@@ -15,6 +15,7 @@ from kvcore.node.commits.history_rows import MAX_NAME_BYTES
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S, PAGE_DEADLINE_S
 
 T = TypeVar("T")
 
@@ -28,7 +29,7 @@ class HistoryStore:
         self.settings = settings.history
         self.tier = store
         self.committer = committer
-        self.scanner = Scanner(store, deadline_s=settings.limits.write_deadline_s)
+        self.scanner = Scanner(store)
         self._deadline_s = settings.store.deadline_s
 
     @property
@@ -53,6 +54,7 @@ class HistoryStore:
         max_bytes: int = _ANY_SIZE,
         digests: Sequence[bytes] = (),
         is_dry_run: bool = False,
+        has_oversized_values: bool = False,
     ) -> T:
         """Describe a transaction to `Committer.commit`, which explains `fill`, the result and the errors.
 
@@ -65,14 +67,17 @@ class HistoryStore:
             max_bytes: The maximum size of `read_values` together.
             digests: The digests of the saved results that `fill` reads or saves.
             is_dry_run: Lock and write nothing.
+            has_oversized_values: The commit reads and writes values that cannot be divided into smaller pages, so the
+                store must wait longer for this node. If this node hangs, it then also keeps its locks longer.
         """
+        min_deadline_s = PAGE_DEADLINE_S if has_oversized_values else HEAVY_TRANSACTION_DEADLINE_S
         transaction = Transaction(
             keys=sorted(dict.fromkeys([*read_values, *lock_rows, *client_keys])),  # a set would shuffle sorted keys
             value_keys=frozenset(read_values),
             max_bytes=max_bytes,
             digests=digests,
             read_only=is_dry_run,
-            deadline_s=self._deadline_s,
+            deadline_s=max(self._deadline_s, min_deadline_s),
         )
         history_keys = set(() if is_dry_run else self.committer.filter_history_keys(client_keys))
         requester = get_requester()

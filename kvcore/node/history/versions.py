@@ -1,5 +1,6 @@
 """Reads the versions of a key, and stores imported entries with their history."""
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 
@@ -13,6 +14,7 @@ from kvcore.node.commits.history_rows import VersionRecord, list_name, read_reco
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
+from kvcore.system.page_size import PageSize
 from kvcore.wire.validation.entries import EntryValidator
 
 
@@ -27,6 +29,12 @@ class Versions:
         self._store = store
         self._validator = validator
         self._max_bytes = max(limits.page_bytes, limits.max_value_bytes)
+
+        # The size of the values that a restore replaces is not known, so only the number of keys can make it quicker.
+        max_keys = store.committer.max_history_keys
+        self._page_size = PageSize(
+            start=max_keys, minimum=1, maximum=max_keys, target_s=1.0, clock=asyncio.get_running_loop().time
+        )
 
     def are_kept(self, key: str) -> bool:
         """Return True if this node records the writes of a key."""
@@ -87,11 +95,11 @@ class Versions:
     async def restore(self, mutations: Sequence[Mutation], author: str) -> Sequence[ApplyResult | KvcoreError]:
         """Store imported entries as `Store.apply` does, and record their versions. Each key may appear once."""
         results: list[ApplyResult | KvcoreError] = []
-        page_keys = self._store.committer.max_history_keys
-        for start in range(0, len(mutations), page_keys):
-            page = mutations[start : start + page_keys]
+        while len(results) < len(mutations):
+            page = mutations[len(results) : len(results) + self._page_size.limit]
             try:
-                results += await self._restore_page(author, page)
+                with self._page_size.measure(len(page)):
+                    results += await self._restore_page(author, page)
             except KvcoreError as error:
                 results += await bisect(partial(self._restore_page, author), FailedCall(page, error), _split_page)
         return results
@@ -99,7 +107,7 @@ class Versions:
     async def _restore_page(self, author: str, page: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
         keys = [mutation.key for mutation in page]
         commit = partial(self._store.commit, partial(_apply, page), client_keys=keys, read_values=keys, author=author)
-        return await (commit() if len(page) == 1 else commit(max_bytes=self._max_bytes))
+        return await (commit(has_oversized_values=True) if len(page) == 1 else commit(max_bytes=self._max_bytes))
 
 
 async def _split_page(failure: FailedCall[Mutation]) -> Sequence[ApplyResult | KvcoreError] | Resend:

@@ -12,15 +12,15 @@ A scan also passes over the expired keys in between, but the purge removes those
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.store import KeyMetadata, ScanPage
 
-_MAX_PAGE_S: Final = 1.0
-"""After this time, a page starts no further scan."""
+MAX_PAGE_S: Final = 1.0
+"""After this time, a page starts no further scan. Reading its values has the same limit."""
 _MAX_SCAN_KEYS: Final = 1000
 _KEYS_PER_NAME: Final = 8
 _LONG_KEYS_PER_NAME: Final = 2
@@ -51,11 +51,22 @@ class FolderPage(msgspec.Struct, frozen=True):
     folders: Sequence[str]
     rest: KeyRange | None
 
+    def first(self, count: int, request: FolderRequest) -> Self:
+        """Return the page up to its first `count` keys. Unless the page has no keys, `count` must be at least 1."""
+        if count >= len(self.items):
+            return self
+
+        last_key = self.items[count - 1].key
+        is_reverse = request.key_range.reverse
+        folders = [folder for folder in self.folders if (folder > last_key if is_reverse else folder < last_key)]
+        rest = request.key_range.with_prefix(request.prefix).after(last_key)
+        return type(self)(self.items[:count], folders, rest)
+
 
 async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], request: FolderRequest) -> FolderPage:
     """Return a page of keys and folders. `scan` lists the store, as `kvcore.plugin.Listing.scan` does."""
     loop = asyncio.get_running_loop()
-    deadline_at = loop.time() + _MAX_PAGE_S
+    deadline_at = loop.time() + MAX_PAGE_S
     rest = request.key_range.with_prefix(request.prefix)
     items: list[KeyMetadata] = []
     folders: list[str] = []

@@ -41,18 +41,24 @@ from kvcore.node.prefixes.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
+from kvcore.system.page_size import count_fitting
 from kvcore.wire.validation.entries import EntryValidator
 
 logger = logging.getLogger(__name__)
 
-_PREFIX_TIMEOUT_S: Final = 2.0
-"""The timeout of each call that prepares a deletion by prefix."""
+_PREVIEW_S: Final = 3.0
+"""After this time, a deletion stops checking and measuring its keys in advance, so that its client gets a response.
+
+Each page is checked again before it is deleted.
+"""
 _MAX_SCAN_MS: Final = 30_000
 """A scan of the cache must end within this time, because the cache floor expires."""
 _CHECKED_PAGES: Final = 100
 """Plugins check this many pages of keys in advance. Checking all keys could outlast any client's timeout."""
+_MAX_VERSION_BYTES: Final = 512 << 10
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
 
 _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
@@ -83,11 +89,10 @@ class PrefixOperations:
         self._committer = committer
         self._deletions = deletions
         self._has_tokens = has_tokens
+        self._backlog_deadline_s = max(store.settings.deadline_s, PAGE_DEADLINE_S)
 
         self._scanner = Scanner(store)
-        # A deletion gets more time than a listing, so that it can remove the keys that make listings too slow.
-        self._deletion_scanner = Scanner(store, deadline_s=_PREFIX_TIMEOUT_S)
-        self._guarded_fence = store.without_breaker().guarded("fence", self._fence_store, deadline_s=_PREFIX_TIMEOUT_S)
+        self._guarded_fence = store.without_breaker().guarded("fence", self._fence_store, deadline_s=PAGE_DEADLINE_S)
 
     def _log_request(self, caller: str, action: str, prefix: str = "") -> None:
         """Log who has asked for an action. A node without tokens has nobody to name."""
@@ -146,8 +151,9 @@ class PrefixOperations:
             elif keeps_values and after.deletion_id is None:
                 # The earlier pages were deleted for good, so the deletion that can be undone begins here.
                 new_id = self._clock.stamp()
+                preview_until = asyncio.get_running_loop().time() + _PREVIEW_S
                 deletion_id = await self._deletions.begin(
-                    new_id, prefix, key_range, caller, idempotency_key, is_fenced=False
+                    new_id, prefix, key_range, caller, idempotency_key, is_fenced=False, measure_until=preview_until
                 )
             else:
                 deletion_id = after.deletion_id if undo else None
@@ -155,7 +161,7 @@ class PrefixOperations:
         with outcome_unknown_if(may_have_deleted):
             page = await self._scan_for_deletion(key_range, limit)
             if deletion_id is None:
-                await self._delete_for_good(page, write)
+                page = await self._delete_for_good(page, write)
             else:
                 page = await self._delete_and_keep(deletion_id, prefix, caller, page)
 
@@ -176,12 +182,13 @@ class PrefixOperations:
             await self._store_accepted(prefix, version)
 
         key_range = _CLIENT_KEYS.with_prefix(prefix)
-        await self._check_keys(key_range, caller)
+        preview_until = asyncio.get_running_loop().time() + _PREVIEW_S
+        await self._check_keys(key_range, caller, preview_until)
 
         deletion_id = None
         if keeps_values:
             deletion_id = await self._deletions.begin(
-                version, prefix, key_range, caller, idempotency_key, is_fenced=needs_fence
+                version, prefix, key_range, caller, idempotency_key, is_fenced=needs_fence, measure_until=preview_until
             )
 
         # A retry gets the id of its first attempt, which may have deleted keys, and uses the same fence.
@@ -198,21 +205,21 @@ class PrefixOperations:
         started_ms = self._clock.now_ms()
         with outcome_not_applied():  # these writes belong to other requests
             async for cached in self._cache_writer.raise_floor_and_scan(prefix, cache_floor=cache_floor):
-                await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
+                await self._backlog.store(cached, asyncio.get_running_loop().time() + self._backlog_deadline_s)
                 if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
                     raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
 
-    async def _check_keys(self, key_range: KeyRange, caller: str) -> None:
+    async def _check_keys(self, key_range: KeyRange, caller: str, deadline_at: float) -> None:
         """Raise `RefusedByPluginError` if a plugin refuses to delete one of the first keys."""
         if self._checks is None:
             return
 
         pages = 0
-        async for page in self._deletion_scanner.pages(key_range):
+        async for page in self._scanner.pages(key_range):
             check_requester(get_requester())
             self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
             pages += 1
-            if pages == _CHECKED_PAGES:
+            if pages == _CHECKED_PAGES or asyncio.get_running_loop().time() >= deadline_at:
                 return
 
     async def _fence_store(self, prefix: str, version: Version) -> None:
@@ -220,7 +227,7 @@ class PrefixOperations:
 
     async def _scan_for_deletion(self, key_range: KeyRange, limit: int) -> ScanPage:
         """List the next keys to delete. End the page early if too many have a history for one commit."""
-        page = await self._deletion_scanner.page(key_range, limit)
+        page = await self._scanner.page(key_range, limit)
         keys = [metadata.key for metadata in page.items]
         history_keys = self._committer.filter_history_keys(keys)
         surplus = history_keys[self._committer.max_history_keys :]
@@ -235,7 +242,14 @@ class PrefixOperations:
         await self._backlog.store_keys(keys)  # keep the newest values, even if they were accepted after step 1
         return await self._deletions.delete_page(deletion_id, prefix, caller, page)
 
-    async def _delete_for_good(self, page: ScanPage, write: _WriteKeys) -> None:
+    async def _delete_for_good(self, page: ScanPage, write: _WriteKeys) -> ScanPage:
+        """Delete the keys of a page, or the first of them, without an undo. Return the deleted keys."""
+        # The values of keys with a history cross the link to the store and back, because they become versions.
+        history_keys = set(self._committer.filter_history_keys(metadata.key for metadata in page.items))
+        if history_keys:
+            sizes = (metadata.size_bytes if metadata.key in history_keys else 0 for metadata in page.items)
+            page = page.first(count_fitting(sizes, _MAX_VERSION_BYTES))
+
         self._clock.observe_all(metadata.version for metadata in page.items)  # the deletes must get higher versions
         results = await write([Write(metadata.key) for metadata in page.items])
 
@@ -243,6 +257,7 @@ class PrefixOperations:
         if errors:
             may_have_applied = len(errors) < len(results) or any(error.outcome == "unknown" for error in errors)
             raise errors[0].after(may_have_applied=may_have_applied)
+        return page
 
     # --- undoing ------------------------------------------------------------------------------------------------------
 

@@ -32,16 +32,18 @@ from kvcore.errors import (
     WrongTypeError,
     without_frames,
 )
-from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Limits, Mutation, Version, successor
+from kvcore.model import JSON, ZERO, Entry, Limits, Mutation, Version, successor
 from kvcore.node.commits.builder import CommitBuilder
 from kvcore.node.commits.history_rows import list_name
 from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import MemoryClaim, NoMemoryError, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
+from kvcore.node.tiers.deadlines import describe_request_deadline
 from kvcore.node.transactions.draft import TransactionDraft
 from kvcore.node.transactions.json_values import JsonWork, increment_counter, max_parsed_bytes
 from kvcore.node.transactions.operations import RefusedWrite, TransactionOperation, TransactionResult, conditions_error
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
+from kvcore.node.tuning import HEAVY_BYTES, HEAVY_WRITES
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import check_write
 from kvcore.wire.validation.entries import EntryValidator
@@ -51,6 +53,7 @@ logger = logging.getLogger(__name__)
 _UNCOUNTED_BYTES: Final = 1024
 """Values of up to this size in a result are not counted, because the memory counted for each request covers them."""
 
+_TOO_LATE: Final = f"the store did not begin the transaction within {describe_request_deadline('store')}"
 _MAX_COMPUTE_S: Final = 0.025
 """A group ends when the functions of plugins have taken this long, because they hold locks or even the event loop."""
 
@@ -112,7 +115,7 @@ class PendingTransaction:
         deferral: What the store must catch up with before the request runs again, if anything.
         may_defer: The request has not been deferred yet. One deferral is enough, because the store then has the
             accepted writes that the cache had when the request began.
-        is_long_running: The request has so much data or history that it is committed apart from other requests.
+        is_long_running: The request is heavy, or has so much history that it is committed apart from other requests.
         in_doubt: An earlier attempt of this node may have been committed.
         may_have_run: An evaluation has reached the request: see `withdraw`.
         is_read_only: The request commits nothing, not even its result.
@@ -184,7 +187,7 @@ class PendingTransaction:
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
 
-        self.is_long_running = self.size_bytes > LARGE_VALUE_BYTES
+        self.is_long_running = self.size_bytes > HEAVY_BYTES or len(self.write_keys) > HEAVY_WRITES
         self.is_read_only = not (self.write_keys or self.digest)
 
     def withdraw(self) -> bool:
@@ -313,7 +316,7 @@ class Evaluation:
             self._request_bytes = 0  # of the values that the request has read and updated
             pending.may_have_run = True
             if loop_time >= pending.deadline_at:
-                results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
+                results.append(UnavailableError(_TOO_LATE, outcome="not-applied"))
             elif pending.requester.is_gone and pending.write_keys:
                 results.append(abandoned_error())
             elif pending.value_keys:

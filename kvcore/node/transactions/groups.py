@@ -11,6 +11,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import starmap, takewhile
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec import UNSET
@@ -39,7 +40,7 @@ from kvcore.node.items import PatchItem, TransactionItem, WriteItem
 from kvcore.node.memory import CURRENT_CLAIM
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.bisection import FailedCall, Resend, split_on_damage
+from kvcore.node.tiers.bisection import BulkCall, FailedCall, Resend, split_on_damage
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.evaluation import (
     Deferral,
@@ -52,9 +53,11 @@ from kvcore.node.transactions.evaluation import (
 )
 from kvcore.node.transactions.json_values import COUNTER_RANGE
 from kvcore.node.transactions.operations import TransactionOperation, TransactionResult
+from kvcore.node.tuning import HEAVY_BYTES, HEAVY_TRANSACTION_DEADLINE_S
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import check_ttl, check_write
+from kvcore.system.page_size import PageSize
 from kvcore.wire.validation.entries import EntryValidator
 from kvcore.wire.validation.strict_json import check_json
 
@@ -62,6 +65,7 @@ _Group = Sequence[PendingTransaction]
 _GroupResults = Sequence[TransactionResult | Deferral]
 _GroupBatcher = Batcher[PendingTransaction, TransactionResult | Deferral]
 
+_get_size_bytes: Final = attrgetter("size_bytes")
 _BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
 
 
@@ -84,6 +88,7 @@ class TransactionPath:
         self._settings = settings
         self._limits = settings.limits
         self._max_bytes = max(settings.limits.page_bytes, settings.limits.max_value_bytes)
+        self._heavy_deadline_s = max(settings.store.deadline_s, HEAVY_TRANSACTION_DEADLINE_S)
         self._clock = clock
         self._cache = cache
         self._validator = validator
@@ -104,9 +109,9 @@ class TransactionPath:
             # No request counts as more than one full group, or two large ones would reach the limit on waiting bytes.
             return min(max(pending.size_bytes, operation_bytes * count), store.tuning.batch_bytes)
 
-        def build_batcher(in_flight: int | None = None) -> _GroupBatcher:
+        def build_batcher(commit: BulkCall[PendingTransaction, Any], in_flight: int | None = None) -> _GroupBatcher:
             return store.batcher(
-                self._commit_group,
+                commit,
                 recover=self._recover,
                 size_of=size_of,
                 observe=metrics.tiers.batch_observer("store", "transact"),
@@ -114,10 +119,17 @@ class TransactionPath:
             )
 
         # Requests that only read have their own groups, so that they never wait for a lock.
-        self._readers = build_batcher()
-        self._writers = build_batcher()
+        self._readers = build_batcher(self._commit_group)
+        self._writers = build_batcher(self._commit_group)
         # Long-running requests are committed apart, one group at a time, so that other writes do not wait behind them.
-        self._long_running_writers = build_batcher(in_flight=1)
+        self._long_running_writers = build_batcher(self._commit_long_running, in_flight=1)
+        self._long_running_size = PageSize(
+            start=store.tuning.batch,
+            minimum=1,
+            maximum=store.tuning.batch,
+            target_s=1.0,
+            clock=asyncio.get_running_loop().time,
+        )
 
     async def aclose(self) -> None:
         """Wait for running calls."""
@@ -126,7 +138,13 @@ class TransactionPath:
         await self._long_running_writers.aclose()
 
     async def run(
-        self, items: Iterable[TransactedItem], caller: str = "", *, is_batch: bool = False, max_bytes: float = math.inf
+        self,
+        items: Iterable[TransactedItem],
+        caller: str = "",
+        *,
+        is_batch: bool = False,
+        is_bulk: bool = False,
+        max_bytes: float = math.inf,
     ) -> None:
         """Finish items. Each succeeds or fails by itself. See `KeyValueService.transact`.
 
@@ -134,6 +152,7 @@ class TransactionPath:
             items: A write or a patch becomes a transaction of one operation.
             caller: The author of those writes and patches.
             is_batch: Clients have sent the transactions as lists of operations.
+            is_bulk: The writes belong to one batch, or to a page of a deletion.
             max_bytes: Once the results have more bytes of values than this, the remaining items get `OverloadedError`.
         """
         budget = ResponseBudget(max_bytes, CURRENT_CLAIM.get())
@@ -162,6 +181,13 @@ class TransactionPath:
                 by_batcher[self._readers].append(pending)
             else:
                 by_batcher[self._long_running_writers if pending.is_long_running else self._writers].append(pending)
+
+        # Each write of a batch is a request of its own here, so they can be light alone, but heavy together.
+        writers = by_batcher.get(self._writers)
+        if writers and _are_heavy_together(writers, is_bulk=is_bulk):
+            for pending in by_batcher.pop(self._writers):
+                pending.is_long_running = True
+                by_batcher[self._long_running_writers].append(pending)
 
         runs = list(starmap(self._run_in, by_batcher.items()))
         await (runs[0] if len(runs) == 1 else asyncio.gather(*runs))  # `gather` would start a task
@@ -293,6 +319,12 @@ class TransactionPath:
 
     # --- in the task of a batcher -------------------------------------------------------------------------------------
 
+    async def _commit_long_running(self, group: _Group) -> _GroupResults:
+        """Like `_commit_group`, but take fewer requests after a slow group. What a request reads can have any size."""
+        group = group[: self._long_running_size.limit]
+        with self._long_running_size.measure(len(group)):
+            return await self._commit_group(group)
+
     async def _commit_group(self, group: _Group) -> _GroupResults:
         """Run a group on a snapshot of the store, and commit its writes.
 
@@ -363,7 +395,7 @@ class TransactionPath:
             max_bytes=self._max_bytes,
             digests=sorted(digests),
             read_only=group[0].is_read_only,
-            deadline_s=self._settings.store.deadline_s,
+            deadline_s=self._heavy_deadline_s if group[0].is_long_running else self._settings.store.deadline_s,
         )
         return transaction, write_keys, history_keys
 
@@ -404,6 +436,13 @@ def _to_request(item: TransactedItem, caller: str) -> TransactionRequest:
 
     operation = item.write if isinstance(item, WriteItem) else item.patch
     return TransactionRequest((operation,), operation.idempotency_key, caller, operation.requester)
+
+
+def _are_heavy_together(writers: _Group, *, is_bulk: bool) -> bool:
+    # A write of a key with a history locks a dozen rows, and reads the value that it replaces, which can have any size.
+    if is_bulk and any(pending.history_keys for pending in writers):
+        return True
+    return sum(map(_get_size_bytes, writers)) > HEAVY_BYTES
 
 
 def _has_budget(pending: PendingTransaction) -> bool:

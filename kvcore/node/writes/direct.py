@@ -18,6 +18,7 @@ from kvcore.node.requester import NOBODY
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import HEAVY_BYTES, HEAVY_WRITES
 from kvcore.node.writes.apply import StoreApplier, WriteObserver
 
 StoreReply = ApplyResult | KvcoreError
@@ -58,10 +59,13 @@ class DirectWriter:
 
         self._batcher = build_batcher(StoreApplier(store.for_writes()), size_of=attrgetter("size_bytes"))
 
+        heavy_applier = StoreApplier(store.without_breaker(), deadline_s=limits.write_deadline_s)
+        self._heavy_batcher = build_batcher(heavy_applier, size_of=attrgetter("size_bytes"))
+
         # A large value can take seconds. So large values have their own batcher, which sends them one by one, and other
         # writes do not wait behind them. Each counts as one full batch, or two of them would exceed the waiting limit.
         self._large_value_batcher = build_batcher(
-            StoreApplier(store.without_breaker(), deadline_s=limits.write_deadline_s),
+            heavy_applier,
             size_of=lambda mutation: min(mutation.size_bytes, store.tuning.batch_bytes),
             in_flight=1,
         )
@@ -69,14 +73,20 @@ class DirectWriter:
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._batcher.aclose()
+        await self._heavy_batcher.aclose()
         await self._large_value_batcher.aclose()
 
     def store(self, items: Sequence[ItemT], deadline_at: float) -> Awaitable[list[tuple[ItemT, StoreReply]]]:
         """Add writes to the next call of `_BatchWriter.write_batch`, and return each with the store's reply."""
+        total_bytes = 0
         for item in items:
-            if len(item.mutation.entry.value or b"") > LARGE_VALUE_BYTES:
+            value_bytes = len(item.mutation.entry.value or b"")
+            if value_bytes > LARGE_VALUE_BYTES:
                 return self._large_value_batcher.send(items, deadline_at)
-        return self._batcher.send(items, deadline_at)
+            total_bytes += value_bytes + len(item.mutation.key)
+
+        is_heavy = total_bytes > HEAVY_BYTES or len(items) > HEAVY_WRITES
+        return (self._heavy_batcher if is_heavy else self._batcher).send(items, deadline_at)
 
     async def store_mutations(
         self, mutations: Sequence[Mutation], deadline_at: float, requester: Requester = NOBODY

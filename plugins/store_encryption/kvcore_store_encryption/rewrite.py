@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 _PAGE_KEYS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
 """The size limit of a page. It is small, because other writes of the page's keys wait for its commit."""
+_TRANSACTION_DEADLINE_S: Final = 2.0
+"""The store must wait for a page while it crosses a slow link: see `Transaction.deadline_s`."""
 
 
 class RewriteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -129,5 +131,8 @@ async def _write_if_unchanged(store: Store, writes: Sequence[Mutation]) -> int:
         commit = Commit([write for write in writes if versions.get(write.key) == write.version])
         return commit
 
-    await store.transact(Transaction(keys=[write.key for write in writes], value_keys=frozenset(), max_bytes=0), decide)
+    keys = [write.key for write in writes]
+    await store.transact(
+        Transaction(keys=keys, value_keys=frozenset(), max_bytes=0, deadline_s=_TRANSACTION_DEADLINE_S), decide
+    )
     return len(commit.writes)

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.store import ScanPage
+from kvcore.http.routes import keys as keys_route
 from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.prefixes import folders
 from kvcore.node.prefixes.folders import FolderRequest, scan_folder
@@ -115,6 +116,25 @@ async def test_any_listing_matches_the_model(lister: Lister) -> None:
     await for_all(cases(), lister.check, examples=400)
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("options", [{}, {"delimiter": "/"}, {"delimiter": "/", "start": "a/2", "end": "f/2"}])
+async def test_a_page_ends_early_if_its_values_are_slow(
+    options: dict[str, str], reverse: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each page then has one value here. Together, the pages still have each key and folder once, and in order."""
+    monkeypatch.setattr(keys_route, "MAX_PAGE_S", -1.0)
+    monkeypatch.setattr(keys_route, "_PART_BYTES", 1)
+    entries = dict.fromkeys(["a/1", "a/2", "b", "c/1", "c0", "d", "e/1", "f/1", "f/2"], LIVE)
+    query = {"values": True, "reverse": reverse, "limit": 100, **options}
+
+    async with serve_node() as (_, client):
+        for key in entries:
+            (await client.put("/kv", json={"data": {"key": key, "value": 1}})).raise_for_status()
+
+        assert len((await client.get("/keys", params=query)).json()["data"]) == 1
+        await Lister(client).check((entries, query))
+
+
 async def test_folders_end_at_the_right_key(lister: Lister) -> None:
     """Folders keep their neighbours, need a live key, and stay within the prefix that the token was checked for."""
     examples: list[Case] = [
@@ -177,5 +197,5 @@ async def test_a_page_of_folders_is_limited_in_bytes_and_time(monkeypatch: pytes
     store = await build_store(dict.fromkeys(["a/1", "b", "c"], Entry(version(1), bytes(60))))
     request = FolderRequest(prefix="", delimiters=["/"], limit=100, max_bytes=100, with_values=True)
     assert (await scan_folder(store.scan, request)).rest == KeyRange().after("b")
-    monkeypatch.setattr(folders, "_MAX_PAGE_S", -1.0)
+    monkeypatch.setattr(folders, "MAX_PAGE_S", -1.0)
     assert (await scan_folder(store.scan, request)).rest == KeyRange("a0")

@@ -7,6 +7,7 @@ import json
 import os
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from threading import Barrier, Event
 
@@ -14,6 +15,7 @@ import httpx
 import msgspec
 import pytest
 
+from kvcore.cli.transfer import importer, request_size
 from kvcore.cli.transfer.dry_run import DryRunWriter
 from kvcore.cli.transfer.entries import ImportItem
 from kvcore.cli.transfer.importer import Importer, ImportOptions, ImportSummary, ItemWriter
@@ -21,6 +23,7 @@ from kvcore.cli.transfer.reader import Source
 from kvcore.client import Limits
 from kvcore.errors import RequestError, SettingsError, UnavailableError
 from kvcore.model import JSON
+from kvcore.system.page_size import PageSize
 from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -55,8 +58,8 @@ class ImportRunner:
             self.path.write_bytes(data)
         import_options = ImportOptions(**options)  # type: ignore[arg-type]  # as the test gives them
         with Source(str(self.path)) as source, make_client(self._node) as client:
-            importer = Importer(source, import_options, self.failed, self.progress, resume=resume, now_s=NOW.timestamp)
-            return importer.run(ItemWriter(client, keep_versions=import_options.keep_versions), on_progress)
+            job = Importer(source, import_options, self.failed, self.progress, resume=resume, now_s=NOW.timestamp)
+            return job.run(ItemWriter(client, keep_versions=import_options.keep_versions), on_progress)
 
     def failures(self) -> list[int]:
         """Return the numbers of the failed lines."""
@@ -273,6 +276,31 @@ def test_a_dry_run_refuses_what_a_node_would() -> None:
     assert all(isinstance(result, RequestError) for result in results[1:]), results
 
 
+@pytest.fixture
+def largest_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Send each batch in one request, however slow this machine is."""
+    size = PageSize(start=2 << 20, minimum=2 << 20, maximum=2 << 20)
+    monkeypatch.setattr(importer, "create_request_size", lambda: size)
+
+
+@pytest.mark.parametrize(("seconds_per_mib", "largest_kib"), [(0.01, 1024), (4.0, 256)])
+def test_requests_start_small_and_follow_the_speed_of_the_node(
+    node: MemoryNode, seconds_per_mib: float, largest_kib: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A request that is too large would time out, and so would each of its retries."""
+    sizes: list[int] = []
+    node.on_request = lambda request: sizes.append(len(request.content))
+    timed = partial(PageSize, clock=lambda: seconds_per_mib * sum(sizes) / (1 << 20))
+    monkeypatch.setattr(request_size, "PageSize", timed)
+    items = [ImportItem(f"k{number}", b'"%b"' % (b"x" * 10_000), JSON) for number in range(200)]
+
+    with make_client(node) as client:
+        assert ItemWriter(client, keep_versions=False)(items) == ["written"] * len(items)
+
+    assert max(sizes) == pytest.approx(largest_kib << 10, rel=0.05)
+
+
+@pytest.mark.usefixtures("largest_requests")
 def test_batches_are_limited_and_sent_at_the_same_time(node: MemoryNode, run: ImportRunner) -> None:
     """A batch has up to 1,000 keys or 2 MiB, and several are under way at once."""
     run(lines(2001))
@@ -283,6 +311,7 @@ def test_batches_are_limited_and_sent_at_the_same_time(node: MemoryNode, run: Im
     assert node.requests.count("/batch") == 5
 
 
+@pytest.mark.usefixtures("largest_requests")
 @pytest.mark.parametrize("error", [httpx.ConnectError("gone"), KeyboardInterrupt()])
 def test_an_interrupted_import_can_be_resumed(node: MemoryNode, run: ImportRunner, error: BaseException) -> None:
     """What was written is not sent again, and counts and failed lines are those of both runs together."""
