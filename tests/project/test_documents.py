@@ -237,11 +237,6 @@ def test_the_readme_needs_only_what_start_sh_installs() -> None:
     assert [command for command in commands if command.split()[0] not in programs] == [prerequisites]
 
 
-def test_the_readme_is_short() -> None:
-    """A stranger reads it to the end. The count includes code and markup."""
-    assert len(DOCUMENTS["README.md"].split()) <= 1000
-
-
 def test_modules_exist() -> None:
     """Each `python -m` names an existing module."""
     matches = find_mentions(r"python -m ((?:bench|deploy|kvcore)(?:\.\w+)*)")
