@@ -65,6 +65,7 @@ nav:
       - docs/use/opentofu.md
       - docs/use/programs.md
   - Understand:
+      - docs/understand/requirements.md
       - docs/understand/guarantees.md
       - docs/understand/exceptions.md
       - docs/understand/architecture.md

@@ -61,7 +61,7 @@ def _parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help="parts to run (default: all), or one command")
-    add("--runs", type=int, help="repetitions (default: 1 for rates and queue, otherwise 3)")
+    add("--runs", type=int, help="repetitions (default: 1 for queue, otherwise 3)")
     add("--seconds", type=int, help="length of each measurement (default: 30 for rates, 1 for clients, otherwise 2)")
     add("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="SYSTEM", help="any of: %(choices)s")
     add("--quick", action="store_true", help="try the benchmark with one short run on small data sets")
@@ -100,7 +100,7 @@ def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> 
         context.skipped.add(f"by --only: {', '.join(left_out)}")
     extent = f"{runs} × {context.seconds} s" if PARTS[part].seconds else f"{runs} × each case"
     environment = _describe_environment(context, extent)
-    result = Result(part, environment, context.quick, sorted(context.skipped), samples)
+    result = Result(part, __version__, environment, context.quick, sorted(context.skipped), samples)
     report.save(result, options.output)
     progress(f"{part} took {time.monotonic() - started_at:.0f} s")
     print(f"\n{report.describe(result)}", flush=True)

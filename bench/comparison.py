@@ -28,4 +28,7 @@ def _measure(system: System, method: Method) -> Sample:
     full = full_load(system, method)
     system.recover()
     half = fixed_load(system, method, full.figures["per_s"] / 2)
-    return Sample(full.figures | half.figures, full.errors + half.errors, full.notes + half.notes)
+
+    # The other figures of the half load would be mistaken for figures of the full load.
+    latencies = {name: value for name, value in half.figures.items() if name.endswith("_ms")}
+    return Sample(full.figures | latencies, full.errors + half.errors, full.notes + half.notes)

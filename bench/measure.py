@@ -129,13 +129,23 @@ def repeat(method: Method, keys: int = HOT_KEYS) -> Iterator[Operation]:
 
 
 def fixed_load(system: System, method: Method, rate: float, keys: int = HOT_KEYS) -> Sample:
-    """Measure the latency of requests that are sent on a fixed schedule, at `rate` requests per second."""
+    """Measure requests that are sent on a fixed schedule, at `rate` requests per second.
+
+    The figures are the latency, the cores that the system used with its workers and backends, and the steal time.
+    """
     count = max(1, round(rate * system.context.seconds))
-    stolen_before_s = _read_steal_time_s()
+    processes = [system.server, *system.workers, *system.backends]
+
+    cpu_before_s, stolen_before_s = cpu_s(processes), _read_steal_time_s()
     stats = run_load(system.port, islice(repeat(method, keys), count), rate=rate)
-    stolen_percent = 100 * (_read_steal_time_s() - stolen_before_s) / system.context.seconds
+    # If the system cannot keep up, the load lasts longer than planned.
+    stolen_percent = 100 * (_read_steal_time_s() - stolen_before_s) / stats.seconds
+    cores = (cpu_s(processes) - cpu_before_s) / stats.seconds
     wait_until_idle(system)
+
     figures = {f"p{percent}_ms": 1000 * percentile(stats.latencies_s, percent) for percent in (50, 99, 99.9)}
+    figures |= {"cores": cores, "steal_percent": stolen_percent}
+
     is_late = 1000 * percentile(stats.delays_s, 99) > _MAX_SEND_DELAY_MS
     notes = (
         [f"the load generator sent over 1 % of the requests more than {_MAX_SEND_DELAY_MS} ms late"] if is_late else []

@@ -32,7 +32,7 @@ PARTS: Final = {
     "resp": Part(resp.resp),
     "rivals": Part(rivals.rivals),
     "clients": Part(clients.clients, seconds=1),
-    "rates": Part(rates.rates, runs=1, seconds=30),
+    "rates": Part(rates.rates, seconds=30),
     "systems": Part(comparison.systems),
     "queue": Part(queueing.queue, runs=1, axis="ms away"),
     "stores": Part(stores.stores, axis="keys"),

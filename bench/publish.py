@@ -55,8 +55,13 @@ def _throughput(results: Results) -> str:
             cells.append(format_range(result.series(system, case, "per_s"), format_number))
             cells.append(_figure(result, case, "p99_ms", system))
         rows.append([system, *cells])
-    conditions = f"{CONNECTIONS} connections and values of {VALUE_BYTES} bytes. {result.environment.partition(':')[0]}."
+    conditions = f"{CONNECTIONS} connections and values of {VALUE_BYTES} bytes. {result.conditions}"
     return f"{format_table(rows)}\n{conditions}\n"
+
+
+def _requirements(results: Results) -> str:
+    result = results["rates"]
+    return f"{report.check_requirements(result)}\n{result.conditions}\n"
 
 
 def _comparisons(results: Results, *, faster: bool) -> str:
@@ -65,15 +70,16 @@ def _comparisons(results: Results, *, faster: bool) -> str:
     for ours, theirs in _PAIRS:
         for case, work in (("GET", "reads"), ("PUT", "writes")):
             ratios = results["systems"].ratios(ours.name, theirs.name, case)
-            cases.append((ratios, [f"{work} on {CONNECTIONS} connections", ours.name, theirs.name]))
+            labels = [f"{work} on {CONNECTIONS} connections", ours.name, results["systems"].version, theirs.name]
+            cases.append((ratios, labels))
     for result in results.values():
         for sample in result.medians():
             if ratios := result.series(sample.system, sample.case, "ratio"):
                 work, _, rival = sample.case.partition(" ÷ ")
-                cases.append((ratios, [work, sample.system, rival]))
+                cases.append((ratios, [work, sample.system, result.version, rival]))
 
     cases.sort(key=lambda case: median(case[0]), reverse=True)
-    rows = [["case", "system", "compared with", "throughput ratio"]]
+    rows = [["case", "system", "version", "compared with", "throughput ratio"]]
     rows += [[*labels, format_range(ratios)] for ratios, labels in cases if (median(ratios) >= 1) == faster]
     return format_table(rows)
 
@@ -85,20 +91,19 @@ def _bulk_cost(results: Results) -> str:
         costs = [format_number(sample.figures[name]) for name in ("cpu_us", "reference_cpu_us")]
         ratios = result.series(sample.system, sample.case, "cpu_ratio")
         rows.append([sample.case.partition(" ÷ ")[0], *costs, format_range(ratios)])
-    return format_table(rows)
+    return f"{format_table(rows)}\n{result.conditions}\n"
 
 
 def _capacity(results: Results) -> str:
     systems = results["systems"]
     memory, embedded = (_figure(systems, "PUT", "memory_mb", kind.name) for kind in (Production, Embedded))
-    return format_table(
-        [
-            ["what", "result"],
-            ["reads from the cache", f"{_figure(systems, 'GET')} requests/s per node"],
-            ["accepted writes", f"{_figure(systems, 'PUT')} requests/s per node"],
-            ["memory of a node", f"{memory} MB; {embedded} MB with the profile `embedded`"],
-        ]
-    )
+    rows = [
+        ["what", "result"],
+        ["reads from the cache", f"{_figure(systems, 'GET')} requests/s per node"],
+        ["accepted writes", f"{_figure(systems, 'PUT')} requests/s per node"],
+        ["memory of a node", f"{memory} MB; {embedded} MB with the profile `embedded`"],
+    ]
+    return f"{format_table(rows)}\n{systems.conditions}\n"
 
 
 def _queue_benefit(results: Results) -> str:
@@ -111,12 +116,12 @@ def _queue_benefit(results: Results) -> str:
     names = ("success_percent", "p50_ms", "p99_ms", "drain_s")
     outage = [["while the database is down", "succeeded, %", "median, ms", "p99, ms", "all stored afterwards in, s"]]
     outage += [[ack, *(_figure(result, f"PUT {ack}, outage", name) for name in names)] for ack in acks]
-    return f"{format_table(distance)}\n{format_table(outage)}"
+    return f"{format_table(distance)}\n{format_table(outage)}\n{result.conditions}\n"
 
 
 _SUMMARIES: Final[dict[str, Callable[[Results], str]]] = {
     "throughput": _throughput,
-    "requirements": lambda results: report.check_requirements(results["rates"]),
+    "requirements": _requirements,
     "faster": partial(_comparisons, faster=True),
     "slower": partial(_comparisons, faster=False),
     "bulk-cost": _bulk_cost,

@@ -8,7 +8,7 @@ from typing import Final
 
 from bench.context import BenchContext
 from bench.measure import HOT_KEYS, Sample, fixed_load, wait_until_idle
-from bench.systems import Production, start_available
+from bench.systems import FastApiService, Production, start_available
 
 _HITS, _MISSES, _WRITES = 1000, 100, 200
 """Requests per second."""
@@ -20,13 +20,23 @@ REQUIREMENTS: Final = {_HIT: 10, _MISS: 50, _WRITE: 30}
 
 
 def rates(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    """Latency in production at the required rates of cached reads, uncached reads and writes."""
+    """Latency and CPU of kvcore production and FastAPI at the required rates of reads and writes."""
     miss_keys = max(HOT_KEYS, _MISSES * context.seconds)  # each read needs a new key, because it fills the cache
-    for node in start_available([Production(context, stack)]):
-        for run in runs:
-            node.load(miss_keys)
-            wait_until_idle(node)
-            yield fixed_load(node, node.get, _HITS).with_labels(node, _HIT, run)
-            yield fixed_load(node, node.put, _WRITES).with_labels(node, _WRITE, run)
-            node.clear_cache()
-            yield fixed_load(node, node.get, _MISSES, miss_keys).with_labels(node, _MISS, run)
+    candidates: list[Production | FastApiService] = [Production(context, stack), FastApiService(context, stack)]
+    running = start_available(candidates)
+
+    for run in runs:
+        for system in running:
+            system.load(miss_keys)
+            wait_until_idle(system)
+
+        # The systems take turns at each load, so that they see similar conditions on the machine.
+        for system in running:
+            yield fixed_load(system, system.get, _HITS).with_labels(system, _HIT, run)
+
+        for system in running:
+            yield fixed_load(system, system.put, _WRITES).with_labels(system, _WRITE, run)
+
+        for system in running:
+            system.clear_cache()
+            yield fixed_load(system, system.get, _MISSES, miss_keys).with_labels(system, _MISS, run)

@@ -36,7 +36,7 @@ def describe(result: Result) -> str:
         rows.append([*row, *(_format_cell(result, sample, name) for name in names), format_number(sample.errors)])
     tables = [format_table(rows), *([check_requirements(result)] if result.part == "rates" else [])]
 
-    notes = [result.environment, *(f"Skipped {reason}" for reason in result.skipped)]
+    notes = [f"Version {result.version}. {result.environment}", *(f"Skipped {reason}" for reason in result.skipped)]
     if result.quick:
         notes.insert(0, "**Measured with `--quick` on small data sets: do not rely on these figures**")
     affected = defaultdict(set)
@@ -48,18 +48,23 @@ def describe(result: Result) -> str:
 
 
 def _format_cell(result: Result, medians: Sample, figure: str) -> str:
+    series = result.series(medians.system, medians.case, figure, medians.x)
     if figure in ("ratio", "cpu_ratio"):
-        return format_range(result.series(medians.system, medians.case, figure, medians.x))
+        return format_range(series)
+    if result.part == "rates":  # a median alone would hide the runs that missed a limit
+        return format_range(series, format_number)
     return format_number(medians.figures.get(figure))
 
 
 def check_requirements(result: Result) -> str:
     """Return a table that says whether each required rate was met: the median p99 is in time, and nothing failed."""
-    rows = [["load", "required p99, ms", "measured", "result"]]
+    names = ("p99_ms", "cores", "steal_percent")
+    rows = [["load", "system", "required p99 ms", *(FIGURES[name] for name in names), "result"]]
     for sample in result.medians():
         limit_ms, p99_ms = REQUIREMENTS[sample.case], sample.figures["p99_ms"]
         verdict = "not met (errors)" if sample.errors else "met" if p99_ms <= limit_ms else "not met"
-        rows.append([sample.case, f"≤ {limit_ms}", format_number(p99_ms), verdict])
+        cells = [_format_cell(result, sample, name) for name in names]
+        rows.append([sample.case, sample.system, f"≤ {limit_ms}", *cells, verdict])
     return format_table(rows)
 
 

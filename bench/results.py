@@ -25,19 +25,27 @@ FIGURES: Final = {
     "p50_ms": "p50 ms",
     "p99_ms": "p99 ms",
     "p99.9_ms": "p99.9 ms",
+    "cores": "cores used",
+    "steal_percent": "steal, % of a core",
     "success_percent": "succeeded %",
     "drain_s": "s to drain",
 }
 
 
 class Result(msgspec.Struct):
-    """The samples of one part, and a description of where they were measured."""
+    """The samples of one part, the version of kvcore, and a description of where they were measured."""
 
     part: str
+    version: str
     environment: str
     quick: bool
     skipped: list[str]
     samples: list[Sample]
+
+    @property
+    def conditions(self) -> str:
+        """The version of kvcore, the date and the machine, as a caption for a table."""
+        return f"Version {self.version}. {self.environment.partition(':')[0]}."
 
     def medians(self) -> list[Sample]:
         """Combine the runs: the median of each figure and the sum of the errors."""

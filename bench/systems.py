@@ -16,6 +16,7 @@ from typing import ClassVar, Final, TypeVar
 
 import httpx
 import psycopg
+from redis import Redis
 
 from bench.context import BenchContext, progress, temporary_folder
 from bench.data import BATCH, VALUE_BYTES, fill_postgresql, fill_sqlite, make_key, make_value
@@ -258,10 +259,15 @@ class FastApiService(System):
         with psycopg.connect(url) as connection:
             connection.execute('CREATE TABLE kv (key text COLLATE "C" PRIMARY KEY, version bigint, value text)')
         environment = {"DATABASE_URL": url, "AMQP_URL": backends.amqp_url, "QUEUE": self.queue, "TOKEN": self.token}
-        environment["REDIS_URL"] = f"redis://:{backends.redis.password}@{backends.redis.master.address}/1"
+        self._cache_url = f"redis://:{backends.redis.password}@{backends.redis.master.address}/1"
+        environment["REDIS_URL"] = self._cache_url
         self.server = self._run(self._uvicorn("bench.fastapi_service"), environment)
         self.workers = [self._run([sys.executable, "-m", "bench.fastapi_service"], environment)]
         self.context.versions.add(f"FastAPI {version('fastapi')}")
+
+    def clear_cache(self) -> None:
+        with Redis.from_url(self._cache_url) as cache:
+            cache.flushdb()  # the other systems use other databases of this Redis
 
 
 class Etcd(System):

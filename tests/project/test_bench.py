@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from bench import report
+from bench import publish, report
 from bench.measure import Sample
 from bench.parts import PARTS
+from bench.rates import REQUIREMENTS
 from bench.results import Result, format_range
+from bench.systems import ROOT
 from deploy.local.topology import Topology
 from tests.support.fixtures import require_tool, required
 
@@ -23,8 +27,44 @@ def test_a_ratio_is_computed_within_each_run() -> None:
         for system, rates in {"ours": (10, 20, 30), "theirs": (11, 15, 31)}.items()
         for run, rate in enumerate(rates)
     ]
-    result = Result("systems", "", quick=False, skipped=[], samples=samples)
+    result = Result("systems", "1.0.0", "", quick=False, skipped=[], samples=samples)
     assert format_range(result.ratios("ours", "theirs", "GET")) == "0.97 (0.91–1.3)"
+
+
+def test_the_median_of_each_system_decides_whether_a_rate_is_met() -> None:
+    """The range shows the runs that had another result."""
+    samples = [
+        Sample({"p99_ms": p99_ms, "cores": 1.5, "steal_percent": run}, system=system, case="200 writes per second")
+        for system, latencies in {"ours": (12, 90, 29), "theirs": (31, 20, 40)}.items()
+        for run, p99_ms in enumerate(latencies)
+    ]
+
+    table = report.check_requirements(Result("rates", "1.0.0", "", quick=False, skipped=[], samples=samples))
+
+    rows = [[cell.strip() for cell in line.split("|")[2:-1]] for line in table.splitlines()[2:]]
+    assert rows == [
+        ["ours", "≤ 30", "29 (12–90)", "1.5 (1.5–1.5)", "1 (0–2)", "met"],
+        ["theirs", "≤ 30", "31 (20–40)", "1.5 (1.5–1.5)", "1 (0–2)", "not met"],
+    ]
+
+
+@pytest.mark.slow
+def test_publishing_one_part_keeps_the_versions_of_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A table that mixes parts names the version in each row."""
+    folder = shutil.copytree(ROOT / "docs/reference/benchmark", tmp_path / "results")
+    page = Path(shutil.copy(ROOT / "docs/understand/performance.md", tmp_path))
+    monkeypatch.setattr(publish, "ROOT", tmp_path)
+    monkeypatch.setattr(publish, "_FOLDER", folder)
+    before = page.read_text("utf-8").splitlines()
+
+    bulk = report.load(folder)["bulk"]
+    bulk.version = "9.9.9"
+    publish.publish([bulk])
+
+    row, caption = [line for line in page.read_text("utf-8").splitlines() if line not in before]
+    assert "watchers" in row
+    assert "| 9.9.9 " in row
+    assert caption.startswith("Version 9.9.9.")
 
 
 @pytest.mark.slow
@@ -40,3 +80,7 @@ def test_every_part_has_results(tmp_path: Path) -> None:
     options = ["--quick", f"--output={tmp_path}", "--only", "embedded", "production", "fastapi", "etcd"]
     subprocess.run([sys.executable, "-m", "bench", *options], check=True)
     assert [part for part, result in report.load(tmp_path).items() if result.samples] == list(PARTS)
+
+    rates = report.load(tmp_path)["rates"]
+    for system, case in product(("kvcore production", "FastAPI"), REQUIREMENTS):
+        assert rates.series(system, case, "cores")[0] > 0
