@@ -237,6 +237,13 @@ def test_the_readme_needs_only_what_start_sh_installs() -> None:
     assert [command for command in commands if command.split()[0] not in programs] == [prerequisites]
 
 
+def test_the_tests_that_prove_the_requirements_exist() -> None:
+    """A command of that page still works after a test has moved."""
+    paths = re.findall(r" (tests/\S+\.py)", DOCUMENTS["docs/understand/requirements.md"])
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
 def test_modules_exist() -> None:
     """Each `python -m` names an existing module."""
     matches = find_mentions(r"python -m ((?:bench|deploy|kvcore)(?:\.\w+)*)")
