@@ -3,7 +3,7 @@
 # `./start.sh production` starts the whole production stack in Docker instead: docs/deploy/compose.md
 # `./start.sh local` runs the same stack without Docker: docs/deploy/local.md
 #
-# Creates .venv beside this file if it is missing or out of date. Arguments are those of `kvctl serve`.
+# Creates .venv beside this file if it is missing, out of date or incomplete. Arguments are those of `kvctl serve`.
 # KVCORE_HTTP__PORT and KVCORE_STORE__SQLITE__PATH change the port and the database path, as does any other setting.
 set -eu
 
@@ -44,34 +44,47 @@ END
     esac
 done
 
-# Install kvcore with the extras $1. This is no subshell, because signals must reach run_python.
-install_extras() {
-    cd "$here"
-    run_python "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[$1]" >&2 ||
-        fail "the installation failed, see above"
-    cd "$OLDPWD"
-}
-
 # What was installed, and where from; the code itself is read from this folder and needs no new installation.
 fingerprint=$(cd "$here" && echo "$here" && cksum constraints.txt pyproject.toml scripts/codemirror/*.js*)
 
-if [ "$(cat "$stamp" 2>/dev/null)" != "$fingerprint" ] || ! "$venv/bin/python" -P -c 'import kvcore' 2>/dev/null; then
-    python=$(find_python) || exit 1
-    echo "start.sh: installing into $venv, which takes about a minute" >&2
-    rm -f "$stamp" 2>/dev/null || fail "cannot write to $here"
-    ensure_venv "$venv" "$python"
-    install_extras embedded,deploy
+# Succeed if the extras $1 are up to date and complete. The stamp is not enough, because pip and uv remove libraries.
+has_extras() {
+    [ "$(cat "$stamp-$1" 2>/dev/null)" = "$fingerprint" ] && has_libraries "$venv" "kvcore[$1]"
+}
+
+# Succeed if .venv is an environment with a Python that is new enough. Add pip, which uv leaves out or removes.
+reuse_venv() {
+    "$venv/bin/python" -I -c 'import sys; sys.exit(sys.version_info < (3, 11) or sys.prefix == sys.base_prefix)' || return
+    "$venv/bin/python" -I -c 'import pip' || run_python "$venv/bin/python" -I -m ensurepip --default-pip
+}
+
+# Install kvcore with the extras $1, and say "installing $2". This is no subshell, because signals must reach run_python.
+install_extras() {
+    rm -f "$stamp-$1" 2>/dev/null || fail "cannot write to $here"
+    if ! reuse_venv >/dev/null 2>&1; then
+        python=$(find_python) || exit 1
+        create_venv "$venv" "$python"
+    fi
+
+    echo "start.sh: installing $2" >&2
+    cd "$here"
+    # has_libraries needs `packaging`.
+    run_python "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[$1]" packaging >&2 ||
+        fail "the installation failed, see above"
+    cd "$OLDPWD"
+    echo "$fingerprint" >"$stamp-$1"
+}
+
+if ! has_extras embedded,deploy; then
+    install_extras embedded,deploy "into $venv, which takes about a minute"
     [ -e "$here/kvcore/http/static/codemirror" ] ||
         echo "start.sh: npm is missing or failed, so the console edits in a plain text area: see docs/start/install.md" >&2
-    echo "$fingerprint" >"$stamp"
 fi
 
 # The drivers of the servers are installed when they are first needed, with the extra $1.
 require_extra() {
-    if [ "$(cat "$stamp-$1" 2>/dev/null)" != "$fingerprint" ]; then
-        echo "start.sh: installing the drivers for PostgreSQL, Redis and RabbitMQ" >&2
-        install_extras "$1"
-        echo "$fingerprint" >"$stamp-$1"
+    if ! has_extras "$1"; then
+        install_extras "$1" "the drivers for PostgreSQL, Redis and RabbitMQ"
     fi
 }
 

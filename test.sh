@@ -63,7 +63,7 @@ esac
 [ "$(uname)" = Linux ] || downloads=${downloads#servers} # the tests with servers need Linux
 prepare_environment "$downloads" "$programs"
 case $downloads in
-*tools) install_requirements requirements-slow.txt || echo "test.sh: going on without requirements-slow.txt" >&2 ;;
+*tools) install_libraries --group slow || echo "test.sh: going on without the dependency group slow" >&2 ;;
 esac
 
 # Build the console's editor if its sources have changed, or if npm has been installed after kvcore.
@@ -84,5 +84,5 @@ PATH=$PATH${downloaded:+:$downloaded}
 
 # The environments share the packages of .venv-test. Where CI is set, a missing Python is a failure.
 export SHARED_PYTHON="$here/.venv-test/bin/python"
-export TOX_OVERRIDE="testenv.deps=${CI:+;tox.skip_missing_interpreters=false}"
+export TOX_OVERRIDE="testenv.deps=;testenv.dependency_groups=;testenv.constraints=${CI:+;tox.skip_missing_interpreters=false}"
 exec python scripts/run_tests.py "$@" </dev/null

@@ -10,7 +10,6 @@ updates:
     groups:
       python: {patterns: ["*"]}
     ignore:
-      - dependency-name: tf # see requirements-dev.txt
       - dependency-name: pymdown-extensions # later versions need Python 3.11.5, and Debian 12 has 3.11.2
 
   - package-ecosystem: npm

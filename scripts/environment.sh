@@ -23,16 +23,17 @@ missing_packages() {
     done
 }
 
-install_requirements() {
-    .venv-test/bin/uv pip install --quiet --python .venv-test/bin/python -c constraints.txt -r "$1" >&2
+# This uses uv because the pip of Debian 12 does not know dependency groups.
+install_libraries() {
+    .venv-test/bin/uv pip install --quiet --python .venv-test/bin/python -c constraints.txt "$@" >&2
 }
 
 # Create .venv-test and put it on PATH. Download the groups of deploy/downloads.toml that $1 lists.
 # As root on Debian, also install the programs in $2, a list of EXECUTABLE:DEBIAN_PACKAGE.
 prepare_environment() {
-    # The environments are rebuilt when a list of packages, an entry point or the folder has changed.
-    fingerprint=$(echo "$here" && cksum constraints.txt requirements-dev.txt pyproject.toml)
-    if [ "$(cat .venv-test/installed 2>/dev/null)" != "$fingerprint" ] || ! .venv-test/bin/python -c 'import kvcore' 2>/dev/null; then
+    # The environments are rebuilt when a list of packages, an entry point or the folder has changed, or a library is missing.
+    fingerprint=$(echo "$here" && cksum constraints.txt pyproject.toml)
+    if [ "$(cat .venv-test/installed 2>/dev/null)" != "$fingerprint" ] || ! has_libraries .venv-test dev; then
         rm -rf .venv-test .tox
         python=$(find_python) || exit 1 # only now, because the old environment may be on PATH
     fi
@@ -45,10 +46,10 @@ prepare_environment() {
 
     if [ ! -d .venv-test ]; then
         echo "${0##*/}: installing the libraries into .venv-test, which takes about a minute" >&2
-        ensure_venv .venv-test "$python"
+        create_venv .venv-test "$python"
         run_python .venv-test/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv >&2 ||
             fail "could not install uv, see above"
-        install_requirements requirements-dev.txt || fail "could not install the libraries, see above"
+        install_libraries -e . --group dev || fail "could not install the libraries, see above"
         echo "$fingerprint" >.venv-test/installed
     fi
     PATH=$here/.venv-test/bin:$PATH

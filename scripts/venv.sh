@@ -81,11 +81,14 @@ stop_python() {
     exit 1 # process 1 of a container ignores the signal
 }
 
-# Make sure that $1 is a virtual environment that works and has pip, with the Python $2. Replaces an incomplete one.
-ensure_venv() {
-    if "$1/bin/python" -I -c 'import pip' 2>/dev/null; then
-        return
-    fi
+# Create a virtual environment at $1 with the Python $2, in place of whatever is there.
+create_venv() {
     rm -rf "$1"
     run_python "$2" -I -m venv "$1" >&2 || fail "cannot create a virtual environment at $1, see above"
+}
+
+# Succeed if the environment $1 has kvcore from this clone, and all of $2: a requirement or a dependency group.
+has_libraries() {
+    # shellcheck disable=SC2154 # the caller sets $here
+    "$1/bin/python" -I "$here/scripts/check_installation.py" "$2" 2>/dev/null
 }

@@ -73,7 +73,7 @@ _SLOW_TOOLS: Final = {
     "kubectl",
     "tofu",
 }
-"""The programs of deploy/downloads.toml and requirements-slow.txt."""
+"""The programs of deploy/downloads.toml and of the dependency group `slow`."""
 _LOG_LINES: Final = 8
 _LOG_COLUMNS: Final = 240
 

@@ -28,7 +28,7 @@ def require_editor() -> None:
 def copy_repository(folder: Path) -> Path:
     """Copy the repository without environments, caches and the user's data, and return `folder`."""
     generated = shutil.ignore_patterns(".git", ".venv*", ".tox", ".test", ".*_cache", ".hypothesis", "__pycache__")
-    users_files = {".env", "build", "data", "kvcore.toml", "tokens.toml"}
+    users_files = {".env", "build", "data", "kvcore.toml", "tokens.toml", "uv.lock"}
 
     def ignore(parent: str, names: list[str]) -> set[str]:
         if "kvcore-local" in names:  # a folder of `./start.sh local --data`

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from packaging.utils import canonicalize_name
 
 from deploy.downloads import find_downloaded
 from deploy.local.topology import Topology
@@ -104,10 +105,11 @@ def test_the_description_has_no_relative_links(wheel: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_pinned_versions_fit_the_python_of_debian_12() -> None:
+def test_the_pinned_versions_fit_the_python_of_debian_12(tmp_path: Path) -> None:
     """It is 3.11.2, and some libraries need a later 3.11."""
-    options = (f"--python={sys.executable}", "--python-version=3.11.2", PINNED)
-    assert "pytest==" in run("uv", "pip", "compile", *options, "requirements-dev.txt", cwd=ROOT)
+    (tmp_path / "kvcore.in").write_text("-e .")
+    options = (f"--python={sys.executable}", "--python-version=3.11.2", PINNED, "--group=dev")
+    assert "pytest==" in run("uv", "pip", "compile", *options, str(tmp_path / "kvcore.in"), cwd=ROOT)
 
 
 @pytest.mark.parametrize(
@@ -191,6 +193,73 @@ def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
     with running_node(str(checkout / "start.sh"), "--set", f"plugins.resp.port={resp_port}") as url:
         assert httpx.get(f"{url}/kv/greeting", timeout=60).json() == "hello"
         assert run(".venv/bin/python", "-c", redis_program, cwd=checkout) == "1\n"
+
+
+@pytest.mark.slow
+def test_start_sh_repairs_its_environment(checkout: Path) -> None:
+    """Each form installs what has been removed from .venv, and installs nothing if .venv is complete."""
+    script = str(checkout / "start.sh")
+    python = f"--python={checkout / '.venv/bin/python'}"
+    local = (script, "local", "--nodes=many")  # ends after the installation
+    variables = {"SERVERS_PATH": "/usr/bin", "PYTHONPATH": ""}  # no download
+
+    def start_local() -> str:
+        result = subprocess.run(local, env=os.environ | variables, capture_output=True, text=True, check=False)
+        assert "invalid" in result.stderr
+        return result.stderr
+
+    run("uv", "venv", f"--python={sys.executable}", cwd=checkout)  # without pip
+    (checkout / ".venv/mine").touch()
+    start_local()
+    assert (checkout / ".venv/mine").exists()
+    assert "installing" not in start_local()
+
+    run("uv", "pip", "uninstall", python, "pamqp", "pip", cwd=checkout)  # only another library requires pamqp
+    assert "installing the drivers" in start_local()
+    run(".venv/bin/python", "-c", "import aio_pika", cwd=checkout)
+
+    run("uv", "sync", "--no-dev", cwd=checkout)  # leaves only the client
+    with running_node(script) as url:
+        assert httpx.put(f"{url}/kv/greeting", json="hello", timeout=60).is_success
+
+
+@pytest.mark.parametrize(
+    ("requirement", "problem"),
+    [
+        ("kvcore[embedded]", ""),
+        ("kvcore-absent", "kvcore-absent is not installed"),
+        ("msgspec<0.1", "<0.1 is required"),
+    ],
+)
+def test_the_scripts_notice_a_missing_library(requirement: str, problem: str) -> None:
+    """A version that kvcore does not accept counts as missing."""
+    command = [sys.executable, "-I", str(ROOT / "scripts/check_installation.py"), requirement]
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+
+    assert result.returncode == (1 if problem else 0), result.stderr
+    assert problem in result.stderr
+
+
+@pytest.mark.slow
+def test_uv_installs_the_tested_versions_and_changes_no_file(checkout: Path) -> None:
+    """`uv run` needs no option to run a node or the tests."""
+    run("sh", "-ec", "git init --quiet; git add --all", cwd=checkout)
+    status = run("git", "status", "--porcelain", cwd=checkout)
+
+    run("uv", "run", f"--python={sys.executable}", "pytest", "tests/unit/node/test_clock.py", cwd=checkout)
+    with running_node("uv", "run", f"--directory={checkout}", "kvctl", "serve") as url:
+        assert httpx.put(f"{url}/kv/greeting", json="hello", timeout=60).is_success
+    assert run("git", "status", "--porcelain", cwd=checkout) == status
+
+    installed = read_versions(run("uv", "pip", "freeze", "--python=.venv/bin/python", cwd=checkout))
+    tested = read_versions((ROOT / "constraints.txt").read_text())
+    assert installed - tested == set()
+
+
+def read_versions(text: str) -> set[tuple[str, str]]:
+    """Return the names and versions in the lines of a requirements file. pip has no tested version."""
+    pairs = re.findall(r"^(\S+)==(\S+)", text, re.MULTILINE)
+    return {(canonicalize_name(name), version) for name, version in pairs if name != "pip"}
 
 
 @pytest.mark.slow
@@ -315,4 +384,4 @@ def test_a_signal_stops_the_installation(start_script: Path, number: int) -> Non
         script.send_signal(number)
         script.communicate(timeout=20)
     assert script.returncode == -number
-    assert not (folder / ".venv" / "installed").exists()
+    assert list(folder.glob(".venv/installed*")) == []
