@@ -3,12 +3,18 @@
 Commands import what they need when they run, so that all of them start fast.
 """
 
+import os
+import re
 import sys
 import traceback
 from importlib.util import find_spec
+from typing import Final
 
+from kvcore.system.environment import get_kvcore_variables
 from kvcore.system.extras import install_hint
 from kvcore.system.secret import redact
+
+_SERVER_COMMANDS: Final = {"config", "serve", "sqlite", "store", "worker"}
 
 
 def main() -> None:
@@ -17,7 +23,8 @@ def main() -> None:
     if sys.version_info < (3, 14):
         libraries += ["backports", "backports.zstd"]
     if not all(map(find_spec, libraries)):
-        sys.exit(f"kvctl: the libraries of the command line are not installed: {install_hint('cli')}")
+        extra = _choose_extra(sys.argv[1:])
+        sys.exit(f"kvctl: the libraries of this command are not installed: {install_hint(extra)}")
 
     from kvcore.cli._app import app
 
@@ -25,3 +32,29 @@ def main() -> None:
         app(prog_name="kvctl")
     except Exception:  # noqa: BLE001 - Python would print the traceback with any password in it
         sys.exit(redact(traceback.format_exc().rstrip()))
+
+
+def _choose_extra(arguments: list[str]) -> str:
+    """Return the extra that a command needs. Each extra includes `cli`, so the user installs only once.
+
+    The settings cannot be read without the missing libraries, so this looks for the usual ways to choose a server.
+    """
+    command = arguments[0] if arguments else ""
+    words = " ".join(arguments)
+    if command == "import" and re.search(r" (?!http)\w+://", words):
+        return "redis"
+
+    has_settings = re.search(r" --(config|profile|set|store)\b", words)
+    if command not in _SERVER_COMMANDS and not has_settings:
+        return "cli"
+
+    variables = (f"{name}={value}" for name, value in get_kvcore_variables(os.environ).items())
+    settings = " ".join([words, *variables]).lower()
+    if re.search(r"profile[ =]production", settings):
+        return "production"
+
+    has_database = re.search(r"store\S*[ =]\w+://", settings)
+    has_cache_or_queue = re.search(r"(cache|queue)\S*[ =]\w+://", settings)
+    if has_cache_or_queue:
+        return "production" if has_database else "embedded,production"
+    return "postgres" if has_database else "embedded"

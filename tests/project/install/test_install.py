@@ -21,6 +21,7 @@ from deploy.local.topology import Topology
 from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
+from kvcore.cli import main
 from tests.support.adapters import read_configuration
 from tests.support.fixtures import require_tool, required
 from tests.support.installation import PINNED, ROOT, copy_repository, install, run, running_node
@@ -92,9 +93,41 @@ def test_a_plain_installation_is_small_and_kvctl_says_what_it_needs(wheel: Path,
         "from kvcore.client import AsyncClient, Client; Client(); AsyncClient()",
         cwd=tmp_path,
     )
-    result = subprocess.run([programs / "kvctl", "get", "a"], capture_output=True, text=True, check=False, timeout=60)
-    assert result.returncode == 1
-    assert f"uv pip install 'kvcore[cli]' --python {programs / 'python'}" in result.stderr
+    for command, extra in (("get a", "cli"), ("serve", "embedded")):
+        arguments = [str(programs / "kvctl"), *command.split()]
+        result = subprocess.run(arguments, capture_output=True, text=True, check=False, timeout=60)
+        assert result.returncode == 1
+        assert f"uv pip install 'kvcore[{extra}]' --python {programs / 'python'}" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("command", "variables", "extra"),
+    [
+        ("", {}, "cli"),
+        ("put link https://example.com", {"KVCORE_PROFILE": "production"}, "cli"),
+        ("import keys.jsonl", {}, "cli"),
+        ("import redis://cache", {}, "redis"),
+        ("import keys.jsonl --url http://node", {}, "cli"),
+        ("serve", {"KVCORE_URL": "http://node"}, "embedded"),
+        ("serve --store postgres://cache/shop", {}, "postgres"),
+        ("store migrate", {"KVCORE_STORE": "postgres://db/shop"}, "postgres"),
+        ("serve --cache=redis://cache", {}, "embedded,production"),
+        ("serve --store postgres://db/shop --queue amqp://queue", {}, "production"),
+        ("worker", {"KVCORE_PROFILE": "production"}, "production"),
+        ("doctor --profile production", {}, "production"),
+    ],
+)
+def test_kvctl_without_its_libraries_names_the_extra_of_the_command(
+    monkeypatch: pytest.MonkeyPatch, command: str, variables: dict[str, str], extra: str
+) -> None:
+    """The user installs once, and not first `cli` and then a server."""
+    monkeypatch.setitem(sys.modules, "typer", None)
+    monkeypatch.setattr(sys, "argv", ["kvctl", *command.split()])
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    with pytest.raises(SystemExit, match=re.escape(f"'kvcore[{extra}]'")):
+        main()
 
 
 def test_the_description_has_no_relative_links(wheel: Path) -> None:
