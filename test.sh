@@ -84,5 +84,5 @@ PATH=$PATH${downloaded:+:$downloaded}
 
 # The environments share the packages of .venv-test. Where CI is set, a missing Python is a failure.
 export SHARED_PYTHON="$here/.venv-test/bin/python"
-export TOX_OVERRIDE="testenv.deps=;testenv.dependency_groups=;testenv.constraints=${CI:+;tox.skip_missing_interpreters=false}"
+export TOX_OVERRIDE="testenv.deps=${CI:+;tox.skip_missing_interpreters=false}"
 exec python scripts/run_tests.py "$@" </dev/null

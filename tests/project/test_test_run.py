@@ -56,8 +56,7 @@ def run_tests(project: Path, *arguments: str) -> subprocess.CompletedProcess[str
     """Run the tests as test.sh does, for a user who has set some variables."""
     variables = dict.fromkeys(("KVCORE_URL", "PGHOST", "http_proxy"), "mine")
     variables |= {"PATH": os.environ["PATH"], "HOME": str(project)}
-    variables["TOX_OVERRIDE"] = "testenv.deps=;testenv.dependency_groups=;testenv.constraints="
-    variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    variables |= {"TOX_OVERRIDE": "testenv.deps=", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, str(ROOT / "scripts/run_tests.py"), *arguments]
     return subprocess.run(command, cwd=project, env=variables, capture_output=True, text=True, check=False)
 
