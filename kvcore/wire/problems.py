@@ -190,8 +190,9 @@ _TYPES: Final = (
         "cursor-expired",
         410,
         "Cursor expired",
-        "The changes after this cursor were removed (`store.retention_s`, `store.retention_changes`), or the store was restored"
-        " or replaced. Start again with `after=beginning`.",
+        "The change log does not continue from this cursor. Usual causes are the cursor's age (`store.retention_s`,"
+        " `store.retention_changes`), and a failover, restore, move or `VACUUM FULL` of the database. Start again with"
+        " `after=beginning`.",
         CursorExpiredError,
     ),
     ProblemType(

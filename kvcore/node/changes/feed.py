@@ -131,6 +131,19 @@ class Feed:
             raise result.with_traceback(None)  # many watchers raise the same error
         return result
 
+    async def move_to_present_epoch(self, position: Position) -> Position:
+        """Return the position with the same record numbers in the present log, but not beyond the end of that log.
+
+        The numbers may belong to other records by now, so this position does not rule out a gap.
+
+        Raises:
+            UnavailableError: the store does not respond.
+        """
+        watermarks = await self._log.watermarks()
+        numbers = tuple(map(min, position.numbers, watermarks.numbers))
+        moved = await self._log.position(HighWatermarks(epoch=watermarks.epoch, numbers=numbers))
+        return moved._replace(partial=position.partial) if moved.numbers == position.numbers else moved
+
     def wake(self) -> None:
         """Look for changes now, because this node has written."""
         if self._watchers:

@@ -26,7 +26,8 @@ _FUTURE_US: Final = 600_000_000
 """A record whose time is more than this ahead of the store's clock was written while a clock was wrong."""
 _POSITION_PATTERN: Final = re.compile(r"([0-9a-f]{8})((?:\.[0-9a-f]{1,12}){0,64})(?:-([0-9a-f]{1,2})-([0-9a-f]{1,8}))?")
 _EXPIRED_MESSAGE: Final = (
-    "the cursor is too old (store.retention_s, store.retention_changes), or the store was restored or replaced: "
+    "the change log does not continue from this cursor. Usual causes are the cursor's age (store.retention_s, "
+    "store.retention_changes), and a failover, restore, move or VACUUM FULL of the database: "
     "start again with after=beginning"
 )
 

@@ -64,7 +64,7 @@ class Follower:
         self._key = f"{_KEY_PREFIX}{plugin}/{prefix}"
         self._id = secrets.token_hex(8)
         self._cursor = ""
-        self._cursor_from_feed = ""
+        self._own_cursor = ""  # the first cursor that this process has found, or the last that the feed has given it
         self._lock = asyncio.Lock()
         self._handler_overdue_at = math.inf
 
@@ -76,7 +76,7 @@ class Follower:
 
     async def prepare(self) -> None:
         """Create the cursor key if it is missing, with the end of the log. May raise `UnavailableError`."""
-        self._cursor = self._cursor_from_feed = str((await self._feed.read(None, self.prefix)).position)
+        self._cursor = str((await self._feed.read(None, self.prefix)).position)
         with suppress(ConditionFailedError):
             await self._write(version=None, owner=_NO_OWNER)
 
@@ -110,6 +110,7 @@ class Follower:
         while True:
             version, state = await self._read()
             self._cursor = state.cursor
+            self._own_cursor = self._own_cursor or state.cursor
             # A live owner keeps writing the cursor key, so each new version starts the wait again.
             if version != seen_version:
                 seen_version = version
@@ -138,14 +139,8 @@ class Follower:
         try:
             page = await self._feed.read(Position.parse(self._cursor), self.prefix, wait_s=_RENEWAL_S)
         except CursorExpiredError:
-            # An import can put the cursor of another store into the cursor key. Continuing at the end of the log would
-            # skip the imported keys, so go back to this process's own cursor. Only if that has expired, go to the end.
-            if self._cursor == self._cursor_from_feed:
-                self._cursor_from_feed = str((await self._feed.read(None, self.prefix)).position)
-            self._cursor = self._cursor_from_feed
-            raise CursorExpiredError(
-                "the cursor has expired or is that of another store, so changes were missed unless it was imported"
-            ) from None
+            await self._replace_expired_cursor()
+            return True
 
         # Saving a cursor is a change too. If handlers got it, followers of all keys would wake each other without end.
         changes = {change.key: change.entry for change in page.changes if not change.key.startswith(_KEY_PREFIX)}
@@ -169,7 +164,42 @@ class Follower:
             finally:
                 self._handler_overdue_at = math.inf
 
-        self._cursor = self._cursor_from_feed = str(page.position)
+        self._cursor = self._own_cursor = str(page.position)
+        return True
+
+    async def _replace_expired_cursor(self) -> None:
+        """Choose where to continue, so that the handler misses as few changes as possible.
+
+        Raises:
+            CursorExpiredError: the new cursor is at another place in the log, so changes may have been missed.
+        """
+        # An import can put the cursor of another store into the cursor key. Continuing at the end of the log would
+        # skip the imported keys, so go back to this process's own cursor if that is valid.
+        if not await self._is_valid(Position.parse(self._own_cursor)):
+            # A new epoch expires all cursors, although the log usually keeps its records, as after a switchover of
+            # PostgreSQL. A watcher then copies all keys again. A handler cannot do that, so it gets the unread records.
+            same_place = await self._feed.move_to_present_epoch(Position.parse(self._cursor))
+            if await self._is_valid(same_place):
+                self._cursor = self._own_cursor = str(same_place)
+                logger.warning(
+                    "the cursor of %s has expired, so it continues at the same place in the change log. "
+                    "It may miss changes if the store was restored or has lost writes",
+                    self._caller,
+                )
+                return
+
+            self._own_cursor = str((await self._feed.read(None, self.prefix)).position)
+
+        self._cursor = self._own_cursor
+        raise CursorExpiredError(
+            "the cursor has expired or is that of another store, so changes were missed unless it was imported"
+        )
+
+    async def _is_valid(self, position: Position) -> bool:
+        try:
+            await self._feed.read(position, self.prefix)
+        except CursorExpiredError:
+            return False
         return True
 
     async def _save(self, owner: str) -> bool:

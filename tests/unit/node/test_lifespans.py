@@ -309,6 +309,29 @@ async def test_an_expired_cursor_is_reported(caplog: pytest.LogCaptureFixture) -
         await recorder.wait_for("a")
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_new_epoch_loses_no_change_that_the_log_still_has(restarts: bool) -> None:
+    """A switchover or a `VACUUM FULL` of PostgreSQL expires the cursor, perhaps while all processes are stopped."""
+    recorder = Recorder()
+    async with recorder.open() as node, recorder.open():
+        await node.service.transact([Write("handled", b"1")])
+        await recorder.wait_for("handled")
+
+        recorder.faults = [lambda: asyncio.sleep(5)]
+        await node.service.transact([Write("slow", b"1")])
+        await asyncio.sleep(1)  # in virtual time
+        await node.service.transact([Write("unread", b"1")])
+        if not restarts:
+            recorder.store.epoch += 1
+            await recorder.wait_for("unread")
+
+    if restarts:
+        recorder.store.epoch += 1
+        async with recorder.open():
+            await recorder.wait_for("unread")
+    assert recorder.keys == ["handled", "slow", "unread"]
+
+
 async def test_importing_the_cursor_of_another_store_loses_no_change() -> None:
     """An export of all keys has it. Its owner keeps the plugin waiting while the other keys arrive."""
     recorder = Recorder()
