@@ -203,6 +203,7 @@ def test_a_client_cannot_claim_to_be_internal(
     ("line", "limit", "problem"),
     [
         (b"PUT /kv//a%2Fb HTTP/1.1", LIMITS.max_value_bytes, "value-too-large"),
+        (b"PUT /kv/a.jpg HTTP/1.1", LIMITS.max_value_bytes, "value-too-large"),
         (b"PUT /raw?key=a HTTP/1.1", LIMITS.max_value_bytes, "value-too-large"),
         (b"PUT /kv HTTP/1.1", PUT_BYTES, "body-too-large"),
         (b"POST /batch HTTP/1.1", LIMITS.batch_bytes, "body-too-large"),
