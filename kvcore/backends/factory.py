@@ -65,6 +65,8 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
             the settings and an `IdentityTracker`, and returns a message that says what it has done. The store is called
             first: it increases its `accepted_at_ms`, if it keeps one, and passes its identity to the tracker. The queue
             is called next, and makes that store its owner.
+        describe: Takes the settings of a store and says where its data is, such as the path of a file, without a
+            password. It does not connect. `kvctl store` prints the result, so that an operator notices a wrong store.
         schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its
             setting `url`, a `Secret`.
     """
@@ -76,6 +78,7 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
     diagnose: Callable[[Any], Coroutine[Any, Any, Diagnosis]] | None = None
     migrate: Callable[[Any], Coroutine[Any, Any, Sequence[str]]] | None = None
     accept: Callable[[Any, IdentityTracker], Coroutine[Any, Any, str]] | None = None
+    describe: Callable[[Any], str] | None = None
     schemes: tuple[str, ...] = ()
 
     @property

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -11,6 +11,9 @@ from kvcore.cli._options import Yes, confirm
 from kvcore.cli._output import AsJson, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import NotReadyError, UnsupportedError
+
+if TYPE_CHECKING:
+    from kvcore.backends.factory import BackendFactory
 
 app = typer.Typer(
     name="store", help="Migrate the store, or accept a restored one.", no_args_is_help=True, rich_markup_mode=None
@@ -38,11 +41,20 @@ def migrate(
     """
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     name = resolved.settings.store.backend
-    migrate = plugins.choose("store", name).migrate
+    factory = plugins.choose("store", name)
+    _print_store(factory, resolved.backends["store"])
+
+    migrate = factory.migrate
     applied = _retry_until_ready(lambda: asyncio.run(migrate(resolved.backends["store"])), timeout_s) if migrate else []
 
-    text = "\n".join(f"applied {migration}" for migration in applied) or "the schema is up to date"
+    text = "\n".join(f"applied {migration}" for migration in applied) or "no migration is needed"
     show({"store": name, "applied": applied}, text, as_json=as_json)
+
+
+def _print_store(factory: "BackendFactory[Any]", settings: object) -> None:
+    """Name the store before anything happens to it. A user who has forgotten --store then sees the default store."""
+    place = f" ({factory.describe(settings)})" if factory.describe else ""
+    print_message(f"using the store {factory.name}{place}")
 
 
 def _retry_until_ready(attempt: Callable[[], Sequence[str]], timeout_s: float) -> Sequence[str]:
@@ -90,6 +102,7 @@ def accept(
     from kvcore.backends.identity import IdentityTracker
 
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    _print_store(plugins.choose("store", resolved.settings.store.backend), resolved.backends["store"])
 
     steps = {}
     for kind in ("store", "queue"):

@@ -36,6 +36,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             diagnose=LazyImport("kvcore_store_cockroach.doctor:diagnose"),
             migrate=LazyImport("kvcore_store_cockroach.schema:migrate"),
             accept=LazyImport("kvcore_store_cockroach.servers:accept", extra="postgres"),
+            describe=LazyImport("kvcore_store_cockroach.target:describe", extra="postgres"),
         )
         for settings in (CockroachSettings, PostgresSettings)
     ]

@@ -170,6 +170,13 @@ def _is_ip_address(name: str) -> bool:
     return True
 
 
+def describe(settings: PgwireSettings) -> str:
+    """Name the database and its servers: see `BackendFactory.describe`."""
+    target = Target.from_settings(settings)
+    schema = f"schema {target.schema} of " if target.schema else ""
+    return f"{schema}database {target.parameters['dbname']} at {', '.join(target.hosts)}"
+
+
 def _parse(url: str, settings: PgwireSettings) -> tuple[tuple[str, ...], dict[str, Any]]:
     """Return the servers of a URL, and its other parameters."""
     scheme, _, rest = url.strip().partition("://")

@@ -40,6 +40,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             diagnose=LazyImport("kvcore_store_sqlite.doctor:diagnose"),
             migrate=LazyImport("kvcore_store_sqlite.migrate:migrate", extra="embedded"),
             accept=LazyImport("kvcore_store_sqlite.migrate:accept", extra="embedded"),
+            describe=LazyImport("kvcore_store_sqlite.migrate:describe", extra="embedded"),
         ),
     ]
 

@@ -67,6 +67,12 @@ async def accept(settings: SqliteSettings, tracker: IdentityTracker) -> str:
     return f"the store is {path}"
 
 
+def describe(settings: SqliteSettings) -> str:
+    """Return the absolute path of the database, and say so if there is no such file."""
+    path = os.path.realpath(settings.path)
+    return path if os.path.isfile(path) else f"{path}, no file found"  # noqa: PTH113 - as in `pending_migrations`
+
+
 def _is_up_to_date(path: Path) -> bool:
     with _read_only(path) as connection:
         return schema_version(path, connection) >= max(migrations())

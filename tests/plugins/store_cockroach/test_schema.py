@@ -128,7 +128,7 @@ def test_kvctl_waits_for_a_database_that_is_starting(monkeypatch: pytest.MonkeyP
     with required(PostgresServer) as server:
         url, process = server.url(), server.primary
         process.kill()
-        monkeypatch.setattr("kvcore.cli._store.print_message", lambda _: process.start())
+        monkeypatch.setattr("kvcore.cli._store.print_message", lambda text: "trying again" in text and process.start())
         result = kvctl("store", "migrate", f"--store={url}")
     assert "applied 0001_initial" in result.output
 

@@ -64,6 +64,18 @@ def test_a_worker_gets_its_options_and_needs_the_cache_named(monkeypatch: pytest
     assert settings.cache.backend == "redis"
 
 
+@pytest.mark.parametrize("command", [("migrate", "--timeout=0"), ("accept",)], ids=["migrate", "accept"])
+def test_a_store_command_names_its_store(command: tuple[str, ...], tmp_path: Path) -> None:
+    """A user who has forgotten --store must notice it, even if the command fails or asks first."""
+    path = tmp_path.resolve() / "kv.db"
+    on_sqlite = kvctl("store", *command, f"--set=store.sqlite.path={path}")
+    assert f"using the store sqlite ({path}, no file found)" in on_sqlite.stderr
+
+    on_postgres = kvctl("store", *command, "--store=postgres://ada:hunter22@127.0.0.1:1/shop?schema=keys")
+    assert "using the store postgres (schema keys of database shop at 127.0.0.1:1)" in on_postgres.stderr
+    assert "hunter22" not in on_postgres.output
+
+
 def test_a_store_is_accepted_only_after_confirmation() -> None:
     """Accepting it can lose writes. A store without an identity is an error."""
     assert kvctl("store", "accept", *SERVERS).exit_code == 2
