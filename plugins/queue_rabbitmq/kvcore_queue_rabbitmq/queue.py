@@ -49,7 +49,7 @@ _REFUSED_RETRY_DELAY_S: Final = 2.0
 _CONFIRM_VALID_S: Final = 1.0
 """For this long after a confirmed message, `ping` assumes that the queue accepts messages, and publishes nothing."""
 _MAX_PING_BACKLOG: Final = 100
-"""If this many messages wait, `ping` publishes nothing. Otherwise pings would fill a queue that has no workers."""
+"""If this many writes wait, `ping` adds no message to them. Otherwise pings would fill a queue that has no workers."""
 _NO_OBJECTION: Final = ""
 _NOT_ASKED: Final = "RabbitMQ has not confirmed yet that its queues belong to this database"
 
@@ -279,8 +279,10 @@ class RabbitQueue(Queue, QueueAdministration, Status):
         if time.monotonic() - publisher.confirmed_at > _CONFIRM_VALID_S:
             queue = self._settings.queue("writes")
             counts = await connection.inspect(queue)
-            if counts.waiting < _MAX_PING_BACKLOG:
-                await publisher.ping(queue)
+            # Only a confirmed message proves a majority, because a leader without one still reports its counts. During
+            # a backlog, use the queue of removed messages, from which every process takes pings away.
+            has_backlog = counts.waiting >= _MAX_PING_BACKLOG
+            await publisher.ping(self._settings.removed_queue if has_backlog else queue)
         return connection.server
 
     async def servers(self) -> Sequence[ServerState]:

@@ -154,6 +154,27 @@ async def test_a_missing_majority_is_noticed(
     assert [finding for finding in findings if finding.level == "error" and "quorum_status" in finding.remedy]
 
 
+async def test_a_missing_majority_is_noticed_during_a_backlog(
+    queue: RabbitQueue, settings: RabbitSettings, cluster: RabbitCluster
+) -> None:
+    """The leader alone still counts the waiting writes. Pings must not add to those writes either."""
+    writes = settings.queue("writes")
+    await asyncio.gather(*(queue.publish("writes", mutations(1)) for _ in range(100)))
+    leader = await asyncio.to_thread(cluster.queue_leader, writes)
+
+    async with open_rabbitmq(msgspec.structs.replace(settings, hosts=(leader.address,))) as on_leader:
+        await on_leader.ping()
+        assert (await on_leader.stats()).waiting["writes"] == 100
+
+        for node in cluster.nodes:
+            if node is not leader:
+                node.kill()
+        on_leader.session.publisher.confirmed_at = 0  # the last confirm was before
+        with pytest.raises((UnavailableError, TimeoutError)):
+            async with asyncio.timeout(DEADLINE_S):
+                await on_leader.ping()
+
+
 async def test_opens_without_a_server_and_closes_while_it_hangs(
     settings: RabbitSettings, cluster: RabbitCluster
 ) -> None:
