@@ -45,7 +45,7 @@ from kvcore.node.retention import Retention
 from kvcore.node.service import KeyValueService
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.shared_call import SharedCall
-from kvcore.node.tiers.tier import READS_ONLY, Tier, ping
+from kvcore.node.tiers.tier import Tier, ping
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
 from kvcore.node.writes.checks import WriteChecks
@@ -293,9 +293,12 @@ class Node(Instance):
     async def health(self) -> Health:
         """Return the health, how the node acknowledges writes, and what still works."""
         health = msgspec.structs.replace(
-            await super().health(), default_ack=self.service.default_ack, can_queue_writes=self.service.can_queue_writes
+            await super().health(),
+            default_ack=self.service.default_ack,
+            can_queue_writes=self.service.can_queue_writes,
+            is_clock_set_back=self.clock.is_set_back(),
         )
-        return msgspec.structs.replace(health, impact=describe_impact(health, health.problems))
+        return msgspec.structs.replace(health, impact=describe_impact(health))
 
 
 class WorkerInstance(Instance):
@@ -417,7 +420,7 @@ async def run_plugins(
 
 def _has_passed_ping(component: ComponentHealth) -> bool:
     """Return True if a tier is up, unless it is a store that takes no writes."""
-    return component.status == "up" and not component.detail.startswith(READS_ONLY)
+    return component.status == "up" and not component.reads_only
 
 
 def _build_worker(components: Components, feed: Feed | None = None) -> Worker:

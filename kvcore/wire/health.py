@@ -13,8 +13,8 @@ class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     `status` is the result of a ping, which took `ping_ms`. `server` is the name and version of the server. `breaker` is
     the state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed, or why the breaker
-    is open. A store that serves reads but takes no writes is `up`, and `detail` says so. `warnings` are conditions on
-    the server that endanger data.
+    is open. A store that serves reads but takes no writes is `up`, with `reads_only`. `warnings` are conditions on the
+    server that endanger data.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["up", "down"]})]
@@ -24,6 +24,7 @@ class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     ping_ms: float
     detail: str = ""
     warnings: tuple[str, ...] = ()
+    reads_only: bool = False
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -35,7 +36,8 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     its work. `unhealthy`: it cannot; a node still serves reads from its cache. `problems` has one line for each cause,
     and during an outage, `impact` says what still works. `detail` has the errors of the process itself, including
     consequences. A node also has `limits`, `default_ack` for writes without `ack`, and `can_queue_writes` if
-    `ack=accepted` uses its queue. `info` has numbers from plugins, such as the age of the last backup.
+    `ack=accepted` uses its queue. With `is_clock_set_back`, it refuses writes. `info` has numbers from plugins, such as
+    the age of the last backup.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["healthy", "degraded", "unhealthy"]})]
@@ -48,6 +50,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     limits: Limits | None = None
     default_ack: Ack | None = None
     can_queue_writes: bool = False
+    is_clock_set_back: bool = False
     detail: str = ""
     info: dict[str, float | None] = {}
 

@@ -4,13 +4,15 @@ One outage has many consequences. Without the store, its circuit breakers open, 
 stored tokens cannot be read, and all workers are unhealthy. The summary says only "the store is down". The consequences
 and the errors of the drivers are in the `detail` of each tier and process.
 
-The sentences in the constants below travel in reports, and other processes recognize them. So never reword them.
+Conclusions come only from fields, such as `Report.faults`. The sentences of other processes are shown, and merged if
+they are equal. Nodes of 0.3 still recognize the sentences below, so do not reword them while such nodes can run beside
+this release.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from kvcore.node.cluster.report import Report
@@ -23,10 +25,32 @@ _DOWN: Final = {kind: f"the {kind} is down" for kind in ("store", "queue", "cach
 _FAILING: Final = {kind: f"the {kind} responds, but recent calls to it have failed" for kind in _DOWN}
 _DISK_FULL: Final = "the disk of the store is full: delete keys, or free disk space"
 _NO_WORKER: Final = "no worker takes the writes from the queue: start one with `kvctl worker`"
-_DOUBTS: Final = (*_FAILING.values(), "cannot use the ", "writes are refused")
-"""With such a problem, a tier works only at times or for some processes, so the summary promises nothing."""
+_PREDICTABLE: Final = ("down", "full")
+"""The faults whose impact is known. With any other fault, the summary promises nothing."""
 _JUDGED: Final = ("healthy", "degraded", "unhealthy", "starting")
 """The statuses of a process that come from a current health check."""
+
+
+def find_faults(health: Health) -> dict[str, str]:
+    """Return the fault of each part of a process that has one, such as {"store": "down"}.
+
+    A tier is "down", "failing", "reads-only" or "full". The "clock" is "set-back". These names travel in reports.
+    """
+    faults = {kind: _find_fault(kind, component) for kind, component in health.components.items()}
+    faults["clock"] = "set-back" if health.is_clock_set_back else ""
+    return {part: fault for part, fault in faults.items() if fault}
+
+
+def _find_fault(kind: str, component: ComponentHealth) -> str:
+    if component.status == "down":
+        return "down"
+    if component.reads_only:
+        return "reads-only"
+    if component.breaker != BreakerState.CLOSED:
+        return "failing"
+    if kind == "store" and component.detail:  # see `ping`: no other error leaves the store up
+        return "full"
+    return ""
 
 
 def find_tier_problems(components: Mapping[str, ComponentHealth]) -> Iterator[str]:
@@ -36,28 +60,21 @@ def find_tier_problems(components: Mapping[str, ComponentHealth]) -> Iterator[st
         if component is None:
             continue
 
-        if component.status == "down":
-            yield _DOWN[kind]
-            continue
-
-        if component.detail.startswith(READS_ONLY):
-            yield READS_ONLY
-        elif component.breaker != BreakerState.CLOSED:
-            yield _FAILING[kind]
-        elif kind == "store" and component.detail:  # see `ping`: no other error leaves the store up
-            yield _DISK_FULL
-        yield from (f"the {kind} warns: {warning}" for warning in component.warnings)
+        sentences = {"down": _DOWN[kind], "reads-only": READS_ONLY, "failing": _FAILING[kind], "full": _DISK_FULL}
+        fault = _find_fault(kind, component)
+        if fault:
+            yield sentences[fault]
+        if fault != "down":
+            yield from (f"the {kind} warns: {warning}" for warning in component.warnings)
 
 
 def find_cluster_problems(
     reports: Sequence[Report], tiers: Mapping[str, ClusterTier], *, has_no_consumer: bool
 ) -> list[str]:
     """Return the causes of all that is wrong. Each report must have the status that the view shows for its process."""
-    # Starting a worker helps only if none runs. A queue also lacks consumers if the workers cannot reach it, or if it
-    # has lost its majority.
-    workers = [report for report in reports if report.role == "worker" or report.has_worker]
-    needs_worker = has_no_consumer and all(worker.status in ("stopped", "gone") for worker in workers)
-    problems = [*_merge_problems([report for report in reports if report.status in _JUDGED]), *_check_servers(tiers)]
+    judged = [report for report in reports if report.status in _JUDGED]
+    needs_worker = _needs_worker(reports, has_no_consumer=has_no_consumer)
+    problems = [*_merge_problems(judged), *_check_servers(tiers)]
     if needs_worker:
         problems.append(_NO_WORKER)
     elif has_no_consumer and not problems:
@@ -67,13 +84,25 @@ def find_cluster_problems(
     if gone:
         problems.append(_describe_status(gone))
 
-    # These statuses are usually consequences. But a process of 0.2 reports no problems, only its status.
-    has_outage = any(outage in problems for outage in _DOWN.values())
+    # These statuses are usually consequences. But a process may report no problems, only its status.
+    known = [report for report in judged if report.faults is not None]
+    has_outage = bool(known) and any(all(_is_down(kind, report) for report in known) for kind in _DOWN)
     for status in ("unhealthy", "degraded", "unknown"):
         unexplained = [report for report in reports if report.status == status and not report.problems]
         if unexplained and not (has_outage if status == "unhealthy" else problems):
             problems.append(_describe_status(unexplained))
     return problems
+
+
+def _needs_worker(reports: Sequence[Report], *, has_no_consumer: bool) -> bool:
+    # Starting a worker helps only if none runs. A queue also lacks consumers if the workers cannot reach it, or if it
+    # has lost its majority.
+    workers = [report for report in reports if report.role == "worker" or report.has_worker]
+    return has_no_consumer and all(worker.status in ("stopped", "gone") for worker in workers)
+
+
+def _is_down(kind: str, report: Report) -> bool:
+    return report.faults is not None and report.faults.get(kind) == "down"
 
 
 def _merge_problems(reports: Sequence[Report]) -> Iterator[str]:
@@ -88,7 +117,7 @@ def _merge_problems(reports: Sequence[Report]) -> Iterator[str]:
         return len(affected[problem]) == len(telling)
 
     for kind, outage in _DOWN.items():
-        if outage in affected:
+        if any(_is_down(kind, report) for report in reports) and affected.get(outage):
             yield outage if is_everywhere(outage) else f"{_name_processes(affected[outage])} cannot use the {kind}"
             del affected[outage]
             affected.pop(_FAILING[kind], None)  # other processes see the same outage begin or end
@@ -123,24 +152,30 @@ def _describe_status(reports: Sequence[Report]) -> str:
 # --- what still works; the source is "When a server is down" in docs/understand/guarantees.md -------------------------
 
 
-def describe_cluster_impact(health: Health, problems: Collection[str], reports: Sequence[Report]) -> str:
-    """Return what still works on the node with this `health`, or "" if other nodes may differ.
+def describe_cluster_impact(health: Health, reports: Sequence[Report], *, has_no_consumer: bool) -> str:
+    """Return what still works on the node with this `health`, or "" if other processes may differ.
 
-    A report may be seconds old, so it can only be a reason to say nothing.
+    A report may be seconds old, so it can only be a reason to say nothing. A report without `faults` is such a reason.
     """
-    may_differ = any(report.role == "node" and report.status in ("starting", "unknown") for report in reports)
-    return "" if may_differ else describe_impact(health, [*health.problems, *problems])
-
-
-def describe_impact(health: Health, problems: Collection[str]) -> str:
-    """Return what works and what fails on a node with these problems, or "" if no outage is among them."""
-    down = {kind for kind, outage in _DOWN.items() if outage in health.problems}
-    is_full = _DISK_FULL in health.problems
-    if not down and not is_full and _NO_WORKER not in problems:
-        return ""
-    if any(doubt in problem for problem in problems for doubt in _DOUBTS):
+    faults = find_faults(health)
+    has_unknown_node = any(report.role == "node" and report.status in ("starting", "unknown") for report in reports)
+    has_other_faults = any(report.faults != faults for report in reports if report.status in _JUDGED)
+    if has_unknown_node or has_other_faults:
         return ""
 
+    return describe_impact(health, needs_worker=_needs_worker(reports, has_no_consumer=has_no_consumer))
+
+
+def describe_impact(health: Health, *, needs_worker: bool = False) -> str:
+    """Return what works and what fails on a node, or "" if it has no outage. `needs_worker`: no worker runs."""
+    faults = find_faults(health)
+    if not faults and not needs_worker:
+        return ""
+    if any(fault not in _PREDICTABLE for fault in faults.values()):
+        return ""
+
+    down = {kind for kind, fault in faults.items() if fault == "down"}
+    is_full = faults.get("store") == "full"
     if "store" not in down:
         reads = "Reads still work, but without the cache they are slower." if "cache" in down else "Reads still work."
     elif "cache" in health.components and "cache" not in down:
@@ -156,7 +191,7 @@ def describe_impact(health: Health, problems: Collection[str]) -> str:
         writes = "Writes fail."
     elif is_full:
         writes = "Writes fail, except for deletes."
-    elif can_queue and _NO_WORKER in problems:
+    elif can_queue and needs_worker:
         writes = f"{queued} wait in the queue until a worker runs. Other writes still work."
     elif "cache" in down:
         writes = "Writes still work, except for deletions by prefix."

@@ -41,6 +41,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a process. Other versions of kvcore read it too, so give each new field a default.
 
     If a process has two reports, the report with the higher `uptime_s` is newer.
+
+    `problems` are sentences for people. Code reads `faults` instead: see `kvcore.node.cluster.causes.find_faults`.
+    `faults` is None if it is unknown, because the process runs 0.3 or has no result of a health check.
     """
 
     id: str
@@ -52,6 +55,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     uptime_s: float
     detail: str = ""
     problems: tuple[str, ...] = ()
+    faults: dict[str, str] | None = None
     metrics: ProcessMetrics = ProcessMetrics(duration_s=0.0)
     cache_staleness_s: float | None = None
     has_queue: bool = False

@@ -18,6 +18,7 @@ from kvcore.backends.reports import Reports
 from kvcore.backends.wrapper import iter_wrappers
 from kvcore.errors import UnavailableError
 from kvcore.node.auth.usage import TokenUsage
+from kvcore.node.cluster.causes import find_faults
 from kvcore.node.cluster.report import Report, read_metrics
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.circuit_breaker import BreakerState
@@ -129,10 +130,10 @@ class Reporter:
 
         phase = self._get_phase()
         if phase != "ready":
-            return self._build_report(phase, problems=health.problems if isinstance(health, Health) else ())
+            return self._build_report(phase, health=health if isinstance(health, Health) else None)
         if isinstance(health, UnavailableError):
             return self._build_report("degraded", f"its health check got {health}")
-        return self._build_report(health.status, _describe_problems(health), health.problems)
+        return self._build_report(health.status, _describe_problems(health), health)
 
     async def run(self) -> None:
         """Sample the metrics and save reports, until cancelled."""
@@ -195,7 +196,7 @@ class Reporter:
             or self._metrics.tiers.has_disconnected_backend()
         )
 
-    def _build_report(self, status: str, detail: str = "", problems: tuple[str, ...] = ()) -> Report:
+    def _build_report(self, status: str, detail: str = "", health: Health | None = None) -> Report:
         """Return a report with this status. Its counts cover the time since the oldest sample of the metrics."""
         recent = self._read_metrics().since(self._samples[0])
         serves_cache = self._role == "node" and "cache" in self._tiers
@@ -208,7 +209,8 @@ class Reporter:
             version=__version__,
             status=status,
             detail=detail,
-            problems=problems,
+            problems=() if health is None else health.problems,
+            faults=None if health is None else find_faults(health),
             uptime_s=self._now_s() - self._started_at,
             # Just after the start, a few events would make a very high rate.
             metrics=msgspec.structs.replace(recent, duration_s=max(_INTERVAL_S, recent.duration_s)),

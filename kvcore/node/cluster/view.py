@@ -25,7 +25,7 @@ from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up
 from kvcore.node.cluster.reporter import FORGET_AFTER_S, GONE_AFTER_S, Reporter, background_call
 from kvcore.node.metrics.families import CACHE_HITS
 from kvcore.node.tiers.shared_call import SharedCall
-from kvcore.node.tiers.tier import READS_ONLY, Tier
+from kvcore.node.tiers.tier import Tier
 from kvcore.system.secret import redact
 from kvcore.wire.cluster import (
     MAX_BUSIEST_TOKENS,
@@ -129,10 +129,14 @@ class ClusterView:
         if not can_write:
             cluster_status = "unhealthy"
 
+        impact = ""
+        if isinstance(health, Health):
+            impact = describe_cluster_impact(health, reports, has_no_consumer=has_no_consumer)
+
         return Cluster(
             status=cluster_status,
             problems=problems,
-            impact=describe_cluster_impact(health, problems, reports) if isinstance(health, Health) else "",
+            impact=impact,
             node=self._reporter.process_id,
             metrics=_add_up(processes, why_incomplete),
             queue_waiting=None if queue_stats is None else queue_stats.waiting.get("writes"),
@@ -207,7 +211,7 @@ class ClusterView:
             component = health.components[kind]
             status = component.status
             version = component.server
-            has_failed = status == "down" or component.detail.startswith(READS_ONLY)
+            has_failed = status == "down" or component.reads_only
             detail = component.detail if has_failed else "; ".join(component.warnings)
 
         servers = [

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvcore.node.cluster.causes import describe_cluster_impact, find_cluster_problems
+from kvcore.node.cluster.causes import describe_cluster_impact, describe_impact, find_cluster_problems
 from kvcore.node.cluster.report import Report
 from kvcore.wire.cluster import ClusterServer, ClusterTier
 from kvcore.wire.health import ComponentHealth, Health
@@ -15,12 +15,21 @@ from kvcore.wire.health import ComponentHealth, Health
 STORE, QUEUE, CACHE = (f"the {kind} is down" for kind in ("store", "queue", "cache"))
 FAILING = "the store responds, but recent calls to it have failed"
 NO_WORKER = "no worker takes the writes from the queue: start one with `kvctl worker`"
-WITHOUT_STORE = Health(status="degraded", problems=(STORE,), version="", node="", profile="", components={})
+UP = ComponentHealth(status="up", backend="", breaker="closed", ping_ms=0)
+DOWN = replace(UP, status="down")
+WITHOUT_STORE = Health(status="degraded", version="", node="", profile="", components={"store": DOWN})
+FAULTS = {STORE: ("store", "down"), QUEUE: ("queue", "down"), CACHE: ("cache", "down"), FAILING: ("store", "failing")}
 
 
 def node(status: str = "healthy", *problems: str, role: str = "node") -> Report:
     """Return the report of a node."""
-    return Report(id="", role=role, host="", address="a:1", version="", status=status, uptime_s=1, problems=problems)
+    report = Report(id="", role=role, host="", address="a:1", version="", status=status, uptime_s=1, problems=problems)
+    return replace(report, faults=dict(FAULTS[problem] for problem in problems if problem in FAULTS))
+
+
+def old_node(status: str = "healthy", *problems: str) -> Report:
+    """Return the report of a node of 0.3, which has only sentences."""
+    return replace(node(status, *problems), faults=None)
 
 
 def worker(status: str, *problems: str) -> Report:
@@ -44,6 +53,8 @@ CASES: dict[str, tuple[list[Report], dict[str, ClusterTier], list[str]]] = {
     ),
     "an outage at the start": ([node("starting", STORE)], {}, [STORE]),
     "an outage with a process of 0.2": ([node("degraded", STORE), node("degraded")], {}, [STORE]),
+    "an outage with a process of 0.3": ([node("degraded", STORE), old_node("degraded", STORE)], {}, [STORE]),
+    "a sentence of 0.3": ([node(), old_node("degraded", STORE)], {}, [f"on the node a:1, {STORE}"]),
     "two faults": (
         [node("degraded", STORE), node("gone"), node("gone")],
         {"cache": tier("degraded", "degraded", "down", "up")},
@@ -91,37 +102,63 @@ def test_a_queue_without_a_consumer_has_one_cause(report: Report, expected: str)
         ([STORE], {}, "Cached keys can still be read. Other reads and listings fail. Plain writes over HTTP wait"),
         ([STORE], {}, "fail, such as conditional writes and all writes of Redis clients."),
         ([STORE], {"default_ack": "stored"}, "Plain writes with ack=accepted wait in the queue."),
-        ([STORE], {"can_queue_writes": False, "components": {}}, "Reads fail. Writes fail."),
+        ([STORE], {"can_queue_writes": False, "components": {"store": DOWN}}, "Reads fail. Writes fail."),
         ([STORE, QUEUE], {}, "listings fail. Writes fail."),
         ([STORE, CACHE], {}, "Reads fail. Plain writes"),
         ([CACHE], {}, "slower. Writes still work, except for deletions by prefix."),
         ([QUEUE], {}, "Reads still work. Writes still work, and go directly to the store."),
         ([CACHE, NO_WORKER], {}, "wait in the queue until a worker runs."),
         ([NO_WORKER], {}, "wait in the queue until a worker runs."),
-        ([STORE], {"components": {}}, "Reads fail. Writes fail."),
+        ([STORE], {"components": {"store": DOWN}}, "Reads fail. Writes fail."),
     ],
 )
 def test_the_impact_says_what_still_works(problems: list[str], members: dict[str, Any], expected: str) -> None:
     """It follows the table in the guarantees."""
-    components = dict.fromkeys(("cache", "queue"), ComponentHealth(status="up", backend="", ping_ms=0))
+    components = {kind: DOWN if f"the {kind} is down" in problems else UP for kind in ("store", "cache", "queue")}
     defaults: dict[str, Any] = {"components": components, "can_queue_writes": True, "default_ack": "accepted"}
-    health = Health(status="degraded", problems=tuple(problems), version="", node="", profile="", **defaults | members)
-    assert expected in describe_cluster_impact(health, problems, [node(), node("degraded")])
+    health = replace(WITHOUT_STORE, **defaults | members)  # without `problems`, because only fields may count
+    reports = [node("degraded", *problems)]
+    assert expected in describe_cluster_impact(health, reports, has_no_consumer=NO_WORKER in problems)
 
 
-@pytest.mark.parametrize("other", ["2 nodes cannot use the queue", "the node a:1 cannot use the cache", FAILING])
-def test_the_impact_promises_nothing_that_a_second_fault_may_break(other: str) -> None:
+@pytest.mark.parametrize(
+    "other",
+    [node("degraded", STORE, QUEUE), worker("unhealthy", STORE, CACHE), node("degraded", FAILING), node()],
+)
+def test_the_impact_promises_nothing_that_a_second_fault_may_break(other: Report) -> None:
     """For example, no write can wait in a queue that the nodes cannot use."""
-    assert describe_cluster_impact(WITHOUT_STORE, [STORE, other], [node("degraded")]) == ""
+    assert describe_cluster_impact(WITHOUT_STORE, [node("degraded", STORE), other], has_no_consumer=False) == ""
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"components": {"cache": DOWN, "store": replace(UP, reads_only=True)}},
+        {"components": {"cache": DOWN, "store": replace(UP, breaker="open")}},
+        {"components": {"cache": DOWN, "store": UP}, "is_clock_set_back": True},
+    ],
+)
+def test_the_impact_promises_no_writes_that_the_node_may_refuse(members: dict[str, Any]) -> None:
+    """Without the second fault, it would say that writes still work."""
+    assert describe_impact(replace(WITHOUT_STORE, **members)) == ""
+
+
+def test_the_impact_concludes_nothing_from_sentences() -> None:
+    """A node of 0.3 reports no fields, so its faults are unknown."""
+    reports = [node("degraded", STORE), old_node("degraded", STORE)]
+    assert describe_cluster_impact(WITHOUT_STORE, reports, has_no_consumer=False) == ""
 
 
 @pytest.mark.parametrize("status", ["starting", "unknown"])
 def test_the_impact_is_left_out_if_nodes_may_differ(status: str) -> None:
     """A node that is starting serves nothing, while the others may serve cached keys."""
-    assert describe_cluster_impact(WITHOUT_STORE, [STORE], [node("degraded"), node(status)]) == ""
+    assert (
+        describe_cluster_impact(WITHOUT_STORE, [node("degraded", STORE), node(status, STORE)], has_no_consumer=False)
+        == ""
+    )
 
 
 def test_the_impact_does_not_come_from_reports() -> None:
     """The outage that a report names may have ended."""
-    health = replace(WITHOUT_STORE, status="healthy", problems=())
-    assert describe_cluster_impact(health, [STORE], [node("degraded", STORE), node()]) == ""
+    health = replace(WITHOUT_STORE, status="healthy", components={"store": UP})
+    assert describe_cluster_impact(health, [node("degraded", STORE), node()], has_no_consumer=False) == ""
