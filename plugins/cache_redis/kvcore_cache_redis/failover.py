@@ -91,7 +91,7 @@ class MasterMonitor:
         elif not master.is_checked(now_s):
             reason = f"{master} was not checked in the last {CHECK_VALID_S:g} s"
         elif now_s < master.usable_at:
-            reason = f"{master} has just become the master, and other nodes may still use the one before"
+            reason = f"the cache in {master} has just started anew, and other nodes may still use its earlier entries"
         else:
             master.check_store()
             return master
