@@ -1,6 +1,7 @@
 -- Returns a row for each partition: the two parts of the epoch, the purge horizon, and the id of the last record. The
 -- first part of the epoch is the timeline, which changes at a failover. The second is the number of the table's file,
--- which changes when the table is truncated or restored from a dump.
+-- which changes when the table is truncated or restored from a dump. It also changes when the table is rewritten, as by
+-- VACUUM FULL. The table's oid would not, but all releases in a cluster must compute the same epoch.
 SELECT
     -- The timeline, as in timeline.sql.
     (SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8),
