@@ -128,7 +128,12 @@ def test_kvctl_waits_for_a_database_that_is_starting(monkeypatch: pytest.MonkeyP
     with required(PostgresServer) as server:
         url, process = server.url(), server.primary
         process.kill()
-        monkeypatch.setattr("kvcore.cli._store.print_message", lambda text: "trying again" in text and process.start())
+
+        def start_when_kvctl_waits(message: str) -> None:
+            if message.startswith("trying again"):
+                process.start()
+
+        monkeypatch.setattr("kvcore.cli._store.print_message", start_when_kvctl_waits)
         result = kvctl("store", "migrate", f"--store={url}")
     assert "applied 0001_initial" in result.output
 
