@@ -195,10 +195,11 @@ def test_metrics_and_alerts_exist() -> None:
     names |= {f"{name}_{suffix}" for name in names for suffix in ("bucket", "count", "sum")}
     names |= {
         "kvcore_changes",
+        "kvcore_entries",
         "kvcore_migrations",
         "kvcore_store",
         *alerts(),
-    }  # the first three are tables of the store
+    }  # the first four are tables of the store
     matches = find_mentions(r"\b(kvcore_[a-z_]+[a-z]\b(?!\*)|Kvcore[A-Z]\w+)", prefix="docs/operate/")
     assert [match for match in matches if match[1] not in names] == []
 
