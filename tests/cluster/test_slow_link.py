@@ -184,7 +184,14 @@ def test_a_worker_fetches_its_backlog_once(settings: dict[str, str], rabbitmq_cl
             client.put(f"a/{number}", secrets.token_bytes(LARGE_BYTES), ack="accepted")
 
         with running_worker(settings | {"queue.rabbitmq.hosts": json.dumps([address])}) as worker:
-            wait_until(lambda: len(list(client.keys("a/"))) == LARGE_KEYS, timeout_s=120, what="the backlog is stored")
+
+            def is_stored() -> bool:
+                queue = json.loads(worker.get("/health")[1])["components"]["queue"]
+                assert queue["status"] == "up", queue
+                return len(list(client.keys("a/"))) == LARGE_KEYS
+
+            wait_until(lambda: next(client.keys("a/"), None) is not None, timeout_s=60, what="the worker has begun")
+            wait_until(is_stored, timeout_s=120, what="the backlog is stored")
             assert [line for line in worker.lines if "WARNING" in line.upper()] == []
 
     assert link.response_bytes < 1.1 * LARGE_KEYS * LARGE_BYTES

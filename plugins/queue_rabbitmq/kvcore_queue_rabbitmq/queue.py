@@ -278,7 +278,8 @@ class RabbitQueue(Queue, QueueAdministration, Status):
 
         if time.monotonic() - publisher.confirmed_at > _CONFIRM_VALID_S:
             queue = self._settings.queue("writes")
-            counts = await connection.inspect(queue)
+            # On the connection of the consumers, the reply would wait behind the messages that they have prefetched.
+            counts = await publisher.connection.inspect(queue)
             # Only a confirmed message proves a majority, because a leader without one still reports its counts. During
             # a backlog, use the queue of removed messages, from which every process takes pings away.
             has_backlog = counts.waiting >= _MAX_PING_BACKLOG
