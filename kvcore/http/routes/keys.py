@@ -24,7 +24,7 @@ from kvcore.http.turns import Turns
 from kvcore.model import JSON, Version, to_datetime
 from kvcore.node.prefixes.folders import MAX_PAGE_S, FolderRequest
 from kvcore.node.service import KeyValueService
-from kvcore.system.page_size import count_fitting
+from kvcore.system.page_size import PageSize, count_fitting
 from kvcore.wire.keys import (
     DeletedCount,
     DeletedPage,
@@ -40,7 +40,7 @@ _DIGEST_BYTES: Final = 6
 _MAX_GROWTH_BYTES: Final = 8 << 20
 """Values can grow between the scan and the read. If a page grows by more than this, the request gets 503."""
 _PART_BYTES: Final = 1 << 20
-"""A page reads its values from the store in parts of this size."""
+"""A page reads its values from the store in parts. The first part has this size, and quick parts grow."""
 _WRONG_CURSOR: Final = (
     "the cursor does not belong to this prefix, range, direction or delimiter:"
     " send it unchanged, or start again without it"
@@ -187,12 +187,14 @@ async def _read_in_parts(service: KeyValueService, listed: Sequence[KeyMetadata]
     deadline_at = loop.time() + MAX_PAGE_S
     sizes = [metadata.size_bytes for metadata in listed]
     free_bytes = sum(sizes) + _MAX_GROWTH_BYTES
+    part_size = PageSize(start=_PART_BYTES, minimum=_PART_BYTES, maximum=free_bytes, clock=loop.time)
 
     items: list[ListedKey] = []
     count = 0
     while count < len(listed):
-        end = count + count_fitting(sizes[count:], _PART_BYTES)
-        part = await _read_items_with_values(service, listed[count:end], free_bytes)
+        end = count + count_fitting(sizes[count:], part_size.limit)
+        with part_size.measure(sum(sizes[count:end])):
+            part = await _read_items_with_values(service, listed[count:end], free_bytes)
         items += part
         count = end
 
