@@ -73,7 +73,7 @@ async def test_psycopg_can_add_an_argument_to_wait(monkeypatch: pytest.MonkeyPat
 async def test_aio_pika_passes_kwargs_to_aiormq(monkeypatch: pytest.MonkeyPatch) -> None:
     """So the plugin opens the socket itself, with its TLS context and a timeout for closing."""
     open_connection = AsyncMock(side_effect=ConnectionRefusedError)
-    monkeypatch.setattr(asyncio, "open_connection", open_connection)
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", open_connection)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     with pytest.raises(UnavailableError):
         async with rabbitmq.connect(RabbitSettings(tls=True), "127.0.0.1:1", context):

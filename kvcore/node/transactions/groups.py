@@ -11,7 +11,6 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import starmap, takewhile
-from operator import attrgetter
 from typing import Any, Final
 
 from msgspec import UNSET
@@ -65,7 +64,6 @@ _Group = Sequence[PendingTransaction]
 _GroupResults = Sequence[TransactionResult | Deferral]
 _GroupBatcher = Batcher[PendingTransaction, TransactionResult | Deferral]
 
-_get_size_bytes: Final = attrgetter("size_bytes")
 _BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
 
 
@@ -442,7 +440,7 @@ def _are_heavy_together(writers: _Group, *, is_bulk: bool) -> bool:
     # A write of a key with a history locks a dozen rows, and reads the value that it replaces, which can have any size.
     if is_bulk and any(pending.history_keys for pending in writers):
         return True
-    return sum(map(_get_size_bytes, writers)) > HEAVY_BYTES
+    return sum(pending.size_bytes for pending in writers) > HEAVY_BYTES
 
 
 def _has_budget(pending: PendingTransaction) -> bool:

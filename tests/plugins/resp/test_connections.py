@@ -326,7 +326,7 @@ async def test_an_upload_waits_for_memory_until_the_deadline_of_reads(port: Port
     with port.others as others:
         others.add(BUDGET_BYTES)
         await early.send(begin_upload(len(BIG)))
-        await asyncio.sleep(2)
+        await asyncio.sleep(7.5)  # the default of `limits.read_deadline_s` without a queue
         assert "limits.buffered_bytes" in (await early.send())[0]
         assert not early.is_paused  # or the node would not notice when the client closes its side
         assert port.closed == {"memory": 1}

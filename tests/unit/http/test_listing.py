@@ -125,7 +125,7 @@ async def test_a_page_ends_early_if_its_values_are_slow(
     monkeypatch.setattr(keys_route, "MAX_PAGE_S", -1.0)
     monkeypatch.setattr(keys_route, "_PART_BYTES", 1)
     entries = dict.fromkeys(["a/1", "a/2", "b", "c/1", "c0", "d", "e/1", "f/1", "f/2"], LIVE)
-    query = {"values": True, "reverse": reverse, "limit": 100, **options}
+    query: dict[str, Any] = {"values": True, "reverse": reverse, "limit": 100, **options}
 
     async with serve_node() as (_, client):
         for key in entries:
