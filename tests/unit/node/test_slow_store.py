@@ -79,7 +79,7 @@ async def second_client(cluster: FakeCluster) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("prefix", "count", "value_bytes"), [("a/", 80, 100_000), ("a/", 3000, 1), ("history/", 1000, 1)]
+    ("prefix", "count", "value_bytes"), [("a/", 8, 1 << 20), ("a/", 3000, 1), ("history/", 1000, 1)]
 )
 async def test_a_heavy_batch_fails_no_small_write(prefix: str, count: int, value_bytes: int) -> None:
     """The client has chosen the size of the batch, so a part of it may fail."""
