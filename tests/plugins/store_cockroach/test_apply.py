@@ -75,7 +75,11 @@ async def test_accepts_the_longest_key_and_many_large_values(store: PgwireStore)
     key = "".join(chr(rng.randrange(0x10000, 0x110000)) for _ in range(store.limits.max_key_bytes // 4))
     mutations = [put(key), *(put(f"large/{number}", value=bytes(3 << 20)) for number in range(4))]
     assert {result.status for result in await store.apply(mutations)} == {ApplyStatus.APPLIED}
-    assert list(await store.get([mutation.key for mutation in mutations])) == [mutation.entry for mutation in mutations]
+
+    entries: list[Entry | None] = []
+    while len(entries) < len(mutations):  # a call may return only the first of the large values
+        entries += await store.get([mutation.key for mutation in mutations[len(entries) :]])
+    assert entries == [mutation.entry for mutation in mutations]
 
 
 @pytest.fixture
