@@ -59,6 +59,7 @@ _MAX_SCAN_MS: Final = 30_000
 _CHECKED_PAGES: Final = 100
 """Plugins check this many pages of keys in advance. Checking all keys could outlast any client's timeout."""
 _MAX_VERSION_BYTES: Final = 512 << 10
+"""Deleting a key with a history reads its value and writes it again, so a page has at most this much of such values."""
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
 
 _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
