@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final
 
 import msgspec
-from aio_pika import ExchangeType, IncomingMessage
+from aio_pika import ExchangeType
 from aio_pika import Message as OutgoingMessage
 from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMessage, AbstractQueue
 from aiormq.abc import AbstractChannel as DriverChannel
@@ -24,6 +24,7 @@ from kvcore.plugin import (
     ApplyStatus,
     Channel,
     Message,
+    Mutation,
     UnavailableError,
     exponential_delays,
     msgpack_decoder,
@@ -60,11 +61,25 @@ _WARNINGS: Final = "warnings"
 class UnackedMessage:
     """A message that a consumer holds. It has many mutations, and is acknowledged when all of them are settled."""
 
-    def __init__(self, message: IncomingMessage) -> None:
-        self.message = message
-        self.mutations = unpack(message.body)
+    def __init__(self, delivered: DeliveredMessage) -> None:
+        self.properties = delivered.header.properties
+        self.is_redelivered = bool(delivered.redelivered)
+        self.body = delivered.body
+        self.mutations: list[Mutation] = []
+        self.remaining = 0
+
+        self._channel = delivered.channel
+        self._tag = delivered.delivery_tag or 0
+
+    def unpack(self) -> None:
+        """Replace the body with its mutations. Raises `DecodeError` if this release does not support the format."""
+        self.mutations = unpack(self.body)
         self.remaining = len(self.mutations)
-        message.body = b""  # do not keep the content in memory twice
+        self.body = b""  # do not keep the content in memory twice
+
+    async def ack(self, *, multiple: bool = False) -> None:
+        """Acknowledge this message and, if `multiple`, all earlier messages of its channel."""
+        await self._channel.basic_ack(self._tag, multiple)
 
 
 MutationRef = tuple[UnackedMessage, int]
@@ -77,7 +92,7 @@ class RabbitDelivery:
     def __init__(self, consumer: RabbitConsumer, refs: Sequence[MutationRef]) -> None:
         self._consumer = consumer
         self._refs = refs
-        self.messages = [Message(parent.mutations[n], bool(parent.message.redelivered)) for parent, n in refs]
+        self.messages = [Message(parent.mutations[n], parent.is_redelivered) for parent, n in refs]
 
     async def settle(self, results: Sequence[ApplyResult]) -> None:
         """Publish the rejected mutations as dead letters, and acknowledge each message that is now fully settled."""
@@ -89,7 +104,7 @@ class RabbitDelivery:
         publisher = self._consumer.publisher
         # A ref is a message and the position of a mutation in it. A dead letter is an id, a body and a reason.
         rejected = [
-            (f"{get_message_id(parent.message)}/{position}", pack([parent.mutations[position]]), result.reason)
+            (f"{get_message_id(parent.properties)}/{position}", pack([parent.mutations[position]]), result.reason)
             for (parent, position), result in zip(refs, results, strict=True)
             if result.status is ApplyStatus.REJECTED
         ]
@@ -100,10 +115,10 @@ class RabbitDelivery:
         for parent, _ in refs:
             parent.remaining -= 1
             if not parent.remaining:
-                finished.append(parent.message)
+                finished.append(parent)
                 # The sender of a probe waits for this reply.
-                if parent.message.reply_to:
-                    await publisher.reply(parent.message)
+                if parent.properties.reply_to:
+                    await publisher.reply(parent.properties)
 
         await self._consumer.acknowledge(finished)
 
@@ -126,7 +141,7 @@ class RabbitConsumer:
         idle_s: float,
     ) -> None:
         self.channel = channel
-        self.unacked: dict[IncomingMessage, int] = {}
+        self.unacked: dict[UnackedMessage, int] = {}
         """The messages that were received and not acknowledged, oldest first.
 
         Each maps to the time of its oldest write in Unix milliseconds. Until a message is unpacked, the time at which
@@ -146,7 +161,7 @@ class RabbitConsumer:
         self._tag = ""
         self._subscribe_task: asyncio.Task[None]
 
-        self._received: deque[IncomingMessage] = deque()
+        self._received: deque[UnackedMessage] = deque()
         self._ready: deque[MutationRef] = deque()
         self._changed = asyncio.Event()
         self._next_delivery_at = 0.0
@@ -247,35 +262,35 @@ class RabbitConsumer:
             self._next_delivery_at = time.monotonic() + _SMALL_DELIVERY_INTERVAL_S
         return RabbitDelivery(self, [self._ready.popleft() for _ in range(count)])
 
-    async def _on_message(self, raw_message: DeliveredMessage) -> None:
-        message = IncomingMessage(raw_message)
+    async def _on_message(self, delivered: DeliveredMessage) -> None:
+        message = UnackedMessage(delivered)
         self.unacked[message] = time.time_ns() // 1_000_000
         self._received.append(message)
         self._changed.set()
 
-    async def _unpack(self, message: IncomingMessage) -> None:
+    async def _unpack(self, message: UnackedMessage) -> None:
         """Unpack a message, and make its mutations ready for the next delivery.
 
         A message that cannot be read becomes a dead letter.
         """
         try:
-            parent = UnackedMessage(message)
+            message.unpack()
         except msgspec.DecodeError as error:
             logger.warning("a message in %s becomes a dead letter: %s", self._queue, error)
             await self.publisher.dead_letter(
-                [(get_message_id(message), message.body, f"the message cannot be read: {error}")]
+                [(get_message_id(message.properties), message.body, f"the message cannot be read: {error}")]
             )
         else:
             # Replace the time of receipt with the time of the message's oldest write, if it has one.
-            self.unacked[message] = oldest_write_ms(parent.mutations) or self.unacked[message]
-            self._ready.extend((parent, position) for position in range(len(parent.mutations)))
-            if parent.mutations:
+            self.unacked[message] = oldest_write_ms(message.mutations) or self.unacked[message]
+            self._ready.extend((message, position) for position in range(len(message.mutations)))
+            if message.mutations:
                 return
 
         # The message is unreadable or empty, so no delivery will acknowledge it.
         await self.acknowledge([message])
 
-    async def acknowledge(self, messages: Sequence[IncomingMessage]) -> None:
+    async def acknowledge(self, messages: Sequence[UnackedMessage]) -> None:
         """Acknowledge messages. If they are the oldest that this consumer holds, one call covers all of them."""
         self.check()
 

@@ -15,6 +15,7 @@ from typing import Any, Final, Self
 from aio_pika import DeliveryMode, Message
 from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
 from aio_pika.exceptions import DeliveryError, PublishError
+from aiormq import spec
 from msgspec import DecodeError
 from msgspec.msgpack import Encoder
 
@@ -56,10 +57,10 @@ def unpack(body: bytes) -> list[Mutation]:
     return _decode(memoryview(body)[1:])
 
 
-def get_message_id(message: AbstractIncomingMessage) -> str:
+def get_message_id(properties: spec.Basic.Properties) -> str:
     """Return the id of a message. If kvcore did not publish it, return a new id, since its own may not be unique."""
-    if message.content_type == _CONTENT_TYPE and message.message_id:
-        return message.message_id
+    if properties.content_type == _CONTENT_TYPE and properties.message_id:
+        return properties.message_id
     return secrets.token_hex(12)
 
 
@@ -108,7 +109,7 @@ class Publisher:
         finally:
             del self._replies[message_id]
 
-    async def reply(self, request: AbstractIncomingMessage) -> None:
+    async def reply(self, request: spec.Basic.Properties) -> None:
         """Tell the caller of `round_trip` that its message is settled, if possible."""
         reply = Message(b"", correlation_id=request.message_id)
         try:
@@ -133,7 +134,7 @@ class Publisher:
 
     async def move(self, message: AbstractIncomingMessage, queue: str, headers: dict[str, str]) -> None:
         """Copy a received message to a queue, replacing its headers. Then acknowledge the original."""
-        await self._publish(queue, message.body, message_id=get_message_id(message), headers=headers)
+        await self._publish(queue, message.body, message_id=get_message_id(message.properties), headers=headers)
         with translate_errors("unknown"):
             await message.ack()
 
@@ -141,19 +142,19 @@ class Publisher:
         """Publish a message without mutations, which workers skip. If `mandatory`, fail if the queue is missing."""
         await self._publish(queue, pack([]), mandatory=mandatory)
 
-    async def _publish(self, queue: str, body: bytes, *, mandatory: bool = True, **properties: Any) -> None:
+    async def _publish(self, queue: str, body: bytes, *, mandatory: bool = True, **extra_properties: Any) -> None:
         """Publish a message and wait until it is confirmed."""
         await self.connection.check()
 
-        message = Message(
-            body,
+        properties = spec.Basic.Properties(
             content_type=_CONTENT_TYPE,
             delivery_mode=DeliveryMode.PERSISTENT,
+            priority=0,  # all releases send this priority, so that their messages stay in one order
             timestamp=datetime.now(UTC),
-            **{"message_id": secrets.token_hex(12)} | properties,
+            **{"message_id": secrets.token_hex(12)} | extra_properties,
         )
 
-        delivery = in_background(self._deliver(queue, message, mandatory))
+        delivery = in_background(self._deliver(queue, body, properties, mandatory))
         self.unconfirmed.add(delivery)
         delivery.add_done_callback(self.unconfirmed.discard)
 
@@ -169,12 +170,19 @@ class Publisher:
         # Raise the error of the delivery, if it has failed.
         delivery.result()
 
-    async def _deliver(self, queue: str, message: Message, mandatory: bool) -> None:
+    async def _deliver(self, queue: str, body: bytes, properties: spec.Basic.Properties, mandatory: bool) -> None:
         """Publish a message. This goes on if the caller is cancelled, so that a missing confirm is still noticed."""
         with translate_errors("unknown"):
             try:
-                exchange = self._confirm_channel.default_exchange
-                await exchange.publish(message, queue, mandatory=mandatory, timeout=self._confirm_timeout_s)
+                # This uses aiormq directly, because at a low rate every write pays for building aio-pika's `Message`.
+                channel = await self._confirm_channel.get_underlay_channel()
+                await channel.basic_publish(
+                    body,
+                    routing_key=queue,
+                    properties=properties,
+                    mandatory=mandatory,
+                    timeout=self._confirm_timeout_s,
+                )
             except (DeliveryError, TimeoutError) as error:
                 raise await self._handle_failure(queue, error) from error
         self.confirmed_at = time.monotonic()

@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import aio_pika
+import aiormq
 import msgspec
 import pytest
 from aio_pika.abc import AbstractChannel
@@ -80,6 +81,22 @@ async def test_only_a_small_delivery_delays_the_next_one(
         assert (time.monotonic() - started_at > interval_s - 0.01) is waits
 
 
+async def test_a_message_has_the_properties_of_earlier_releases(
+    queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
+) -> None:
+    """With another priority, the messages of one release could overtake those of another during an upgrade."""
+    await queue.publish("writes", mutations(1))
+
+    driver = await channel.get_underlay_channel()  # aio-pika would show a missing priority as 0
+    message = await driver.basic_get(settings.queue("writes"), no_ack=True)
+
+    properties = message.header.properties
+    assert properties.priority == 0
+    assert properties.delivery_mode == aio_pika.DeliveryMode.PERSISTENT
+    assert properties.content_type == "application/vnd.kvcore.pack"
+    assert properties.timestamp is not None
+
+
 async def test_consumes_writes_whose_sender_is_gone(
     queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
 ) -> None:
@@ -105,7 +122,7 @@ async def test_a_nack_is_final_only_if_the_queue_is_full(
     queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, inspect_result: object, outcome: str
 ) -> None:
     """If the queue is shorter than `max_length`, or its length cannot be read, it may have kept the message."""
-    monkeypatch.setattr(aio_pika.Exchange, "publish", AsyncMock(side_effect=DeliveryError(None, Basic.Nack())))
+    monkeypatch.setattr(aiormq.Channel, "basic_publish", AsyncMock(side_effect=DeliveryError(None, Basic.Nack())))
     monkeypatch.setattr(RabbitConnection, "inspect", AsyncMock(side_effect=[inspect_result]))
     with pytest.raises(UnavailableError) as caught:
         await queue.publish("writes", mutations(1))
