@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.3.0"
-PREVIOUS_COMMIT: Final = "50328fdc4c1d9e4f0494cb0ca79373cff3d4cfb8"
+PREVIOUS_VERSION: Final = "0.3.1"
+PREVIOUS_COMMIT: Final = "deffdab3fadcda849e7cd1ff2e9fef537324af47"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
