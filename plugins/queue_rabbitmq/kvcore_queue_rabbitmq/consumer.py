@@ -10,7 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 from aio_pika import ExchangeType
@@ -69,7 +69,7 @@ class UnackedMessage:
         self.remaining = 0
 
         self._channel = delivered.channel
-        self._tag = delivered.delivery_tag or 0
+        self._tag = cast("int", delivered.delivery_tag)  # only a returned message has none
 
     def unpack(self) -> None:
         """Replace the body with its mutations. Raises `DecodeError` if this release does not support the format."""
