@@ -148,6 +148,20 @@ def fill_node(client: httpx.Client, prefix: str, value: bytes = VALUE) -> list[s
     return keys
 
 
+def delete_until_refused(client: httpx.Client, prefix: str) -> int:
+    """Delete pages with an undo until the disk has no space for one, and return the number of deleted keys."""
+    deleted = 0
+    query = {"prefix": prefix}
+    while (response := client.delete("/keys", params=query)).is_success:
+        deleted += response.json()["data"]["deleted"]
+        query["cursor"] = response.json().get("cursor")
+        assert query["cursor"], "the full disk has kept all keys"
+
+    assert response.json()["type"] == "/problems/history-full"
+    assert response.json()["outcome"] == ("unknown" if deleted else "not-applied")
+    return deleted
+
+
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) -> None:
     """It shows the full disk, stays ready, and takes puts again after each kind of delete."""
@@ -183,8 +197,8 @@ def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) ->
             else:
                 # The copies for an undo reuse the pages of the values, so they would fit with a few pages more.
                 fill_node(client, "small", bytes(1000))
-                assert client.delete("/keys?prefix=old/").json()["type"] == "/problems/history-full"
-                assert client.delete("/keys?prefix=old/&undo=false").json()["data"]["deleted"] == 30
+                kept = delete_until_refused(client, "old/")
+                assert client.delete("/keys?prefix=old/&undo=false").json()["data"]["deleted"] == 30 - kept
             client.put(f"/kv/after/{delete_kind}", content=VALUE).raise_for_status()
             assert client.get("/health").json()["status"] == "healthy"
 
