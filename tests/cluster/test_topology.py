@@ -223,10 +223,13 @@ def test_a_write_is_followed_from_nginx_to_the_worker(topology: Topology, proxy:
     key = 'customer:7 \r\n{"level":"forged"}'
     request_id = proxy.delete("/kv", params={"key": key, "ack": "accepted"}).headers["x-request-id"]
     nginx_line = wait_for_log_line([topology.proxy.access_log], request_id=request_id)
-    node_line = wait_for_log_line([node.log for node in topology.service.nodes], request_id=request_id)
-    worker_line = wait_for_log_line(
-        [worker.log for worker in topology.service.workers], trace_id=nginx_line["trace_id"]
-    )
+
+    # Name the loggers, because other lines can have these ids too, such as "the cache works again" after a fault.
+    node_logs = [node.log for node in topology.service.nodes]
+    node_line = wait_for_log_line(node_logs, request_id=request_id, logger="kvcore.http.monitor")
+    worker_logs = [worker.log for worker in topology.service.workers]
+    worker_line = wait_for_log_line(worker_logs, trace_id=nginx_line["trace_id"], logger="kvcore.node.writes.apply")
+
     assert nginx_line["trace_id"] == node_line["trace_id"] == request_id
     assert node_line["key"] == worker_line["key"] == hash_key(key)
     logs = [topology.proxy.access_log, *(process.log for process in topology.service.processes)]
