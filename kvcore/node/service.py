@@ -226,31 +226,26 @@ class KeyValueService:
         return await self._prefixes.scan_folder(request)
 
     async def write(
-        self, writes: Sequence[Write], *, ack: Ack | None = None, caller: str = ""
+        self, writes: Sequence[Write], *, ack: Ack | None = None, caller: str = "", is_heavy: bool = False
     ) -> list[WriteResult | KvcoreError]:
         """Write and delete keys. Deleting a key that does not exist succeeds.
 
         `ack` says when a write counts as done, and defaults to `default_ack`. A write may be stored although `ack` is
-        "accepted", for example if it has a condition or its key has a history.
+        "accepted", for example if it has a condition or its key has a history. With `is_heavy`, such writes count as
+        heavy however few they are.
 
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was
         changed), `UnavailableError` (`outcome` says whether the write may have happened).
         """
         items = list(map(WriteItem, writes))
-        await self.serve_writes(items, ack, caller, is_bulk=len(items) > 1)
-        return [item.result for item in items]
-
-    async def _write_page(
-        self, writes: Sequence[Write], ack: Ack | None, caller: str
-    ) -> list[WriteResult | KvcoreError]:
-        items = list(map(WriteItem, writes))
-        await self.serve_writes(items, ack, caller, is_bulk=True)
+        is_heavy = is_heavy or (len(writes) > 1 and any(self._history.covers(write.key) for write in writes))
+        await self.serve_writes(items, ack, caller, is_heavy=is_heavy)
         return [item.result for item in items]
 
     def serve_writes(
-        self, items: Iterable[WriteItem], ack: Ack | None, caller: str, *, is_bulk: bool = False
+        self, items: Iterable[WriteItem], ack: Ack | None, caller: str, *, is_heavy: bool = False
     ) -> Awaitable[object]:
-        """Like `write`, but finish each item once it has its result. `TransactionPath.run` explains `is_bulk`."""
+        """Like `write`, but finish each item once it has its result."""
         unconditional, transactional = [], []
         for item in items:
             has_history = self._history.prefixes and self._history.covers(item.write.key)
@@ -263,7 +258,7 @@ class KeyValueService:
         if not transactional:
             return self._write_path.write(unconditional, ack, caller)
 
-        transactions = self.transactions.run(transactional, caller, is_bulk=is_bulk)
+        transactions = self.transactions.run(transactional, caller, is_heavy=is_heavy)
         if not unconditional:
             return transactions
         return asyncio.gather(transactions, self._write_path.write(unconditional, ack, caller))
@@ -368,7 +363,8 @@ class KeyValueService:
             UnsupportedError: the store cannot list keys.
             UnavailableError: a tier does not respond. `outcome` says whether some keys may have been deleted.
         """
-        write = partial(self._write_page, ack=ack, caller=caller)
+        # Even a page of one key is heavy if that key has a history, because its value can be large.
+        write = partial(self.write, ack=ack, caller=caller, is_heavy=True)
         return await self._prefixes.delete(
             prefix, after=after, limit=limit, caller=caller, undo=undo, idempotency_key=idempotency_key, write=write
         )

@@ -110,9 +110,9 @@ class Committer:
         refusals = (ResponseTooLargeError, RejectedByStoreError)
         self._transact = store.for_writes().guarded("transact", store.backend.transact, refusals=refusals)
         self._transact_read_only = store.guarded("transact", store.backend.transact, refusals=refusals)
-        long_deadline_s = max(settings.limits.write_deadline_s, PAGE_DEADLINE_S)
-        self._transact_long_running = store.without_breaker().guarded(
-            "transact", store.backend.transact, deadline_s=long_deadline_s, refusals=refusals
+        heavy_deadline_s = max(settings.limits.write_deadline_s, PAGE_DEADLINE_S)
+        self._transact_heavy = store.without_breaker().guarded(
+            "transact", store.backend.transact, deadline_s=heavy_deadline_s, refusals=refusals
         )
 
     def filter_history_keys(self, keys: Iterable[str]) -> list[str]:
@@ -126,7 +126,7 @@ class Committer:
         *,
         history_keys: Collection[str] = (),
         leases: Leases | None = None,
-        is_long_running: bool = False,
+        is_heavy: bool = False,
     ) -> T:
         """Run a transaction, and return the result of `fill`.
 
@@ -137,7 +137,7 @@ class Committer:
             history_keys: The keys whose writes `fill` may add to `CommitBuilder.versions`.
             leases: The caller's leases in the cache. Without a lease, a write only updates a key that is cached
                 already. So a large deletion or undo does not push other keys out of the cache.
-            is_long_running: The commit may take as long as a request or a page. Its failure opens no circuit breaker.
+            is_heavy: The commit may take as long as a request or a page. Its failure opens no circuit breaker.
 
         Raises:
             ResponseTooLargeError: the values exceed `transaction.max_bytes`.
@@ -151,8 +151,8 @@ class Committer:
         decision = _Decision(transaction, fill, self._clock.fork(), self._history, self._size)
 
         transact = self._transact_read_only if transaction.read_only else self._transact
-        if is_long_running:
-            transact = self._transact_long_running
+        if is_heavy:
+            transact = self._transact_heavy
 
         try:
             await transact(transaction, decision.decide)

@@ -65,6 +65,7 @@ from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import check_requester, get_requester
+from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S, PAGE_DEADLINE_S
 from kvcore.system.page_size import PageSize, count_fitting
 from kvcore.wire.history import SkippedKey
 from kvcore.wire.idempotency import result_ttl_s
@@ -233,6 +234,9 @@ class Deletions:
             put_deletion(builder, deletion_id, record)
             return deleted
 
+        # A single value can exceed the size of a page, and its transfer then takes longer.
+        min_deadline_s = PAGE_DEADLINE_S if size_bytes > max_bytes else HEAVY_TRANSACTION_DEADLINE_S
+
         with _explain_refusals():
             async with self._size.adding_page(size_bytes + self._version_bytes(listed.items)):
                 with self._page_size.measure(size_bytes):
@@ -244,7 +248,7 @@ class Deletions:
                         author=author,
                         # Leave room for values that have grown since the listing.
                         max_bytes=2 * (size_bytes + _MAX_PAGE_BYTES),
-                        has_oversized_values=size_bytes > max_bytes,
+                        min_deadline_s=min_deadline_s,
                     )
 
     def _version_bytes(self, items: Sequence[KeyMetadata]) -> int:

@@ -41,6 +41,7 @@ from kvcore.node.commits.history_rows import (
 )
 from kvcore.node.commits.history_size import HistorySize
 from kvcore.node.history.store import HistoryStore
+from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.wire.validation.entries import EntryValidator
 
 _STEP_ROWS: Final = 200
@@ -174,7 +175,9 @@ class Eraser:
 
         if erased:
             keys = [item.key for item in erased]
-            await self._store.commit(decide, read_values=[name, *page.rows], lock_rows=keys, has_oversized_values=True)
+            await self._store.commit(
+                decide, read_values=[name, *page.rows], lock_rows=keys, min_deadline_s=PAGE_DEADLINE_S
+            )
         return len(erased)
 
     async def _read_keys(self, page: PageName) -> list[KeptKey]:

@@ -15,7 +15,7 @@ from kvcore.node.commits.history_rows import MAX_NAME_BYTES
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S, PAGE_DEADLINE_S
+from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ class HistoryStore:
         max_bytes: int = _ANY_SIZE,
         digests: Sequence[bytes] = (),
         is_dry_run: bool = False,
-        has_oversized_values: bool = False,
+        min_deadline_s: float = HEAVY_TRANSACTION_DEADLINE_S,
     ) -> T:
         """Describe a transaction to `Committer.commit`, which explains `fill`, the result and the errors.
 
@@ -67,10 +67,9 @@ class HistoryStore:
             max_bytes: The maximum size of `read_values` together.
             digests: The digests of the saved results that `fill` reads or saves.
             is_dry_run: Lock and write nothing.
-            has_oversized_values: The commit reads and writes values that cannot be divided into smaller pages, so the
-                store must wait longer for this node. If this node hangs, it then also keeps its locks longer.
+            min_deadline_s: The lowest `Transaction.deadline_s`. Raise it if the transfer of the values can take long.
+                If this node hangs, it then also keeps its locks longer.
         """
-        min_deadline_s = PAGE_DEADLINE_S if has_oversized_values else HEAVY_TRANSACTION_DEADLINE_S
         transaction = Transaction(
             keys=sorted(dict.fromkeys([*read_values, *lock_rows, *client_keys])),  # a set would shuffle sorted keys
             value_keys=frozenset(read_values),
@@ -90,6 +89,4 @@ class HistoryStore:
             builder.versions = [(write, author) for write in builder.writes if write.key in history_keys]
             return result
 
-        return await self.committer.commit(
-            transaction, fill_with_versions, history_keys=history_keys, is_long_running=True
-        )
+        return await self.committer.commit(transaction, fill_with_versions, history_keys=history_keys, is_heavy=True)

@@ -14,6 +14,7 @@ from kvcore.node.commits.history_rows import VersionRecord, list_name, read_reco
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
+from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.system.page_size import PageSize
 from kvcore.wire.validation.entries import EntryValidator
 
@@ -107,7 +108,7 @@ class Versions:
     async def _restore_page(self, author: str, page: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
         keys = [mutation.key for mutation in page]
         commit = partial(self._store.commit, partial(_apply, page), client_keys=keys, read_values=keys, author=author)
-        return await (commit(has_oversized_values=True) if len(page) == 1 else commit(max_bytes=self._max_bytes))
+        return await (commit(min_deadline_s=PAGE_DEADLINE_S) if len(page) == 1 else commit(max_bytes=self._max_bytes))
 
 
 async def _split_page(failure: FailedCall[Mutation]) -> Sequence[ApplyResult | KvcoreError] | Resend:

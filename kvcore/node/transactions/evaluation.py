@@ -115,7 +115,7 @@ class PendingTransaction:
         deferral: What the store must catch up with before the request runs again, if anything.
         may_defer: The request has not been deferred yet. One deferral is enough, because the store then has the
             accepted writes that the cache had when the request began.
-        is_long_running: The request is heavy, or has so much history that it is committed apart from other requests.
+        is_heavy: The request is committed apart from small requests: see `HEAVY_BYTES`.
         in_doubt: An earlier attempt of this node may have been committed.
         may_have_run: An evaluation has reached the request: see `withdraw`.
         is_read_only: The request commits nothing, not even its result.
@@ -187,7 +187,7 @@ class PendingTransaction:
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
 
-        self.is_long_running = self.size_bytes > HEAVY_BYTES or len(self.write_keys) > HEAVY_WRITES
+        self.is_heavy = self.size_bytes > HEAVY_BYTES or len(self.write_keys) > HEAVY_WRITES
         self.is_read_only = not (self.write_keys or self.digest)
 
     def withdraw(self) -> bool:

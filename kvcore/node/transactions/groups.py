@@ -119,9 +119,9 @@ class TransactionPath:
         # Requests that only read have their own groups, so that they never wait for a lock.
         self._readers = build_batcher(self._commit_group)
         self._writers = build_batcher(self._commit_group)
-        # Long-running requests are committed apart, one group at a time, so that other writes do not wait behind them.
-        self._long_running_writers = build_batcher(self._commit_long_running, in_flight=1)
-        self._long_running_size = PageSize(
+        # Heavy requests are committed apart, one group at a time, so that other writes do not wait behind them.
+        self._heavy_writers = build_batcher(self._commit_heavy, in_flight=1)
+        self._heavy_size = PageSize(
             start=store.tuning.batch,
             minimum=1,
             maximum=store.tuning.batch,
@@ -133,7 +133,7 @@ class TransactionPath:
         """Wait for running calls."""
         await self._readers.aclose()
         await self._writers.aclose()
-        await self._long_running_writers.aclose()
+        await self._heavy_writers.aclose()
 
     async def run(
         self,
@@ -141,7 +141,7 @@ class TransactionPath:
         caller: str = "",
         *,
         is_batch: bool = False,
-        is_bulk: bool = False,
+        is_heavy: bool = False,
         max_bytes: float = math.inf,
     ) -> None:
         """Finish items. Each succeeds or fails by itself. See `KeyValueService.transact`.
@@ -150,7 +150,7 @@ class TransactionPath:
             items: A write or a patch becomes a transaction of one operation.
             caller: The author of those writes and patches.
             is_batch: Clients have sent the transactions as lists of operations.
-            is_bulk: The writes belong to one batch, or to a page of a deletion.
+            is_heavy: Treat the writes as heavy even if they have few bytes.
             max_bytes: Once the results have more bytes of values than this, the remaining items get `OverloadedError`.
         """
         budget = ResponseBudget(max_bytes, CURRENT_CLAIM.get())
@@ -173,19 +173,19 @@ class TransactionPath:
             pending = PendingTransaction(item, request, deadline_at, traceparent, budget, is_batch=is_batch)
             if self._has_history:
                 pending.history_keys = self._committer.filter_history_keys(sorted(pending.write_keys))
-                pending.is_long_running |= len(pending.history_keys) > self._committer.max_history_keys
+                pending.is_heavy |= len(pending.history_keys) > self._committer.max_history_keys
 
             if pending.is_read_only:
                 by_batcher[self._readers].append(pending)
             else:
-                by_batcher[self._long_running_writers if pending.is_long_running else self._writers].append(pending)
+                by_batcher[self._heavy_writers if pending.is_heavy else self._writers].append(pending)
 
         # Each write of a batch is a request of its own here, so they can be light alone, but heavy together.
         writers = by_batcher.get(self._writers)
-        if writers and _are_heavy_together(writers, is_bulk=is_bulk):
+        if writers and (is_heavy or sum(pending.size_bytes for pending in writers) > HEAVY_BYTES):
             for pending in by_batcher.pop(self._writers):
-                pending.is_long_running = True
-                by_batcher[self._long_running_writers].append(pending)
+                pending.is_heavy = True
+                by_batcher[self._heavy_writers].append(pending)
 
         runs = list(starmap(self._run_in, by_batcher.items()))
         await (runs[0] if len(runs) == 1 else asyncio.gather(*runs))  # `gather` would start a task
@@ -317,10 +317,10 @@ class TransactionPath:
 
     # --- in the task of a batcher -------------------------------------------------------------------------------------
 
-    async def _commit_long_running(self, group: _Group) -> _GroupResults:
+    async def _commit_heavy(self, group: _Group) -> _GroupResults:
         """Like `_commit_group`, but take fewer requests after a slow group. What a request reads can have any size."""
-        group = group[: self._long_running_size.limit]
-        with self._long_running_size.measure(len(group)):
+        group = group[: self._heavy_size.limit]
+        with self._heavy_size.measure(len(group)):
             return await self._commit_group(group)
 
     async def _commit_group(self, group: _Group) -> _GroupResults:
@@ -358,7 +358,7 @@ class TransactionPath:
                 evaluation.run,
                 history_keys=history_keys,
                 leases=leases,
-                is_long_running=group[0].is_long_running,
+                is_heavy=group[0].is_heavy,
             )
         finally:
             leases.release()
@@ -393,7 +393,7 @@ class TransactionPath:
             max_bytes=self._max_bytes,
             digests=sorted(digests),
             read_only=group[0].is_read_only,
-            deadline_s=self._heavy_deadline_s if group[0].is_long_running else self._settings.store.deadline_s,
+            deadline_s=self._heavy_deadline_s if group[0].is_heavy else self._settings.store.deadline_s,
         )
         return transaction, write_keys, history_keys
 
@@ -434,13 +434,6 @@ def _to_request(item: TransactedItem, caller: str) -> TransactionRequest:
 
     operation = item.write if isinstance(item, WriteItem) else item.patch
     return TransactionRequest((operation,), operation.idempotency_key, caller, operation.requester)
-
-
-def _are_heavy_together(writers: _Group, *, is_bulk: bool) -> bool:
-    # A write of a key with a history locks a dozen rows, and reads the value that it replaces, which can have any size.
-    if is_bulk and any(pending.history_keys for pending in writers):
-        return True
-    return sum(pending.size_bytes for pending in writers) > HEAVY_BYTES
 
 
 def _has_budget(pending: PendingTransaction) -> bool:

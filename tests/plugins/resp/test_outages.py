@@ -267,12 +267,12 @@ def test_a_large_write_is_committed_apart_from_small_ones(
     redis: Wire, monkeypatch: pytest.MonkeyPatch, *, in_multi: bool
 ) -> None:
     """Otherwise it would delay small writes, and its timeouts would open their circuit breaker."""
-    are_long_running = []
+    are_heavy = []
     commit = Committer.commit
 
-    async def record(*arguments: Any, is_long_running: bool = False, **options: Any) -> Any:
-        are_long_running.append(is_long_running)
-        return await commit(*arguments, is_long_running=is_long_running, **options)
+    async def record(*arguments: Any, is_heavy: bool = False, **options: Any) -> Any:
+        are_heavy.append(is_heavy)
+        return await commit(*arguments, is_heavy=is_heavy, **options)
 
     monkeypatch.setattr(Committer, "commit", record)
     pairs: list[Words] = [(f"key-{number}", bytes(1 << 20)) for number in range(5)]
@@ -284,4 +284,4 @@ def test_a_large_write_is_committed_apart_from_small_ones(
     for words in [*commands, ("SET", "small", 1)]:
         redis(*words)
 
-    assert are_long_running == [True, False]
+    assert are_heavy == [True, False]

@@ -503,9 +503,7 @@ class TestLimits:
                 assert [(await delete()).status_code for delete in deletions] == [200] * 4 + [409] * 6
             elif attack == "concurrent deletions":
                 committer = api.service.deletions._store.committer
-                with patch.object(
-                    committer, "_transact_long_running", partial(after_a_delay, committer._transact_long_running)
-                ):
+                with patch.object(committer, "_transact_heavy", partial(after_a_delay, committer._transact_heavy)):
                     responses = await asyncio.gather(*(delete() for delete in deletions))
                 assert sorted(response.status_code for response in responses) == [200] * 4 + [409] * 6
             else:

@@ -267,14 +267,14 @@ async def test_an_undo_holds_no_locks_while_plugins_check_it(monkeypatch: pytest
     async with open_guarded(lambda write: None) as (node, _, guard):
         deletion_id = (await node.service.delete_prefix("", limit=10)).deletion_id or ""
         history, checks_in_commits = node.service.deletions._store, list[int]()
-        transact = history.committer._transact_long_running
+        transact = history.committer._transact_heavy
 
         async def count_checks(*arguments: Any) -> None:
             before = len(guard.seen)
             await transact(*arguments)
             checks_in_commits.append(len(guard.seen) - before)
 
-        monkeypatch.setattr(history.committer, "_transact_long_running", count_checks)
+        monkeypatch.setattr(history.committer, "_transact_heavy", count_checks)
         guard.seen.clear()
         assert (await node.service.undo(deletion_id)).undone == 1
         assert len(guard.seen) == 1
