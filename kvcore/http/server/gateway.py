@@ -1,6 +1,7 @@
 """Shares the TLS, tokens, limits and metrics of the HTTP server with plugins that have a port of their own."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
@@ -14,7 +15,7 @@ from kvcore.errors import AccessError, KvcoreError, RateLimitedError, SettingsEr
 from kvcore.http.middleware import Middleware
 from kvcore.http.monitor import REFUSALS
 from kvcore.http.problems import problem_response
-from kvcore.http.server.system import raise_file_limit_for_port
+from kvcore.http.server.system import create_socket, raise_file_limit_for_port
 from kvcore.http.server.tls import TlsLayer, load_tls
 from kvcore.node.auth.authentication import report_authenticator_bug
 from kvcore.node.logs import announce
@@ -79,9 +80,7 @@ class NodeGateway:
             build_protocol = partial(TlsLayer, build_protocol, tls, self._handshakes, self._node.memory)
 
         try:
-            server = await asyncio.get_running_loop().create_server(
-                build_protocol, host, port, backlog=_BACKLOG, reuse_port=self._shares_ports
-            )
+            server = await self._create_server(build_protocol, host, port)
         except OSError as error:
             raise SettingsError(f"cannot listen on {host}:{port}: {error.strerror}; choose another port") from None
 
@@ -93,6 +92,25 @@ class NodeGateway:
         finally:
             del self._drains[server]
             server.close()
+
+    async def _create_server(
+        self, build_protocol: Callable[[], asyncio.Protocol], host: str, port: int
+    ) -> asyncio.Server:
+        loop = asyncio.get_running_loop()
+        is_ipv6 = ":" in host
+        if not is_ipv6:  # a name can have several addresses, and the event loop listens on all of them
+            return await loop.create_server(build_protocol, host, port, backlog=_BACKLOG, reuse_port=self._shares_ports)
+
+        # The event loop would set IPV6_V6ONLY, so `::` would refuse the IPv4 clients that the HTTP port takes.
+        listener, address = create_socket(host, port)
+        try:
+            if self._shares_ports:
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            listener.bind(address)
+            return await loop.create_server(build_protocol, sock=listener, backlog=_BACKLOG)
+        except OSError:
+            listener.close()
+            raise
 
     async def drain(self) -> None:
         """Close the ports of all plugins, and let the plugins finish their requests."""

@@ -11,7 +11,7 @@ import struct
 import sys
 from array import array
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from kvcore.errors import SettingsError
 
@@ -28,6 +28,16 @@ _SO_ATTACH_FILTER: Final = 26
 """From asm-generic/socket.h of Linux."""
 
 
+def create_socket(host: str, port: int) -> tuple[socket.socket, tuple[Any, ...]]:
+    """Return a socket for a server, and the address to bind it to. The system decides whether `::` includes IPv4."""
+    addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    family, kind, proto, _, address = addresses[0]
+
+    listener = socket.socket(family, kind, proto)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return listener, address
+
+
 def bind_socket(section: str, host: str, port: int) -> socket.socket:
     """Return a socket that is bound but does not listen yet, so that clients are refused while the process starts.
 
@@ -37,13 +47,10 @@ def bind_socket(section: str, host: str, port: int) -> socket.socket:
         SettingsError: this machine does not have the address, or the port is in use.
     """
     try:
-        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        family, kind, proto, _, address = addresses[0]
-        listener = socket.socket(family, kind, proto)
+        listener, address = create_socket(host, port)
     except (OSError, UnicodeError) as error:
         raise SettingsError(f"{section}.host: cannot listen on {host}: {error}") from None
 
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         listener.bind(address)
     except OSError as error:

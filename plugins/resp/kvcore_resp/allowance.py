@@ -36,6 +36,7 @@ class Allowance(msgspec.Struct):
         longest_s: The most time that one script has taken.
         items: The number of calls, and of values in replies, so far.
         size_bytes: The memory of their copies in Python.
+        error_bytes: The further memory of their errors, which does not count against the limits of a script.
     """
 
     grant: Grant
@@ -44,6 +45,7 @@ class Allowance(msgspec.Struct):
     longest_s: float = 0.0
     items: int = 0
     size_bytes: int = 0
+    error_bytes: int = 0
 
     def __enter__(self) -> None:
         if self.remaining_s <= 0:

@@ -346,13 +346,28 @@ class Connection(asyncio.Protocol):
         if self.is_closing or self._transport.is_closing():
             return
 
+        if len(data) > UNCOUNTED_BYTES and self._gateway.is_memory_exhausted:
+            self._write_or_abort(data)
+            return
+
         self._transport.write(data)
         if len(data) > UNCOUNTED_BYTES and self._transport.get_write_buffer_size():
             self._is_blocked = True
             self._unread_bytes = self._transport.get_write_buffer_size()
-            if self._gateway.is_memory_exhausted:
-                self.abort("memory")
             self._memory.output.add(len(data))
+
+    def _write_or_abort(self, data: bytes) -> None:
+        """Send data in small parts, and abort as soon as the kernel does not take a part.
+
+        An aborted transport keeps its data until the next iteration of the event loop. If each transport got its whole
+        reply, a round of 4,000 connections could hold 250 MiB until then.
+        """
+        for start in range(0, len(data), UNCOUNTED_BYTES):
+            self._transport.write(data[start : start + UNCOUNTED_BYTES])
+            if self._transport.get_write_buffer_size():
+                self.abort("memory")
+            if self._transport.is_closing():
+                return
 
     def _drop_input(self) -> None:
         self._parser = Parser()

@@ -1,8 +1,9 @@
 """Estimates the memory of commands, and counts the buffers of a connection in the memory budget of the node."""
 
 import sys
+import threading
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, Self
 
 from kvcore.plugin import Gateway, OverloadedError
 
@@ -19,6 +20,11 @@ SHORT_CALL_BYTES: Final = 256
 """`CALL_BYTES` covers the keys of a command of up to this size, whatever characters they have."""
 ENTRY_BYTES: Final = 256
 """The memory of an entry, without its value."""
+ERROR_BYTES: Final = 256
+"""What an error takes beyond any other item of a reply."""
+_SCRIPT_POOL_BYTES: Final = 32 << 20
+_UNPOOLED_BYTES: Final = 2 << 10
+"""Scripts that hold at most this much, such as locks and rate limiters, never depend on `ScriptPool`."""
 _VERSION_BYTES: Final = 128
 _WORD_COPIES: Final = 2
 """Words are in memory twice: as they have arrived, and as keys or as what the store gets."""
@@ -42,6 +48,49 @@ def queued_bytes(command_bytes: int, keys: Sequence[str], script: bytes | None) 
 def has_wide_keys(command_bytes: int, keys: Sequence[str]) -> bool:
     """Return True if the keys of a command need more than the second copy of its words, which the connection counts."""
     return key_bytes(keys) > CALL_BYTES + command_bytes
+
+
+class ScriptPool:
+    """The memory for the short replies of scripts that wait for their commit.
+
+    The budget cannot limit these replies: it never refuses `SMALL_BYTES`, and other threads must not change it.
+    But 4,000 connections with 64 KiB each would hold 250 MiB.
+    """
+
+    def __init__(self) -> None:
+        self.free_bytes = _SCRIPT_POOL_BYTES
+        self.lock = threading.Lock()
+
+
+class ScriptLoan:
+    """What the scripts of one call to the service take from the pool, until the end of a `with` block."""
+
+    def __init__(self, pool: ScriptPool) -> None:
+        self._pool = pool
+        self._size_bytes = 0
+        self._has_ended = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        with self._pool.lock:
+            self._pool.free_bytes += self._size_bytes
+            self._has_ended = True
+
+    def take(self, size_bytes: int) -> bool:
+        """Count the memory of a transaction's scripts. Return False if it does not fit. Any thread may call this."""
+        if size_bytes <= _UNPOOLED_BYTES:
+            return True
+
+        with self._pool.lock:
+            # A script can still run after its call has timed out. Nobody would give its memory back to the pool.
+            if self._has_ended or size_bytes > self._pool.free_bytes:
+                return False
+
+            self._pool.free_bytes -= size_bytes
+            self._size_bytes += size_bytes
+            return True
 
 
 class PausedInput:

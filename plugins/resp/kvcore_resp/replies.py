@@ -95,8 +95,9 @@ def encode(reply: Reply, protocol: int) -> bytes:
     if isinstance(reply, NullArray):
         return b"*-1\r\n" if protocol == 2 else b"_\r\n"
     if isinstance(reply, KvcoreError):
-        line = " ".join(_describe(reply).splitlines())  # a line break would begin another reply
-        return b"-%b\r\n" % line.encode(errors="replace")
+        # A line break would begin another reply. Do not split the text, because a script can give it a million lines.
+        text = _describe(reply).encode(errors="replace")
+        return b"-%b\r\n" % text.replace(b"\r\n", b" ").replace(b"\r", b" ").replace(b"\n", b" ")
 
     if isinstance(reply, dict):
         header = b"*%d\r\n" % (2 * len(reply)) if protocol == 2 else b"%%%d\r\n" % len(reply)

@@ -5,7 +5,7 @@ once, so a revocation also applies to open connections. Then it takes a *batch* 
 on keys, as many as can go together.
 
 * All batches of reads share one call to the cache. A batch with a miss goes on alone, so no hit waits for the store.
-* Every other batch is one transaction. The short transactions share one call of `transact_many`.
+* Every other batch is one transaction. The short transactions share calls of `transact_many`.
 
 A connection without a batch, for example because its next command is `KEYS`, gets a task of its own.
 
@@ -27,7 +27,7 @@ import msgspec
 
 from kvcore.plugin import Grant, KvcoreError
 from kvcore_resp.connection import Connection
-from kvcore_resp.memory import SMALL_BYTES
+from kvcore_resp.memory import SMALL_BYTES, ScriptLoan
 from kvcore_resp.operations import KeyOperation
 from kvcore_resp.outage import is_outage
 from kvcore_resp.replies import Reply, reply_bytes
@@ -44,6 +44,9 @@ _MAX_PARSING_S: Final = 0.02
 _MAX_ROUND_REPLY_BYTES: Final = 16 << 20
 """After a round has sent this much, it postpones large replies. The memory budget does not limit a round, because
 the kernel takes megabytes for each connection. Copying them for a thousand connections holds the loop for seconds."""
+_MAX_SHARED_TRANSACTIONS: Final = 128
+"""A call to the service keeps the values and replies of all its transactions until the last transaction has ended, and
+the memory budget never refuses `SMALL_BYTES` for each. Several calls still share their commits."""
 _FEW_KEYS: Final = 10
 """A transaction with more keys waits for its turn, like a batch over HTTP."""
 
@@ -148,8 +151,10 @@ class _Round:
                 self._dispatch(connection)
                 is_late = time.monotonic() > deadline_at
 
-        if self._transactions:
-            self._start(self._transact_together, [batch.connection for batch in self._transactions])
+        while self._transactions:
+            batches = self._transactions[:_MAX_SHARED_TRANSACTIONS]
+            del self._transactions[:_MAX_SHARED_TRANSACTIONS]
+            self._start(partial(self._transact_together, batches), [batch.connection for batch in batches])
         if self._reads:
             self._start(self._read_together, [batch.connection for batch in self._reads])
         if self._gets:
@@ -252,18 +257,20 @@ class _Round:
             return False
         return self._storage.gateway.new_claim().fits(size_bytes)
 
-    async def _transact_together(self) -> None:
-        batches, self._transactions = self._transactions, []
+    async def _transact_together(self, batches: Sequence[_Batch]) -> None:
         transactions = [CommandTransaction(batch.operations, self._storage.max_reply_bytes) for batch in batches]
         requests = [
             transaction.build_request(self._grant, batch.connection.requester)
             for batch, transaction in zip(batches, transactions, strict=True)
         ]
-        with self._storage.gateway.serving(None):
+        with self._storage.gateway.serving(None), ScriptLoan(self._storage.script_pool) as loan:
+            for transaction in transactions:
+                transaction.loan = loan
             results = await self._storage.service.transact_many(requests)
 
         for batch, transaction, result in zip(batches, transactions, results, strict=True):
             if isinstance(result, KvcoreError):
+                transaction.replies = []  # nothing would count them during a pause
                 self._start_batch(batch, partial(self._storage.transact, transaction, failure=result))
             else:
                 self._finish(batch.connection, transaction.replies)

@@ -13,6 +13,7 @@ from typing import Any, Final
 from kvcore.plugin import Grant, RequestError
 from kvcore_resp.allowance import Allowance, ScriptTimeoutError
 from kvcore_resp.interpreter import MAX_BYTES, MAX_IDLE_BYTES, MAX_WORDS, Interpreter, Yield, is_table
+from kvcore_resp.memory import ERROR_BYTES
 from kvcore_resp.operations import INTEGERS
 from kvcore_resp.replies import CommandError, MissingFeatureError, Reply, reply_bytes
 
@@ -161,7 +162,11 @@ def _table_to_reply(table: Any, allowance: Allowance, depth: int) -> Reply:
         text = table[field]
         if isinstance(text, bytes):
             allowance.take(4 * len(text))  # as a string
-            return _to_error(text) if field == b"err" else _to_line(text)
+            if field == b"ok":
+                return _to_line(text)
+
+            allowance.error_bytes += ERROR_BYTES
+            return _to_error(text)
     if any(table[field] is not None for field in _RESP3_FIELDS):
         raise MissingFeatureError("a script cannot return the types of RESP3", b"eval", b"typed-reply")
 

@@ -8,8 +8,9 @@ ever see the `SET`.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -34,7 +35,7 @@ from kvcore.plugin import (
     unwrap,
 )
 from kvcore_resp.allowance import MAX_S, QUICK_S, Allowance, ScriptTimeoutError
-from kvcore_resp.memory import ENTRY_BYTES, SMALL_BYTES
+from kvcore_resp.memory import ENTRY_BYTES, SMALL_BYTES, ScriptLoan, ScriptPool
 from kvcore_resp.operations import Database, KeyOperation, now_ms
 from kvcore_resp.outage import Outage, PausingRequester, is_outage
 from kvcore_resp.replies import CommandError, Reply, repeated_bytes, reply_bytes
@@ -46,6 +47,8 @@ _OWN_PREFIX: Final = "kvcore/resp/"
 _OWN_CALLER: Final = "plugin:resp"
 _NO_KEY: Final = _OWN_PREFIX + "none"
 """Stands in for the keys of a script that has none, so that the script takes turns in the commits like any other."""
+_OVERFLOW_TURNS: Final = 256
+"""This many transactions can run at once after they have found `ScriptPool` full. Together they hold at most 16 MiB."""
 
 _ReadResults: TypeAlias = dict[str, Entry | KvcoreError | None]
 
@@ -70,6 +73,10 @@ class WatchError(RequestError):
 
 class _SlowScriptError(RequestError):
     """A script has used up its first allowance of time, so its transaction must start again as slow."""
+
+
+class _FullPoolError(RequestError):
+    """The replies of scripts do not fit into `ScriptPool`, so their transaction must start again in its turn."""
 
 
 class _UnclaimedMemoryError(RequestError):
@@ -128,7 +135,10 @@ class CommandTransaction:
 
     Attributes:
         replies: The replies of the operations that have run, once the service has run the request without an error.
-        spare_bytes: The memory for replies that the service does not count. If they need more, nothing is written.
+        claimed_bytes: The memory for replies that the service does not count. If they exceed it by more than
+            `SMALL_BYTES`, nothing is written.
+        loan: Counts what scripts hold beyond `claimed_bytes`. None: the transaction has a turn, which limits that.
+        has_overflowed: Its scripts have found `ScriptPool` full.
         is_slow: Its scripts wait for their turn, and then get their full time: see `allowance`.
         may_write: False if the operations only read.
         has_written: Whether the operations have written anything, once `replies` is set.
@@ -146,7 +156,9 @@ class CommandTransaction:
         size_bytes: int = 0,
     ) -> None:
         self.replies: list[Reply] = []
-        self.spare_bytes = SMALL_BYTES
+        self.claimed_bytes = 0
+        self.loan: ScriptLoan | None = None
+        self.has_overflowed = False
         self.is_slow = False
         self.may_write = True
         self.has_written = False
@@ -194,22 +206,35 @@ class CommandTransaction:
             if allowance.longest_s:
                 self._requester.has_slow_scripts = allowance.longest_s >= QUICK_S
 
-        size_bytes = reply_bytes(replies)
-        _check_reply_size(size_bytes, self._max_bytes)
-        uncounted_bytes = allowance.size_bytes + (repeated_bytes(replies) if size_bytes > self.spare_bytes else 0)
-        if uncounted_bytes > self.spare_bytes:
-            raise _UnclaimedMemoryError(max(size_bytes, uncounted_bytes))
+        self._count_memory(replies, allowance.size_bytes + allowance.error_bytes)
         self.replies = replies
         self.has_written = observed.has_written
+
+    def _count_memory(self, replies: list[Reply], script_bytes: int) -> None:
+        """Raise `RequestError` unless the replies may stay in memory until the commit has ended."""
+        size_bytes = reply_bytes(replies)
+        _check_reply_size(size_bytes, self._max_bytes)
+
+        spare_bytes = SMALL_BYTES + self.claimed_bytes
+        uncounted_bytes = script_bytes + (repeated_bytes(replies) if size_bytes > spare_bytes else 0)
+        if uncounted_bytes > spare_bytes:
+            raise _UnclaimedMemoryError(max(size_bytes, uncounted_bytes))
+
+        if script_bytes and self.loan is not None:
+            is_taken = self.loan.take(script_bytes - self.claimed_bytes)
+            if not is_taken:
+                raise _FullPoolError
 
     def _apply(self, draft: Draft, allowance: Allowance) -> list[Reply]:
         replies: list[Reply] = []
         for operation in self._operations:
+            is_script = operation.script is not None
             try:
-                is_script = operation.script is not None
                 replies.append(operation.apply(draft, allowance) if is_script else operation.apply(draft))
             except (CommandError, RefusedByPluginError) as error:
                 replies.append(error.with_traceback(None))  # a traceback would keep all values in a reference cycle
+                if is_script:  # an error of the compiler can quote the whole source
+                    allowance.error_bytes += sys.getsizeof(str(error))
             except RequestError:
                 if self._is_pipeline and replies:
                     break
@@ -233,6 +258,7 @@ class Storage:
         self.service = service
         self.gateway = gateway
         self.outage = Outage(outage_wait_s)
+        self.script_pool = ScriptPool()
         self.history = settings.history
         self.max_keys = limits.batch_operations
         self.max_command_bytes = max(limits.batch_bytes, limits.max_value_bytes + limits.max_key_bytes + 1024)
@@ -240,6 +266,7 @@ class Storage:
         self._prefix = prefix
         self._token_outage = Outage(outage_wait_s)  # apart, so that a client without a token cannot use up the pause
         self._slow_turn = asyncio.Lock()
+        self._overflow_turn = asyncio.Semaphore(_OVERFLOW_TURNS)
 
     def database(self, number: int) -> Database:
         """Return a database by its number."""
@@ -372,10 +399,14 @@ class Storage:
             return transaction.replies
 
         async def attempt() -> None:
-            slow_turn = self._slow_turn if transaction.is_slow else nullcontext()
-            async with slow_turn, self.gateway.turn("write", len(request.operations)):
-                (result,) = await self.service.transact_many([request])
+            script_turn = self._get_script_turn(transaction)
+            async with script_turn or nullcontext(), self.gateway.turn("write", len(request.operations)):
+                with ScriptLoan(self.script_pool) as loan:
+                    transaction.loan = loan if script_turn is None else None
+                    (result,) = await self.service.transact_many([request])
+
             if isinstance(result, KvcoreError):
+                transaction.replies = []  # nothing would count them during a pause
                 raise transaction.adjust(result)
 
         while True:
@@ -387,12 +418,19 @@ class Storage:
             except _UnclaimedMemoryError as error:
                 # Claim the memory before the commit. Afterwards, the only way to refuse is to close the connection.
                 await caller.claim.wait_for(error.size_bytes)
-                transaction.spare_bytes += error.size_bytes
+                transaction.claimed_bytes += error.size_bytes
+            except _FullPoolError:
+                transaction.has_overflowed = True
             except _SlowScriptError:
                 transaction.is_slow = True
             else:
                 return transaction.replies
             failure = None
+
+    def _get_script_turn(self, transaction: CommandTransaction) -> AbstractAsyncContextManager[None] | None:
+        if transaction.is_slow:
+            return self._slow_turn
+        return self._overflow_turn if transaction.has_overflowed else None
 
     async def write(self, operation: KeyOperation, caller: RespCaller, size_bytes: int = 0) -> Reply:
         """Run the operation of a command of `size_bytes`, in parts if it has too many keys and allows that."""

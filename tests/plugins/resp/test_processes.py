@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import socket
 import ssl
 import sys
 import time
@@ -63,6 +64,21 @@ async def test_nodes_with_different_keys_cannot_share_a_port() -> None:
     async with create_app(settings).lifespan():
         with pytest.raises(SettingsError, match="'resp': cannot listen on"):
             await create_app(settings).lifespan().__aenter__()
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
+@pytest.mark.slow
+async def test_an_ipv6_socket_takes_ipv4_clients_too(database: Database) -> None:
+    """Like `::`, this address takes IPv4 only without IPV6_V6ONLY, but other machines cannot reach it."""
+    port = free_port()
+    settings = {"http": {"host": "::ffff:127.0.0.1"}, "auth": {"mode": "none"}, "plugins": {"resp": {"port": port}}}
+    shared = {**settings, "store": database.url(database.create_database()), "cache": "none"}
+
+    async with create_app(shared).lifespan(), create_app(shared).lifespan():
+        assert is_listening(port)
+        with pytest.raises(SettingsError, match="'resp': cannot listen on"):
+            await create_app({**settings, "profile": "memory"}).lifespan().__aenter__()
+    assert not is_listening(port)
 
 
 @pytest.mark.slow
