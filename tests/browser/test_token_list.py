@@ -315,3 +315,19 @@ def test_damaged_tokens_are_reported_and_reset(open_console: ConsoleFactory, tmp
         console.fill_new_token("lost", "a/")
         assert api.get("/whoami", headers=authorize(submit(console))).is_success
         expect(console.button("Reset stored tokens")).to_have_count(0)
+
+
+@pytest.mark.slow
+def test_an_edit_removes_the_error_of_a_token_dialog(open_console: ConsoleFactory, api: httpx.Client) -> None:
+    """The errors are about a token and a name that the user has replaced."""
+    console = log_in(open_console, api, new_token())
+    expect(console.alert).to_contain_text("not valid")
+    console.dialog("Token").get_by_label("Token", exact=True).fill(OPERATOR)
+    expect(console.alert).to_be_hidden()
+    console.press("Use token")
+
+    dialog = console.fill_new_token("operator", "shop/")
+    console.press("Create token")
+    expect(console.alert).to_be_visible()
+    dialog.get_by_label("Name").fill("another")
+    expect(console.alert).to_be_hidden()

@@ -175,8 +175,8 @@ def test_the_tree_shows_when_keys_expire(console: Console, client: Client, key: 
     """The column follows changes and the time."""
     fill(console, client, key, "a")
     expect(console.row("a")).to_contain_text("never")
-    client.put(f"{key}/a", 1, ttl_s=9000)
-    expect(console.row("a")).to_contain_text("in 2h")
+    client.put(f"{key}/a", 1, ttl_s=12_600)
+    expect(console.row("a")).to_contain_text("in 3h")
     console.page.clock.set_fixed_time("2100-01-01")
     expect(console.row("a")).to_contain_text("expired")
 

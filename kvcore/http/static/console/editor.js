@@ -13,7 +13,7 @@ import { currentHealth } from "./health.js";
 import { openHistory } from "./history.js";
 import { loadImage } from "./image.js";
 import { startMenu } from "./menu.js";
-import { clearNotices, showError, showResult } from "./notices.js";
+import { clearNotices, hideErrorWhen, showError, showResult } from "./notices.js";
 import { confirmAction, confirmMediaType } from "./confirm.js";
 import { sleep } from "./polling.js";
 import { openRename, startRename } from "./rename.js";
@@ -22,6 +22,7 @@ import { offerUndo } from "./undo.js";
 import { decode, hexDump } from "./value.js";
 import {
   TEXT_TYPE,
+  findSyntaxError,
   getEditedValue,
   getValueText,
   hasWrongCharset,
@@ -41,6 +42,8 @@ import {
 
 const PREVIEW_CHARACTERS = 400;
 const BUSY_POLL_MS = 50;
+/** The node refuses a name, a value, a media type or a time to live with these statuses. */
+const REFUSAL_STATUSES = [400, 403, 413, 414, 415, 422];
 const EXPIRED_MESSAGE = "This key has expired. If you save it again without a time to live, it never expires.";
 const CHARSET_MESSAGE = "This text needs UTF-8, so it was not saved. Set charset=utf-8 in the media type, or use ASCII.";
 /** @type {Record<string, number>} */
@@ -310,9 +313,11 @@ async function save(
 ) {
   if (isBusy || !form.reportValidity()) return; // "Save anyway" does not submit the form
   clearNotices();
-  const syntaxError = quotePlainWords();
+  const syntaxError = findSyntaxError();
   if (syntaxError !== null) return warnOfInvalidJson(syntaxError);
-  if (hasWrongCharset()) return showError("key-alert", CHARSET_MESSAGE);
+
+  quotePlainWords();
+  if (hasWrongCharset()) return warnOfWrongCharset();
 
   const ttl = getTtl();
   const previous = current;
@@ -380,6 +385,19 @@ function warnOfInvalidJson(syntaxError) {
     element("p", { class: "note" }, syntaxError),
     button("Save as text", saveAsText),
   );
+  hideErrorWhen("key-alert", () => findSyntaxError() === null);
+}
+
+function warnOfWrongCharset() {
+  showError("key-alert", CHARSET_MESSAGE);
+  hideErrorWhen("key-alert", () => !hasWrongCharset());
+}
+
+/** Only the node can tell whether an edit corrects what the node has refused, so any edit removes the error. */
+function hideErrorAfterEdit() {
+  const readFields = () => [currentKey(), mediaTypeField.value, ttlField.value, getValueText()].join("\n");
+  const refusedFields = readFields();
+  hideErrorWhen("key-alert", () => readFields() !== refusedFields);
 }
 
 /** @param {boolean} isRename */
@@ -449,6 +467,7 @@ async function showFailure(error, previous, key, label, retry) {
         ]
       : [];
     showError("key-alert", remote, ...retryPrompt);
+    if (remote instanceof Problem && REFUSAL_STATUSES.includes(remote.status)) hideErrorAfterEdit();
     return;
   }
 
@@ -474,6 +493,7 @@ async function showFailure(error, previous, key, label, retry) {
       button(label, () => void retry(condition, hasExpired ? null : expiry, remote?.media_type ?? null)),
     ),
   );
+  hideErrorWhen("key-alert", () => currentKey() !== key); // the user has given a new key another name
 }
 
 /** @param {Entry} entry */

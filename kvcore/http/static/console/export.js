@@ -11,7 +11,7 @@ import { FROM_STORE, VALUES_TIMEOUT_MS, readEntry } from "./entries.js";
 import { MAX_PAGE_KEYS, readKeyPage, withRetries } from "./folders.js";
 import { formatBytes, formatCount, formatKey } from "./format.js";
 import { findRawMembers } from "./json.js";
-import { clearNotices, showBackgroundResult, showError } from "./notices.js";
+import { clearNotices, hideErrorWhen, hideObsoleteErrors, showBackgroundResult, showError } from "./notices.js";
 import { encodeBase64 } from "./value.js";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
@@ -31,7 +31,11 @@ const encoder = new TextEncoder();
  */
 export async function exportFolder(prefix) {
   clearNotices();
-  if (!byId("export-bar").hidden) return showError("list-alert", "Another export is running. Wait for it, or stop it.");
+  if (!byId("export-bar").hidden) {
+    showError("list-alert", "Another export is running. Wait for it, or stop it.");
+    hideErrorWhen("list-alert", () => byId("export-bar").hidden);
+    return;
+  }
 
   const controller = new AbortController();
   byId("export-stop").onclick = () => controller.abort();
@@ -46,6 +50,7 @@ export async function exportFolder(prefix) {
     if (!controller.signal.aborted) showError("list-alert", error);
   }
   byId("export-bar").hidden = true;
+  hideObsoleteErrors();
 }
 
 /**
@@ -70,7 +75,7 @@ async function saveFile(prefix, signal) {
   if (isComplete && count === 0) return showBackgroundResult("There are no keys to export. No file was saved.");
 
   const name = download(file, `${prefix.replace(/[/:]+$/, "") || "kvcore"}${isComplete ? "" : ".incomplete"}.jsonl`);
-  showBackgroundResult(`Exported ${formatCount(count, "key")} to ${name}.`);
+  showBackgroundResult(`Exported ${formatCount(count, "key")} to ${name}. To load this file, use “kvctl import”.`);
   if (isComplete) return;
 
   const items = unreadableKeys.slice(0, MAX_LISTED_KEYS).map((key) => element("li", {}, formatKey(key)));

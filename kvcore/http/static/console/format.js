@@ -23,6 +23,10 @@ const UNITS = [
   ["minute", 60],
   ["second", 1],
 ];
+// Times are rounded down, so that they never overstate the time left for an undo. A small count would lose too much,
+// so below these counts a time gets the next smaller unit: "in 47 hours" instead of "in 1 day".
+const MIN_FUTURE_COUNT = 3;
+const MIN_PAST_COUNT = 2;
 
 /**
  * Return a key with names such as ‹TAB› for its invisible characters. A long key loses its middle.
@@ -139,7 +143,8 @@ export function updateTimes() {
 /** @param {Element} timeElement */
 function updateTime(timeElement) {
   const seconds = (Date.parse(timeElement.getAttribute("datetime") ?? "") - Date.now()) / 1000;
-  const [unit, size] = UNITS.find(([, size]) => Math.abs(seconds) >= size) ?? ["second", 1];
+  const minCount = seconds > 0 ? MIN_FUTURE_COUNT : MIN_PAST_COUNT;
+  const [unit, size] = UNITS.find(([, size]) => Math.abs(seconds) >= minCount * size) ?? ["second", 1];
   const format = timeElement.classList.contains("short") ? RELATIVE_SHORT : RELATIVE;
   const text = Math.abs(seconds) < 1 ? "now" : format.format(Math.trunc(seconds / size), unit);
   setText(timeElement, (seconds < 0 && timeElement.getAttribute("data-past")) || text);

@@ -12,7 +12,7 @@ import { updateTimes } from "./format.js";
 import { pollHealth, startHealth } from "./health.js";
 import { leaveKeys, showKeys, startKeys } from "./keys.js";
 import { startLive } from "./live.js";
-import { clearNotices, showResult } from "./notices.js";
+import { clearNotices, showResult, startNotices } from "./notices.js";
 import { showSettings, startSettings } from "./settings.js";
 import { showStatus, startStatus } from "./status.js";
 import { askForToken, startToken } from "./token.js";
@@ -92,6 +92,7 @@ byId("dismiss").addEventListener("click", () => {
   showResult("");
   byId("main").focus({ preventScroll: true }); // the button is gone
 });
+startNotices();
 startStatus();
 startHealth();
 startCluster();

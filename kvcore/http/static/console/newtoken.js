@@ -7,7 +7,7 @@ import { describeGrant, hasScope } from "./caller.js";
 import { copy } from "./copy.js";
 import { byId, element, setChildren, setText } from "./elements.js";
 import { formatCount, formatDateTime } from "./format.js";
-import { clearNotices, showError } from "./notices.js";
+import { clearNotices, hideErrorWhen, showError } from "./notices.js";
 import { encodeBase64 } from "./value.js";
 
 const DAY_MS = 86_400_000;
@@ -28,6 +28,8 @@ const expiryField = byId("new-token-expiry");
  * lost, the name would be taken by a token that nobody knows.
  */
 let secret = "";
+/** True if the form has changed since the last request. */
+let isEdited = false;
 
 /**
  * Connect the dialogs.
@@ -36,6 +38,7 @@ let secret = "";
  */
 export function startNewToken(onClose) {
   form.addEventListener("input", updateFields);
+  form.addEventListener("input", () => (isEdited = true));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     void create();
@@ -147,6 +150,7 @@ async function create() {
 
   const name = byId("new-token-name").value;
   const body = JSON.stringify({ name, scopes: readScopes(), prefixes: readPrefixes(), expires_at: readExpiry(), token: secret });
+  isEdited = false;
   form.ariaBusy = "true";
   byId("new-token-cancel").disabled = true;
   try {
@@ -156,6 +160,8 @@ async function create() {
   } catch (error) {
     const isUncertain = error.document.outcome === "unknown";
     showError("new-token-alert", error, isUncertain ? "It is safe to press “Create token” again." : null);
+    // After an edit, the user still needs to know that the token may exist.
+    if (!isUncertain) hideErrorWhen("new-token-alert", () => isEdited);
   } finally {
     form.ariaBusy = null;
     byId("new-token-cancel").disabled = false;

@@ -9,6 +9,20 @@ import { renderAddresses } from "./format.js";
 
 /** @typedef {import("./elements.js").Child} Child */
 
+const BUTTON_GAP_PX = 8;
+
+/** For the id of an alert, the check whether its error no longer applies. @type {Map<string, () => boolean>} */
+const obsoleteChecks = new Map();
+
+/** Check the errors after each edit, and tell the style sheet how much space the result takes. */
+export function startNotices() {
+  document.addEventListener("input", hideObsoleteErrors);
+
+  const bar = byId("result-bar");
+  const publishHeight = () => document.documentElement.style.setProperty("--result-height", `${bar.offsetHeight}px`);
+  new ResizeObserver(publishHeight).observe(bar);
+}
+
 /** Remove all messages. A result with "Undo" stays until the next result, so the user can look around first. */
 export function clearNotices() {
   if (byId("undo-buttons").hidden) showResult("");
@@ -28,6 +42,19 @@ export function showResult(text, onUndo = null) {
   byId("result").textContent = text;
   byId("undo").onclick = onUndo;
   byId("undo-buttons").hidden = onUndo === null;
+  uncoverLastButtons();
+}
+
+/** On a phone, the result lies on top of the page. Scroll if the result covers the buttons at the end of a view. */
+function uncoverLastButtons() {
+  const bar = byId("result-bar").getBoundingClientRect();
+  if (bar.height === 0) return;
+
+  for (const id of ["save", "tree-foot", "more-deletions", "more-tokens"]) {
+    const { top, bottom } = byId(id).getBoundingClientRect();
+    const isCovered = bottom > bar.top && top < innerHeight;
+    if (isCovered) scrollBy(0, bottom - bar.top + BUTTON_GAP_PX);
+  }
 }
 
 /**
@@ -38,6 +65,7 @@ export function showResult(text, onUndo = null) {
 export function showBackgroundResult(text) {
   if (byId("undo-buttons").hidden) showResult(text);
   else byId("result").prepend(`${text} `);
+  uncoverLastButtons();
 }
 
 /**
@@ -66,6 +94,25 @@ export function showError(alertId, error, ...paragraphs) {
   );
   alert.hidden = false;
   alert.scrollIntoView({ block: "nearest" });
+  obsoleteChecks.delete(alertId);
+}
+
+/**
+ * Say when the error that an alert shows now no longer applies.
+ *
+ * @param {string} alertId
+ * @param {() => boolean} isObsolete
+ */
+export function hideErrorWhen(alertId, isObsolete) {
+  obsoleteChecks.set(alertId, isObsolete);
+}
+
+/** Hide the errors that no longer apply. Call this after a change that causes no "input" event. */
+export function hideObsoleteErrors() {
+  for (const [alertId, isObsolete] of obsoleteChecks) {
+    const alert = byId(alertId);
+    if (!alert.hidden && isObsolete()) alert.hidden = true;
+  }
 }
 
 /**

@@ -2,7 +2,7 @@
  * The text editor: CodeMirror, with JSON as its only language.
  *
  * No other module knows CodeMirror. They use `text`, `isReadOnly`, `open`, `update`, `replace`, `setLanguage` and `focus`,
- * which take and return only strings and booleans.
+ * which take and return only strings and booleans. As with a text area, an edit causes an "input" event.
  *
  * The editor is in a shadow root because of the Content-Security-Policy, which forbids <style> elements. In a shadow
  * root, CodeMirror adds its styles as a constructed style sheet instead.
@@ -94,6 +94,10 @@ class CodeEditor {
       EditorView.lineWrapping,
       EditorView.contentAttributes.of({ "aria-label": label }),
       EditorView.domEventHandlers({ beforeinput: replaceSelection }),
+      // The browser sends no event for the edits that CodeMirror makes itself, such as a deletion or an undo.
+      EditorView.updateListener.of((/** @type {any} */ update) => {
+        if (update.docChanged) parent.dispatchEvent(new Event("input", { bubbles: true }));
+      }),
     ];
     const root = parent.attachShadow({ mode: "open" });
     this.view = new EditorView({ root, parent: /** @type {any} */ (root) });

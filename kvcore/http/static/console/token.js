@@ -56,6 +56,7 @@ export function startToken(isValid, describe, onChange) {
     dialog.close();
   });
   byId("token-cancel").addEventListener("click", () => dialog.close());
+  field.addEventListener("input", () => showTokenError(""));
 }
 
 /**

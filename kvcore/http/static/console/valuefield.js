@@ -9,7 +9,7 @@
 import { byId, setChildren, setText } from "./elements.js";
 import { loadImage } from "./image.js";
 import { indentJson, isJson, isJsonString, detectOneLineStyle, collapseJson, looksLikeJson } from "./json.js";
-import { showError } from "./notices.js";
+import { hideErrorWhen, hideObsoleteErrors, showError } from "./notices.js";
 import { TextEditor } from "./texteditor.js";
 import { decode, getCharset, hexDump, isJsonType, toEditable } from "./value.js";
 
@@ -55,6 +55,7 @@ export function startValueField() {
   mediaTypeField.addEventListener("input", applyMediaType);
   byId("as-json").addEventListener("change", editAsJson);
   byId("as-text").addEventListener("change", editAsText);
+  byId("value-kind").addEventListener("change", hideObsoleteErrors);
   byId("format").addEventListener("click", () => {
     if (isJson(editor.text)) editor.replace(indentJson(editor.text));
     editor.focus();
@@ -92,8 +93,11 @@ function editAsText() {
   if (!isString && !wasString) return setMediaType(isJsonType(originalType) ? TEXT_TYPE : originalType);
 
   showString(isString ? text : JSON.stringify(text));
-  if (unquoted === null)
-    showError("key-alert", "This string has characters or mixed line breaks that “Text” would change. Edit it as JSON.");
+  if (unquoted !== null) return;
+
+  const refusedText = editor.text;
+  showError("key-alert", "This string has characters or mixed line breaks that “Text” would change. Edit it as JSON.");
+  hideErrorWhen("key-alert", () => editor.text !== refusedText);
 }
 
 /**
@@ -194,6 +198,7 @@ function showText(text, hasJsonType, isUpdate) {
 export function replaceValue(value, mediaType) {
   showValue(value, mediaType);
   isReplaced = true;
+  hideObsoleteErrors();
 }
 
 /**
@@ -230,20 +235,25 @@ export function hasWrongCharset() {
   return getSource() !== originalText && /\P{ASCII}/u.test(editor.text);
 }
 
-/**
- * If the value must be JSON but is plain words, make it a JSON string, as `kvctl put` does.
- *
- * A text that is probably a mistake stays as it is. That includes words that replace another kind of JSON value, and
- * words such as `False`: if that silently became a string, a program would take the flag for true.
- *
- * @returns {string | null} the syntax error of such a text
- */
-export function quotePlainWords() {
+/** Return true if the editor's text must be JSON to be saved. */
+function needsJson() {
   const mediaType = mediaTypeField.value;
   // The node stores invalid JSON under a type such as application/ld+json. Such a value can still get a new expiry.
   const isEdited = isValueChanged() || mediaType !== savedType;
   const mustBeJson = STRICT_JSON_TYPE.test(mediaType) || (isJsonType(mediaType) && isEdited);
-  if (originalText === null || unquoted || !mustBeJson) return null;
+  return originalText !== null && unquoted === null && mustBeJson;
+}
+
+/**
+ * Return the syntax error of a text that must be JSON and is probably a mistake, or null.
+ *
+ * That includes words that replace another kind of JSON value, and words such as `False`: if that silently became a
+ * string, a program would take the flag for true.
+ *
+ * @returns {string | null}
+ */
+export function findSyntaxError() {
+  if (!needsJson()) return null;
 
   const { text } = editor;
   try {
@@ -252,12 +262,18 @@ export function quotePlainWords() {
     const changesKind = isJson(originalText) && typeof JSON.parse(originalText) !== "string";
     const isMistyped = looksLikeJson(text) || MISTYPED_LITERAL.test(text);
     if (isMistyped || changesKind || isReplaced) return /** @type {Error} */ (error).message;
-
-    // People press Enter after a single line out of habit. But a line break that was stored must stay.
-    const words = text === originalText ? text : text.replace(/^(.+)\n+$/, "$1");
-    showString(JSON.stringify(words.replaceAll("\n", lineBreak)), true);
   }
   return null;
+}
+
+/** If the value must be JSON but is plain words, make it a JSON string, as `kvctl put` does. */
+export function quotePlainWords() {
+  const { text } = editor;
+  if (!needsJson() || isJson(text)) return;
+
+  // People press Enter after a single line out of habit. But a line break that was stored must stay.
+  const words = text === originalText ? text : text.replace(/^(.+)\n+$/, "$1");
+  showString(JSON.stringify(words.replaceAll("\n", lineBreak)), true);
 }
 
 /**
