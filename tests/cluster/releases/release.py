@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.3.1"
-PREVIOUS_COMMIT: Final = "deffdab3fadcda849e7cd1ff2e9fef537324af47"
+PREVIOUS_VERSION: Final = "0.4.0"
+PREVIOUS_COMMIT: Final = "9c7f47991671105845140351a33e5ccc68c288ad"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
