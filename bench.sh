@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs the benchmark. See docs/reference/benchmark.md.
-#   ./bench.sh           all parts, in about 30 minutes
+#   ./bench.sh           all parts, in about 35 minutes
 #   ./bench.sh rates     one part
 #   ./bench.sh publish   copy the saved results to the documentation; `publish rates` copies one part
 #   ./bench.sh --help    all parts and options

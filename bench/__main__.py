@@ -22,7 +22,7 @@ from bench.context import BenchContext, progress
 from bench.measure import Sample
 from bench.parts import PARTS
 from bench.results import FIGURES, Result, format_label, format_number
-from bench.systems import ROOT, SYSTEMS
+from bench.systems import ALL_SYSTEMS, ROOT
 from kvcore import __version__
 
 _COMMANDS: Final = {
@@ -59,11 +59,12 @@ def _parse_options() -> argparse.Namespace:
         epilog="parts and commands:\n" + "\n".join(f"  {name:14}{text}" for name, text in descriptions.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
+    systems = list(ALL_SYSTEMS)
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help="parts to run (default: all), or one command")
     add("--runs", type=int, help="repetitions (default: 1 for queue, otherwise 3)")
     add("--seconds", type=int, help="length of each measurement (default: 30 for rates, 1 for clients, otherwise 2)")
-    add("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="SYSTEM", help="any of: %(choices)s")
+    add("--only", nargs="+", choices=systems, default=systems, metavar="SYSTEM", help="any of: %(choices)s")
     add("--quick", action="store_true", help="try the benchmark with one short run on small data sets")
     add(
         "--output", type=Path, default=ROOT / ".bench", metavar="FOLDER", help="where to save results (default: .bench)"
@@ -96,7 +97,7 @@ def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> 
         traceback.print_exc()
         context.skipped.add(f"the rest of this part, which failed with {type(error).__name__}")
         completed = False
-    if left_out := [name for name in SYSTEMS if name not in context.only]:
+    if left_out := [name for name in ALL_SYSTEMS if name not in context.only]:
         context.skipped.add(f"by --only: {', '.join(left_out)}")
     extent = f"{runs} × {context.seconds} s" if PARTS[part].seconds else f"{runs} × each case"
     environment = _describe_environment(context, extent)

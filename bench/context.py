@@ -22,6 +22,20 @@ def progress(message: str) -> None:
     print(time.strftime("%H:%M:%S"), message, file=sys.stderr, flush=True)
 
 
+def _build_amqp_url(rabbit: RabbitCluster) -> str:
+    return f"amqp://{rabbit.username}:{rabbit.password}@{rabbit.hosts[0]}/"
+
+
+def is_queue_empty(rabbit: RabbitCluster, queue: str) -> bool:
+    """Return True if no message waits for a worker."""
+
+    async def queue_depth() -> int | None:
+        async with await aio_pika.connect(_build_amqp_url(rabbit)) as broker, broker.channel() as channel:
+            return (await channel.declare_queue(queue, passive=True)).declaration_result.message_count
+
+    return asyncio.run(queue_depth()) == 0
+
+
 class Backends:
     """Redis with Sentinel, a RabbitMQ cluster and PostgreSQL."""
 
@@ -37,7 +51,7 @@ class Backends:
         self.groups = (self.redis, self.rabbit, self.postgres)
         self.versions = [group.version for group in self.groups]
         self.processes = [process for group in self.groups for process in group.processes]
-        self.amqp_url = f"amqp://{self.rabbit.username}:{self.rabbit.password}@{self.rabbit.hosts[0]}/"
+        self.amqp_url = _build_amqp_url(self.rabbit)
         self._monitor = stack.enter_context(psycopg.connect(self.database_url("postgres"), autocommit=True))
         # Raise the limits that suit fault tests, because full load would cause evictions and failovers.
         redis_command(self.redis.master.port, "CONFIG", "SET", "maxmemory", "1gb", password=self.redis.password)
@@ -51,13 +65,8 @@ class Backends:
 
     def is_drained(self, queue: str) -> bool:
         """Return True if no message waits in the queue and no client uses the database."""
-
-        async def queue_depth() -> int | None:
-            async with await aio_pika.connect(self.amqp_url) as broker, broker.channel() as channel:
-                return (await channel.declare_queue(queue, passive=True)).declaration_result.message_count
-
         active_clients_sql = "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend' AND state <> 'idle'"
-        return self._monitor.execute(active_clients_sql).rowcount == 1 and asyncio.run(queue_depth()) == 0
+        return self._monitor.execute(active_clients_sql).rowcount == 1 and is_queue_empty(self.rabbit, queue)
 
 
 @dataclass
@@ -79,6 +88,11 @@ class BenchContext:
             self._backends = Backends(self.stack)
         self.versions.update(self._backends.versions)
         return self._backends
+
+    def stop_backends(self) -> None:
+        """Stop the backends until their next use. The systems that use them must have stopped."""
+        self._backends = None
+        self.stack.close()
 
     def skip(self, name: str, reason: Exception) -> None:
         progress(f"skipping {name}: {reason}")

@@ -87,7 +87,8 @@ def _measure_revision(revision: str, only: list[str]) -> Counts:
         _git("-C", str(clone), "checkout", commit)
         path = clone / BASELINE.relative_to(ROOT)
         path.write_bytes(msgspec.json.encode(Counts("", {})))
-        command = [str(clone / "bench.sh"), "baseline", "--only", *only]
+        systems = [name for name in only if name in instructions.SYSTEMS]  # an old revision may not know the others
+        command = [str(clone / "bench.sh"), "baseline", "--only", *systems]
         environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}  # the same Python
         if subprocess.run(command, check=False, cwd=clone, env=environment).returncode:
             sys.exit(f"Commit {commit[:10]} could not be measured.")

@@ -79,7 +79,7 @@ def wait_until_idle(system: System) -> None:
         before_s = cpu_s([system.server, *system.workers])
         time.sleep(0.05)  # the interval over which CPU time is compared
         quiet = cpu_s([system.server, *system.workers]) == before_s
-        return quiet and (not system.queue or system.context.backends.is_drained(system.queue))
+        return quiet and system.is_drained()
 
     wait_until(is_idle, timeout_s=120, what=f"{system.name} is idle")
 

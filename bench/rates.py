@@ -1,14 +1,14 @@
-"""The part of the benchmark that checks the rates and latencies that a production node is required to reach."""
+"""The part of the benchmark that checks the rates and latencies that kvcore is required to reach."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import Final
 
 from bench.context import BenchContext
 from bench.measure import HOT_KEYS, Sample, fixed_load, wait_until_idle
-from bench.systems import FastApiService, Production, start_available
+from bench.systems import FastApiService, LocalStack, Production, start_available
 
 _HITS, _MISSES, _WRITES = 1000, 100, 200
 """Requests per second."""
@@ -20,9 +20,21 @@ REQUIREMENTS: Final = {_HIT: 10, _MISS: 50, _WRITE: 30}
 
 
 def rates(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    """Latency and CPU of kvcore production and FastAPI at the required rates of reads and writes."""
+    """Latency and CPU of one production node, FastAPI and the full stack at the required rates."""
+    with ExitStack() as single_nodes:
+        yield from _take_turns(
+            context, [Production(context, single_nodes), FastApiService(context, single_nodes)], runs
+        )
+
+    # Idle servers use CPU time too, so the full stack never runs beside the other systems or their backends.
+    context.stop_backends()
+    yield from _take_turns(context, [LocalStack(context, stack)], runs)
+
+
+def _take_turns(
+    context: BenchContext, candidates: Sequence[Production | FastApiService | LocalStack], runs: range
+) -> Iterator[Sample]:
     miss_keys = max(HOT_KEYS, _MISSES * context.seconds)  # each read needs a new key, because it fills the cache
-    candidates: list[Production | FastApiService] = [Production(context, stack), FastApiService(context, stack)]
     running = start_available(candidates)
 
     for run in runs:

@@ -58,7 +58,7 @@ def _format_cell(result: Result, medians: Sample, figure: str) -> str:
 
 def check_requirements(result: Result) -> str:
     """Return a table that says whether each required rate was met: the median p99 is in time, and nothing failed."""
-    names = ("p99_ms", "cores", "steal_percent")
+    names = ("p50_ms", "p99_ms", "cores", "steal_percent")
     rows = [["load", "system", "required p99 ms", *(FIGURES[name] for name in names), "result"]]
     for sample in result.medians():
         limit_ms, p99_ms = REQUIREMENTS[sample.case], sample.figures["p99_ms"]

@@ -18,9 +18,10 @@ import httpx
 import psycopg
 from redis import Redis
 
-from bench.context import BenchContext, progress, temporary_folder
+from bench.context import BenchContext, is_queue_empty, progress, temporary_folder
 from bench.data import BATCH, VALUE_BYTES, fill_postgresql, fill_sqlite, make_key, make_value
 from bench.load import Operation, Request, request, run_load, send
+from deploy.local.topology import DEFAULT_CACHE_MAX_KEYS, Topology
 from deploy.servers import MissingServerError, ServerError, ServerProcess, Service
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
@@ -71,6 +72,10 @@ class System(ABC):
     def recover(self) -> None:
         """Restart the server if the previous load broke it."""
         self.server.start()
+
+    def is_drained(self) -> bool:
+        """Return True if no queued write is waiting."""
+        return not self.queue or self.context.backends.is_drained(self.queue)
 
     def get(self, key: str) -> Request:
         return request("GET", f"/kv?key={key}", token=self.token)
@@ -247,6 +252,31 @@ class Production(PostgresBacked):
         self._start_with({**settings, **cache}, workers=1)
 
 
+class LocalStack(System):
+    """The stack of `./start.sh local` with its defaults. It has its own servers, and is used through NGINX."""
+
+    name = "kvcore full stack"
+    queue = "kvcore.writes"
+
+    def start(self) -> None:
+        topology = Topology(port=self.port, settings={"cache.redis.max_keys": DEFAULT_CACHE_MAX_KEYS})
+        self._stack.enter_context(topology)
+        self._rabbit = topology.rabbit
+
+        self.server = topology.proxy.process
+        self.workers = topology.service.workers
+        self.backends = [process for process in topology.processes if process not in (self.server, *self.workers)]
+
+        groups = (topology.proxy, topology.redis, topology.rabbit, topology.database)
+        self.context.versions.update(group.version for group in groups)
+
+    def is_drained(self) -> bool:
+        return is_queue_empty(self._rabbit, self.queue)
+
+    def clear_cache(self) -> None:
+        httpx.post(f"{self.url}/admin/cache/clear", json={}, timeout=60, trust_env=False).raise_for_status()
+
+
 class FastApiService(System):
     """The FastAPI service and its worker."""
 
@@ -348,6 +378,10 @@ SYSTEMS: Final[dict[str, type[System]]] = {
     "consul": Consul,
     "webdis": Webdis,
 }
+"""The systems that the part `systems` runs side by side."""
+
+ALL_SYSTEMS: Final[dict[str, type[System]]] = {**SYSTEMS, "local": LocalStack}
+"""The choices of `--only`. Only the part `rates` measures the local stack."""
 
 S = TypeVar("S", bound=System)
 
@@ -356,7 +390,7 @@ def start_available(systems: Iterable[S]) -> list[S]:
     """Start and return the systems that are selected and installed."""
     running = []
     for system in systems:
-        if isinstance(system, tuple(SYSTEMS[name] for name in system.context.only)):
+        if isinstance(system, tuple(ALL_SYSTEMS[name] for name in system.context.only)):
             progress(f"starting {system.name}")
             try:
                 system.start()

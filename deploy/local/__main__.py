@@ -20,7 +20,7 @@ from typing import Final, NoReturn
 import psutil
 
 from deploy.local.data import claim_data_folder
-from deploy.local.topology import Topology
+from deploy.local.topology import DEFAULT_CACHE_MAX_KEYS, Topology
 from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process_tree import is_alive
 from deploy.servers.service import SettingValue
@@ -104,7 +104,7 @@ def _read_cache_limits() -> tuple[str, int]:
     if not re.fullmatch(r"[1-9][0-9]*[kmg]b?|[1-9][0-9]{6,}", max_memory, re.IGNORECASE):
         sys.exit(f"start.sh: CACHE_MAX_MEMORY is {max_memory!r}, but must be a whole number with a unit, such as 100mb")
 
-    max_keys = os.environ.get("CACHE_MAX_KEYS") or "10000"
+    max_keys = os.environ.get("CACHE_MAX_KEYS") or str(DEFAULT_CACHE_MAX_KEYS)
     if not re.fullmatch(r"[1-9][0-9]*", max_keys):
         sys.exit(f"start.sh: CACHE_MAX_KEYS is {max_keys!r}, but must be a positive whole number, such as 10000")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from deploy.nginx.configuration import render, render_resp
 from deploy.nginx.proxy import Proxy
@@ -22,6 +22,9 @@ from deploy.servers.ports import HOST, free_port, is_free
 from deploy.servers.production import connection_settings, migrate
 from deploy.servers.service import SettingValue
 from kvcore.config import build_limits
+
+DEFAULT_CACHE_MAX_KEYS: Final = 10_000
+"""The `cache.redis.max_keys` of `./start.sh local`."""
 
 
 class Topology(ServerGroup):

@@ -5,18 +5,22 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from contextlib import ExitStack
 from itertools import product
 from pathlib import Path
 
+import psutil
 import pytest
 
 from bench import publish, report
+from bench.context import BenchContext
 from bench.measure import Sample
 from bench.parts import PARTS
 from bench.rates import REQUIREMENTS
 from bench.results import Result, format_range
 from bench.systems import ROOT
 from deploy.local.topology import Topology
+from deploy.servers.process_tree import is_alive
 from tests.support.fixtures import require_tool, required
 
 
@@ -33,8 +37,9 @@ def test_a_ratio_is_computed_within_each_run() -> None:
 
 def test_the_median_of_each_system_decides_whether_a_rate_is_met() -> None:
     """The range shows the runs that had another result."""
+    case = "200 writes per second"
     samples = [
-        Sample({"p99_ms": p99_ms, "cores": 1.5, "steal_percent": run}, system=system, case="200 writes per second")
+        Sample({"p50_ms": 8, "p99_ms": p99_ms, "cores": 1.5, "steal_percent": run}, system=system, case=case)
         for system, latencies in {"ours": (12, 90, 29), "theirs": (31, 20, 40)}.items()
         for run, p99_ms in enumerate(latencies)
     ]
@@ -43,8 +48,8 @@ def test_the_median_of_each_system_decides_whether_a_rate_is_met() -> None:
 
     rows = [[cell.strip() for cell in line.split("|")[2:-1]] for line in table.splitlines()[2:]]
     assert rows == [
-        ["ours", "≤ 30", "29 (12–90)", "1.5 (1.5–1.5)", "1 (0–2)", "met"],
-        ["theirs", "≤ 30", "31 (20–40)", "1.5 (1.5–1.5)", "1 (0–2)", "not met"],
+        ["ours", "≤ 30", "8 (8–8)", "29 (12–90)", "1.5 (1.5–1.5)", "1 (0–2)", "met"],
+        ["theirs", "≤ 30", "8 (8–8)", "31 (20–40)", "1.5 (1.5–1.5)", "1 (0–2)", "not met"],
     ]
 
 
@@ -68,6 +73,31 @@ def test_publishing_one_part_keeps_the_versions_of_the_others(tmp_path: Path, mo
 
 
 @pytest.mark.slow
+@pytest.mark.servers
+def test_the_full_stack_is_measured_alone() -> None:
+    """The full stack serves each load, and no idle server of one system runs while the other system is measured."""
+    required(Topology.check_installed)
+    unrelated = list_servers()
+    processes: dict[str, set[psutil.Process]] = {}
+    errors = {}
+
+    with ExitStack() as backends, ExitStack() as stack:
+        context = BenchContext(backends, seconds=1, quick=True, only=["production", "local"])
+        for sample in PARTS["rates"].measure(context, stack, range(1)):
+            processes[sample.system] = list_servers() - unrelated
+            errors[sample.system, sample.case] = sample.errors
+
+    assert errors == dict.fromkeys(product(("kvcore production", "kvcore full stack"), REQUIREMENTS), 0)
+    assert all(processes.values())
+    assert processes["kvcore production"] & processes["kvcore full stack"] == set()
+
+
+def list_servers() -> set[psutil.Process]:
+    """Return the child processes that have network sockets. The watchdog, which outlives all servers, has none."""
+    return {child for child in psutil.Process().children() if is_alive(child) and child.net_connections()}
+
+
+@pytest.mark.slow
 @pytest.mark.nightly
 @pytest.mark.servers
 @pytest.mark.timeout(600)
@@ -77,10 +107,10 @@ def test_every_part_has_results(tmp_path: Path) -> None:
     require_tool("wrk")
     require_tool("etcd")
     require_tool("etcdctl")
-    options = ["--quick", f"--output={tmp_path}", "--only", "embedded", "production", "fastapi", "etcd"]
+    options = ["--quick", f"--output={tmp_path}", "--only", "embedded", "production", "local", "fastapi", "etcd"]
     subprocess.run([sys.executable, "-m", "bench", *options], check=True)
     assert [part for part, result in report.load(tmp_path).items() if result.samples] == list(PARTS)
 
     rates = report.load(tmp_path)["rates"]
-    for system, case in product(("kvcore production", "FastAPI"), REQUIREMENTS):
+    for system, case in product(("kvcore production", "FastAPI", "kvcore full stack"), REQUIREMENTS):
         assert rates.series(system, case, "cores")[0] > 0
