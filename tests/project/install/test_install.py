@@ -289,6 +289,15 @@ def test_uv_installs_the_tested_versions_and_changes_no_file(checkout: Path) -> 
     assert installed - tested == set()
 
 
+@pytest.mark.slow
+def test_uv_takes_kvcore_from_the_clone_for_the_group_dev(checkout: Path) -> None:
+    """The name `kvcore` in a registry may belong to anybody, so uv must not look there if `-e .` is forgotten."""
+    options = ("--group=dev", "--constraints=constraints.txt", f"--python={sys.executable}")
+    requirements = run("uv", "pip", "compile", *options, cwd=checkout)
+
+    assert f"-e {checkout.as_uri()}" in requirements.splitlines()
+
+
 def read_versions(text: str) -> set[tuple[str, str]]:
     """Return the names and versions in the lines of a requirements file. pip has no tested version."""
     pairs = re.findall(r"^(\S+)==(\S+)", text, re.MULTILINE)

@@ -40,7 +40,7 @@ def test_the_import_rules_name_every_plugin() -> None:
         assert [module for module in modules if module.startswith("kvcore_")] == PLUGINS
 
 
-@pytest.mark.parametrize("name", ["aio-pika", "aiormq", "psycopg", "redis", "uvicorn"])
+@pytest.mark.parametrize("name", ["aio-pika", "aiormq", "litestar", "psycopg", "redis", "uvicorn"])
 def test_a_library_whose_internals_are_used_has_a_version_cap(name: str) -> None:
     """Patch releases are allowed, and the next minor version is not. The extra for imports needs no cap."""
     extras = PROJECT["project"]["optional-dependencies"]
