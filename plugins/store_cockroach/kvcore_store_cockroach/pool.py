@@ -64,9 +64,12 @@ _FAILURE_COOLDOWN_S: Final = 10.0
 _IDLE_TIMEOUT_S: Final = 10.0
 """A connection that was not used for this time is closed, so that other processes can use the server's capacity."""
 _DISTANT_S: Final = 0.05
-"""If a round trip takes longer than this, all connections are opened in advance, and stay open while they are idle.
+"""If a round trip takes longer than this, the database is distant."""
+_DISTANT_IDLE_CONNECTIONS: Final = 3
+"""So many connections to a distant database are opened in advance, and stay open while they are idle.
 
-Opening a connection takes about 15 round trips. A call that found all connections busy could not wait that long.
+Opening a connection takes about 15 round trips, and a call cannot wait that long. Heavy writes make two calls at once,
+so a third connection serves small requests while the pool grows. More would keep other processes from connecting.
 """
 _FREE_CONNECTION_TIMEOUT_S: Final = 5.0
 """How long a process that has no connection keeps trying when the server is at its connection limit."""
@@ -451,7 +454,8 @@ class Database:
         # Use at most half of the server's connection limit, so that other nodes and kvctl can connect too.
         share = max(connection.limit // 2, 1) if connection.limit else self._settings.max_connections
         max_size = min(share, self._settings.max_connections)
-        await self._pool.resize(max_size if connection.round_trip_s > _DISTANT_S else 1, max_size)
+        min_size = _DISTANT_IDLE_CONNECTIONS if connection.round_trip_s > _DISTANT_S else 1
+        await self._pool.resize(min(min_size, max_size), max_size)
         return connection
 
     async def _order_addresses(self) -> list[ServerAddress]:

@@ -104,3 +104,19 @@ async def test_a_transaction_that_the_server_ends_as_idle_names_the_setting(test
     # After a timeout, the node reports the note of the cancellation.
     notes = getattr(caught.value.__cause__, "__notes__", [])
     assert "raise store.deadline_s" in " ".join([str(caught.value), *notes])
+
+
+async def test_an_idle_process_keeps_few_connections_to_a_distant_database(
+    test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pool grows under load, and then leaves the connections to other processes."""
+    monkeypatch.setattr("kvcore_store_cockroach.pool._IDLE_TIMEOUT_S", 1.0)
+    link = SlowLink(test_db.hosts[0], round_trip_s=0.06)
+
+    async with link.serve() as address, open_store(replace(test_db, hosts=(address,))) as store:
+        await fill_pool(store)
+
+        async def has_three_connections() -> bool:
+            return store.pool().open == 3
+
+        await eventually(has_three_connections, timeout_s=30, what="the idle connections are closed")
