@@ -520,6 +520,8 @@ async def _open_components(
     cache = CacheCoordinator(settings, cache_tier, tiers["store"], metrics, clock.tag, tuning)
     if "cache" in tiers:
         tasks.start("invalidator", cache.invalidator.run)
+    else:
+        tasks.start("probe", cache.invalidator.run_probes)
     stack.push_async_callback(cache.aclose)
 
     with suppress(TimeoutError):

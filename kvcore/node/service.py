@@ -52,6 +52,7 @@ from kvcore.node.reads import ReadPath
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.groups import TransactionPath
 from kvcore.node.transactions.operations import RefusedWrite, RevertRequest, TransactionOperation, TransactionResult
+from kvcore.node.tuning import HEAVY_HISTORY_WRITES
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
@@ -238,9 +239,14 @@ class KeyValueService:
         changed), `UnavailableError` (`outcome` says whether the write may have happened).
         """
         items = list(map(WriteItem, writes))
-        is_heavy = is_heavy or (len(writes) > 1 and any(self._history.covers(write.key) for write in writes))
+        is_heavy = is_heavy or self._has_heavy_history(writes)
         await self.serve_writes(items, ack, caller, is_heavy=is_heavy)
         return [item.result for item in items]
+
+    def _has_heavy_history(self, batch: Sequence[Write | Patch]) -> bool:
+        if len(batch) <= HEAVY_HISTORY_WRITES or not self._history.prefixes:
+            return False
+        return any(self._history.covers(operation.key) for operation in batch)
 
     def serve_writes(
         self, items: Iterable[WriteItem], ack: Ack | None, caller: str, *, is_heavy: bool = False
@@ -293,8 +299,9 @@ class KeyValueService:
         When the new values together exceed `max_bytes`, the patches that have not started get `OverloadedError`.
         `TransactionResult` describes the entry that a retry gets.
         """
+        patches = list(patches)
         items = list(map(PatchItem, patches))
-        await self.transactions.run(items, caller, max_bytes=max_bytes)
+        await self.transactions.run(items, caller, is_heavy=self._has_heavy_history(patches), max_bytes=max_bytes)
         return [item.result for item in items]
 
     async def revert(

@@ -15,12 +15,20 @@ HEAVY_WRITES: Final = 250
 """A request that writes more bytes or more keys than these is *heavy*.
 
 Heavy requests have their own calls to the store, which may take as long as the request and open no circuit breaker.
-Otherwise, on a slow link, small writes would wait behind them, and would fail with them.
+Otherwise, on a slow link, small writes would wait behind them, and would fail with them. While the store is
+down, heavy requests share the circuit breaker of small writes instead, so that they do not all wait for their deadline.
+"""
+HEAVY_HISTORY_WRITES: Final = 10
+"""A batch with more writes or patches than this is heavy if one of its keys has a history.
+
+Such a write locks a dozen rows, and reads the value that it replaces, which can have any size. A smaller batch is a
+small request, which must not wait behind an import.
 """
 HEAVY_TRANSACTION_DEADLINE_S: Final = 2.0
 """The lowest `Transaction.deadline_s` of a heavy request or a page.
 
 A store ends a transaction whose node is silent for most of that time, and the transfer of values counts as silence.
+So a page aims at half of its `Transaction.deadline_s`.
 """
 
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from kvcore.backends.operations import ReadResult, Write, WriteResult
-from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
+from kvcore.config.settings import CacheSettings, LimitSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
 from kvcore.errors import KvcoreError, UnavailableError, unwrap
 from kvcore.model import Ack, Entry
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -35,6 +35,12 @@ def make_settings(**overrides: Any) -> Settings:
         "worker": WorkerSettings(deadline_s=1.0),
     }
     return Settings(**(defaults | overrides))
+
+
+def settings_with_deadline(deadline_s: float, **overrides: Any) -> Settings:
+    """Return settings with this `store.deadline_s`, and with the deadlines of requests that follow from it."""
+    limits = LimitSettings(read_deadline_s=2.5 * deadline_s, write_deadline_s=2.5 * deadline_s)
+    return make_settings(store=StoreSettings(backend="fake", deadline_s=deadline_s), limits=limits, **overrides)
 
 
 class SingleKeyService:

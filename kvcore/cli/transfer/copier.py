@@ -76,12 +76,11 @@ class Copier:
 
     def _commit(self, values: dict[str, Value], reads: int) -> Iterator[tuple[str, Outcome]]:
         """Write the values in one transaction. If some keys fail it, write the other keys without them."""
-        size_bytes = sum(count_bytes(key, len(value.data)) for key, value in values.items())
+        if not values:
+            return
+
         try:
-            with self._group_size.measure(size_bytes):
-                self.client.transaction(self._build_operations(values))
-        except ConditionFailedError as error:
-            yield from self._resolve_conflicts(values, {failure.key for failure in error.operations}, reads)
+            conflict = self._send_transaction(values)
         except UnsupportedError:
             raise
         except RequestError as error:  # the node has lower limits, or refuses a key or a value
@@ -95,8 +94,20 @@ class Copier:
             for half in (keys[:middle], keys[middle:]):
                 yield from self._commit({key: values[key] for key in half}, reads)
         else:
-            for key in values:
-                yield key, "done"
+            if conflict is None:
+                yield from ((key, "done") for key in values)
+            else:
+                yield from self._resolve_conflicts(values, {failure.key for failure in conflict.operations}, reads)
+
+    def _send_transaction(self, values: dict[str, Value]) -> ConditionFailedError | None:
+        """Write the values. Return a conflict instead of raising it, because a conflict must not shrink the groups."""
+        size_bytes = sum(count_bytes(key, len(value.data)) for key, value in values.items())
+        with self._group_size.measure(size_bytes):
+            try:
+                self.client.transaction(self._build_operations(values))
+            except ConditionFailedError as error:
+                return error
+        return None
 
     def _resolve_conflicts(
         self, values: dict[str, Value], conflicts: set[str], reads: int

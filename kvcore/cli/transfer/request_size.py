@@ -9,11 +9,13 @@ from kvcore.system.page_size import PageSize
 
 _ROW_BYTES: Final = 256
 """Each key counts as at least this size, so that a database that is slow for each row gets fewer keys too."""
+_MAX_LATENCY_S: Final = 5.0
+"""Half of the time that the client waits for a response by default."""
 
 
 def create_request_size() -> PageSize:
     """Return the size of the requests of one command, in the bytes of `count_bytes`."""
-    return PageSize(start=256 << 10, minimum=16 << 10, maximum=2 << 20)
+    return PageSize(start=256 << 10, minimum=16 << 10, maximum=2 << 20, max_latency_s=_MAX_LATENCY_S)
 
 
 def count_bytes(key: str, value_bytes: int) -> int:

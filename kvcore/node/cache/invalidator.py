@@ -33,13 +33,17 @@ samples. A waiting process begins to take steps itself in these cases:
 Nobody is elected, and a process that starts assumes that it is the repairer. If there are several repairers, one wins
 the next compare-and-set, and the others go back to waiting. A paused repairer that wakes up loses in the same way. So
 two repairers cost one repeated step. With no repairer at all, the trust runs out, and reads go to the store.
+
+**When the store is down.** Requests then stop waiting for the store, and an untrusted cache is served. That suspends
+the staleness bound, so the store counts as down only if a *probe*, the read of one version, fails or gets no response
+within the whole of `store.deadline_s`. The probe runs beside the rounds. If it began only after a round had timed out,
+the two deadlines of 3 s would outlast the trust of 5 s, and cached reads would wait for a store that hangs.
 """
 
 import asyncio
 import logging
 import math
 from collections import deque
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from kvcore.backends.cache import Cache, RefreshRequest
@@ -60,6 +64,8 @@ logger = logging.getLogger(__name__)
 _INTERVAL_S: Final = 0.25
 _PATIENCE_S: Final = 1.25
 """How long a process waits for a checkpoint that stands still. A healthy repairer needs two intervals and a step."""
+_PROBE_MARGIN_S: Final = 0.5
+"""The probe of a store that hangs should time out this long before the trust in the cache ends."""
 _MAX_SAMPLES: Final = 64
 """Samples pile up while repairs fail. The oldest are then forgotten, which can only delay a confirmation."""
 _CLEAR_TIMEOUT_S: Final = 60.0
@@ -146,7 +152,7 @@ class Invalidator:
     Attributes:
         is_shared: Other processes use the cache too, and repair it from the same log.
         started: Set at the first confirmation or failure, or at once if the invalidator begins asleep.
-        store_is_down: The store did not respond in the last round.
+        store_is_down: The last probe has failed, and the store has not responded to the invalidator since it began.
     """
 
     def __init__(self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics) -> None:
@@ -181,7 +187,12 @@ class Invalidator:
         self._trusted_until = math.inf
         self._awake = asyncio.Event()
         self.started = asyncio.Event()
+
         self.store_is_down = False
+        self._store_responded_at = -math.inf
+        self._needs_probe = asyncio.Event()
+        # A healthy process also lags by up to `_PATIENCE_S`, and needs no probe.
+        self._probe_lag_s = max(_PATIENCE_S, settings.max_staleness_s - store.settings.deadline_s - _PROBE_MARGIN_S)
 
         if self.is_shared:
             self.distrust_cache()
@@ -200,6 +211,11 @@ class Invalidator:
         self._distrust_count += 1
         self._trusted_until = -math.inf
         self._awake.set()
+
+    def record_store_failure(self) -> None:
+        """Probe the store after a write has failed. With a shared cache, the rounds notice an outage by themselves."""
+        if not self.is_shared:
+            self._needs_probe.set()
 
     async def read_purge_horizon(self) -> Version:
         """Return the store's purge horizon, or `ZERO` if it has no change log. May raise `UnavailableError`."""
@@ -228,9 +244,18 @@ class Invalidator:
         return ""
 
     async def run(self) -> None:
-        """Confirm the cache again and again, until cancelled."""
+        """Confirm the cache again and again, and probe the store if it may be down, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.run_probes())
+            await self._run_rounds()
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    async def _run_rounds(self) -> None:
+        loop = asyncio.get_running_loop()
         while True:
             await self._awake.wait()
+            probe_timer = loop.call_at(self._confirmed_at + self._probe_lag_s, self._needs_probe.set)
             try:
                 if self._log is None:
                     await self._run_round_without_log()
@@ -238,8 +263,8 @@ class Invalidator:
                     await self._run_round(self._log)
             except UnavailableError as error:
                 await self._back_off(error)
-
-    # --- rounds -------------------------------------------------------------------------------------------------------
+            finally:
+                probe_timer.cancel()
 
     async def _run_round(self, log: ChangeLogReader) -> None:
         """Take a sample, and then either repair the cache up to that sample, or see how far the repairer has come."""
@@ -288,16 +313,35 @@ class Invalidator:
         self._caught_up = None  # the store may come back from a snapshot, and soon have the same watermarks again
         self.started.set()
 
-        with suppress(UnavailableError):
-            await self._check_store()
+        self._needs_probe.set()
         await asyncio.sleep(self._interval_s)
 
+    # --- probing ------------------------------------------------------------------------------------------------------
+
+    async def run_probes(self) -> None:
+        """Keep `store_is_down` up to date, until cancelled. A process without a cache runs this instead of `run`."""
+        while True:
+            await self._needs_probe.wait()
+            self._needs_probe.clear()
+            try:
+                await self._check_store()
+            except UnavailableError:
+                self._needs_probe.set()
+            await asyncio.sleep(self._interval_s)
+
     async def _check_store(self) -> None:
+        started_at = self._now_s()
         try:
             await self._probe_store([PROBE.key])
         except UnavailableError as error:
-            self.store_is_down = not isinstance(error, OverloadedError)
+            # During a failover, the probe can wait for the old primary while a round reaches the new primary.
+            has_responded = self._store_responded_at > started_at or isinstance(error, OverloadedError)
+            self.store_is_down = not has_responded
             raise
+        self._record_store_response()
+
+    def _record_store_response(self) -> None:
+        self._store_responded_at = self._now_s()
         self.store_is_down = False
 
     # --- confirming ---------------------------------------------------------------------------------------------------
@@ -306,7 +350,7 @@ class Invalidator:
         started_at = self._now_s()
         distrust_count = self._distrust_count
         watermarks = await log.watermarks()
-        self.store_is_down = False
+        self._record_store_response()
         return _LogSample(started_at, distrust_count, watermarks)
 
     async def _read_checkpoint(self) -> str:

@@ -37,6 +37,8 @@ _POLL_INTERVAL_S: Final = 0.025
 _ROUND_DELAY_S: Final = 0.01
 _MAX_READS_PER_ROUND: Final = 3
 """The pages that one round reads. Without this limit, lagging watchers could take all connections to the store."""
+_READ_TARGET_S: Final = 1.0
+"""How long reading the values of a page should take. The other watchers wait meanwhile."""
 _MAX_PAGE_BYTES: Final = 2 << 20
 """A page of changes is smaller than a page of keys, because many watchers may get a page at the same moment."""
 
@@ -94,7 +96,12 @@ class Feed:
         self.page_bytes = min(settings.limits.page_bytes, _MAX_PAGE_BYTES)
         # The log does not have the sizes of values, so only the number of keys can make a slow read smaller.
         self._read_size = PageSize(
-            start=MAX_CHANGES, minimum=1, maximum=MAX_CHANGES, target_s=1.0, clock=asyncio.get_running_loop().time
+            start=MAX_CHANGES,
+            minimum=1,
+            maximum=MAX_CHANGES,
+            target_s=_READ_TARGET_S,
+            max_latency_s=max(settings.store.deadline_s, PAGE_DEADLINE_S / 2),
+            clock=asyncio.get_running_loop().time,
         )
         self._metrics = metrics.changes
 
@@ -168,8 +175,9 @@ class Feed:
 
         keys = keys[: self._read_size.limit]
         now_ms = self._now_ms()
-        with outcome_not_applied(), self._read_size.measure(len(keys)):
+        with outcome_not_applied(), self._read_size.measure(len(keys)) as page:
             stored = await self._get(keys)
+            page.size = len(stored)
         entries = [entry if entry is None or entry.is_live(now_ms) else Entry(entry.version) for entry in stored]
 
         # Cut the list before the entry that overfills the page, but always keep the first entry.

@@ -103,6 +103,7 @@ class Committer:
         self.max_history_keys = _MAX_ROWS // (self._history.versions + 2)  # each also locks itself and its list
         self._clock = clock
         self._cache_refresher = cache.refresher
+        self._invalidator = cache.invalidator
         self._size = size
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
@@ -137,7 +138,8 @@ class Committer:
             history_keys: The keys whose writes `fill` may add to `CommitBuilder.versions`.
             leases: The caller's leases in the cache. Without a lease, a write only updates a key that is cached
                 already. So a large deletion or undo does not push other keys out of the cache.
-            is_heavy: The commit may take as long as a request or a page. Its failure opens no circuit breaker.
+            is_heavy: Unless the store is down, the commit may take as long as a request or a page, and its failure
+                opens no circuit breaker.
 
         Raises:
             ResponseTooLargeError: the values exceed `transaction.max_bytes`.
@@ -151,13 +153,15 @@ class Committer:
         decision = _Decision(transaction, fill, self._clock.fork(), self._history, self._size)
 
         transact = self._transact_read_only if transaction.read_only else self._transact
-        if is_heavy:
+        if is_heavy and not self._invalidator.store_is_down:
             transact = self._transact_heavy
 
         try:
             await transact(transaction, decision.decide)
         except UnavailableError as error:
             decision.is_withdrawn = True
+            self._invalidator.record_store_failure()
+
             # A bug of the store keeps its outcome, so that a request with an idempotency key still runs again.
             if transaction.read_only or not (decision.has_writes or isinstance(error, BackendError)):
                 raise error.with_outcome("not-applied") from error.__cause__

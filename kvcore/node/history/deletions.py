@@ -66,7 +66,7 @@ from kvcore.node.memory import wait_for_memory
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S, PAGE_DEADLINE_S
-from kvcore.system.page_size import PageSize, count_fitting
+from kvcore.system.page_size import count_fitting
 from kvcore.wire.history import SkippedKey
 from kvcore.wire.idempotency import result_ttl_s
 
@@ -124,9 +124,7 @@ class Deletions:
         self._size = size
         self._clock = clock
         self._undone_keys = metrics.history.undone
-        self._page_size = PageSize(
-            start=512 << 10, minimum=128 << 10, maximum=_MAX_PAGE_BYTES, clock=asyncio.get_running_loop().time
-        )
+        self._page_size = store.create_page_size(start=512 << 10, minimum=128 << 10, maximum=_MAX_PAGE_BYTES)
 
     @property
     def are_kept(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, TypeVar
 
@@ -16,6 +17,7 @@ from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.scanner import Scanner
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S
+from kvcore.system.page_size import PageSize
 
 T = TypeVar("T")
 
@@ -37,6 +39,18 @@ class HistoryStore:
         """Whether the store can hold a history."""
         backend = self.tier.backend
         return Capability.LISTING in backend.capabilities and backend.limits.max_key_bytes >= MAX_NAME_BYTES
+
+    def create_page_size(self, *, start: int, minimum: int, maximum: int) -> PageSize:
+        """Return a `PageSize` for work that takes one `commit` for each page."""
+        deadline_s = max(self._deadline_s, HEAVY_TRANSACTION_DEADLINE_S)
+        return PageSize(
+            start=start,
+            minimum=minimum,
+            maximum=maximum,
+            target_s=deadline_s / 2,
+            max_latency_s=deadline_s,
+            clock=asyncio.get_running_loop().time,
+        )
 
     async def read(self, names: Collection[str], *, without_values: Iterable[str] = ()) -> SnapshotReader:
         """Return a snapshot of rows or keys. May raise `UnavailableError`."""

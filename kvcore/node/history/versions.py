@@ -1,6 +1,5 @@
 """Reads the versions of a key, and stores imported entries with their history."""
 
-import asyncio
 from collections.abc import Sequence
 from functools import partial
 
@@ -15,7 +14,6 @@ from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
 from kvcore.node.tuning import PAGE_DEADLINE_S
-from kvcore.system.page_size import PageSize
 from kvcore.wire.validation.entries import EntryValidator
 
 
@@ -33,9 +31,7 @@ class Versions:
 
         # The size of the values that a restore replaces is not known, so only the number of keys can make it quicker.
         max_keys = store.committer.max_history_keys
-        self._page_size = PageSize(
-            start=max_keys, minimum=1, maximum=max_keys, target_s=1.0, clock=asyncio.get_running_loop().time
-        )
+        self._page_size = store.create_page_size(start=max_keys, minimum=1, maximum=max_keys)
 
     def are_kept(self, key: str) -> bool:
         """Return True if this node records the writes of a key."""

@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 _PREVIEW_S: Final = 3.0
 """After this time, a deletion stops checking and measuring its keys in advance, so that its client gets a response.
 
-Each page is checked again before it is deleted.
+Each key is checked again before it is deleted.
 """
 _MAX_SCAN_MS: Final = 30_000
 """A scan of the cache must end within this time, because the cache floor expires."""

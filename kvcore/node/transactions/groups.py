@@ -125,7 +125,8 @@ class TransactionPath:
             start=store.tuning.batch,
             minimum=1,
             maximum=store.tuning.batch,
-            target_s=1.0,
+            target_s=self._heavy_deadline_s / 2,
+            max_latency_s=settings.store.deadline_s,
             clock=asyncio.get_running_loop().time,
         )
 
@@ -186,6 +187,10 @@ class TransactionPath:
             for pending in by_batcher.pop(self._writers):
                 pending.is_heavy = True
                 by_batcher[self._heavy_writers].append(pending)
+
+        # In their own batcher, heavy requests would all wait behind each trial call of the circuit breaker.
+        if self._heavy_writers in by_batcher and self._cache.invalidator.store_is_down:
+            by_batcher[self._writers] += by_batcher.pop(self._heavy_writers)
 
         runs = list(starmap(self._run_in, by_batcher.items()))
         await (runs[0] if len(runs) == 1 else asyncio.gather(*runs))  # `gather` would start a task

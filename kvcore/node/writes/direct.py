@@ -57,6 +57,7 @@ class DirectWriter:
                 **options,
             )
 
+        self._invalidator = cache.invalidator
         self._batcher = build_batcher(StoreApplier(store.for_writes()), size_of=attrgetter("size_bytes"))
 
         heavy_applier = StoreApplier(store.without_breaker(), deadline_s=limits.write_deadline_s)
@@ -78,6 +79,9 @@ class DirectWriter:
 
     def store(self, items: Sequence[ItemT], deadline_at: float) -> Awaitable[list[tuple[ItemT, StoreReply]]]:
         """Add writes to the next call of `_BatchWriter.write_batch`, and return each with the store's reply."""
+        if self._invalidator.store_is_down:
+            return self._batcher.send(items, deadline_at)  # only this batcher has a circuit breaker
+
         total_bytes = 0
         for item in items:
             value_bytes = len(item.mutation.entry.value or b"")
@@ -104,6 +108,7 @@ class _BatchWriter:
     ) -> None:
         self._applier = applier
         self._cache_refresher = cache.refresher
+        self._invalidator = cache.invalidator
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
 
@@ -121,6 +126,7 @@ class _BatchWriter:
         mutations, error, _ = failure
         if isinstance(error, UnavailableError):
             self._cache_refresher.record_failed_write(error)
+            self._invalidator.record_store_failure()
 
         deletes = [mutation for mutation in mutations if mutation.entry.value is None]
         is_refused_for_space = isinstance(error, DiskFullError) and error.outcome != "unknown"

@@ -6,6 +6,7 @@ that was never accepted. If a tier fails:
 * The queue is down: the node stores the write itself, and responds with 200.
 * The queue is full: the node refuses the write.
 * The cache does not take the write: the node also stores it, so that the next read sees it. The response is still 202.
+* The store is down: the node does not try to store the write, because the queue keeps it.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ from typing import Final
 
 from kvcore.backends.operations import WriteResult
 from kvcore.backends.queue import Queue
-from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
+from kvcore.errors import CircuitOpenError, KvcoreError, OverloadedError, UnavailableError, copy_error
 from kvcore.model import ApplyResult, ApplyStatus, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.items import WriteItem
@@ -43,6 +44,7 @@ class QueuedWriter:
         self._metrics = metrics.writes
 
         self._queue = queue.backend
+        self._breaker = queue.breaker
         self._batcher: Batcher[WriteItem, WriteResult] = queue.batcher(
             queue.guarded("publish", self._publish),
             argument_of=attrgetter("mutation"),
@@ -57,6 +59,12 @@ class QueuedWriter:
 
     async def accept(self, items: Sequence[WriteItem], deadline_at: float) -> Iterable[tuple[WriteItem, SendResult]]:
         """Publish writes and make them visible. Return each with its result. `deadline_at` is a time of the loop."""
+        try:
+            self._breaker.check()  # one publication runs at a time, so the writes would wait behind a trial call
+        except CircuitOpenError as error:
+            refusals: dict[WriteItem, SendResult] = {item: copy_error(error) for item in items}
+            return (refusals | await self._store_unpublished(refusals, deadline_at)).items()
+
         results: dict[WriteItem, SendResult] = dict(await self._batcher.send(items, deadline_at))
         queued = [item for item, result in results.items() if isinstance(result, WriteResult)]
         self._metrics.by_destination["queue"].value += len(queued)
@@ -83,7 +91,7 @@ class QueuedWriter:
         now_s = asyncio.get_running_loop().time()
         cache_suffices = self._cache.invalidator.trusts_cache() and now_s < deadline_at
         hidden = {item: is_cached for item, is_cached in installs if not (is_cached is True and cache_suffices)}
-        if not hidden:
+        if not hidden or self._cache.invalidator.store_is_down:
             return {}
 
         self._metrics.uncached.inc(len(hidden))

@@ -13,7 +13,7 @@ from kvcore.backends.queue import Channel
 from kvcore.errors import OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.metrics.families import Metrics
-from tests.support.fake_cluster import FakeCluster, SingleKeyService, write_status
+from tests.support.fake_cluster import FakeCluster, SingleKeyService, settings_with_deadline, write_status
 from tests.support.fake_plugins import PrivateCache
 from tests.support.fakes import ChangeLogStore, FakeCache, FakeStore, Fault, loop_ms
 
@@ -26,9 +26,9 @@ async def read(node: SingleKeyService, key: str = "key") -> tuple[bytes | None, 
     return None if result.entry is None else result.entry.value, result.cache
 
 
-async def make_cached_cluster(store: FakeStore | None = None) -> FakeCluster:
+async def make_cached_cluster(store: FakeStore | None = None, *, deadline_s: float = 0.8) -> FakeCluster:
     """Return a cluster whose cache is confirmed, and has "key" and "other"."""
-    cluster = FakeCluster(store=store or ChangeLogStore())
+    cluster = FakeCluster(settings=settings_with_deadline(deadline_s), store=store or ChangeLogStore())
     await asyncio.sleep(1)
     for key in ("key", "other"):
         await cluster.service.put(key, b"old", ack="stored")
@@ -80,6 +80,40 @@ async def test_the_cache_is_served_and_marked_while_the_store_is_down(fault: Fau
     cluster.heal()
     await asyncio.sleep(2)
     assert await read(cluster.service) == (b"old", "hit")
+
+
+async def test_cached_reads_never_wait_when_a_store_with_a_long_deadline_begins_to_hang() -> None:
+    """The node must know of the hang before its trust in the cache ends."""
+    cluster = await make_cached_cluster(deadline_s=3)
+    cluster.fail(store="hang")
+
+    for _ in range(120):
+        async with asyncio.timeout(0.01):
+            assert (await read(cluster.service))[0] == b"old"
+        await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("failing_call", ["checkpoint", "log_watermarks", "log_records"])
+async def test_a_store_that_responds_within_its_deadline_is_never_down(
+    failing_call: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every round times out in the cache or in the log, so only the slow store can keep the staleness bound."""
+    cluster = await make_cached_cluster(deadline_s=3)
+    cluster.invalidators[0].cancel()
+    await write_to_store_only(cluster)
+    versions = cluster.store.versions
+
+    async def read_versions_slowly(keys: Sequence[str]) -> object:
+        await asyncio.sleep(2.9)
+        return await versions(keys)
+
+    monkeypatch.setattr(cluster.store, "versions", read_versions_slowly)
+    backend = cluster.cache if failing_call == "checkpoint" else cluster.store
+    monkeypatch.setattr(backend, failing_call, lambda *_: asyncio.sleep(60))
+    node = cluster.node()
+
+    for _ in range(20):
+        assert await read(node) == (b"new", "stale")
 
 
 @pytest.mark.parametrize("event", ["checkpoint lost", "checkpoint damaged", "failover", "restore"])

@@ -201,6 +201,7 @@ async def test_health_tells_that_a_clock_was_set_back() -> None:
         health = await node.health()
         assert health.status == "degraded"
         assert "restart this node" in health.detail
+        assert health.is_clock_set_back
 
 
 async def test_a_worker_without_a_queue_is_refused() -> None:

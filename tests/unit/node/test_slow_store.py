@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
 
-from kvcore.backends.operations import ABSENT, DeletionPosition, Write
+from kvcore.backends.operations import ABSENT, DeletionPosition, Patch, Write
+from kvcore.backends.transactions import Transaction
 from kvcore.config.settings import HistorySettings
 from kvcore.errors import UnavailableError, unwrap
 from kvcore.model import ApplyResult, Entry, Mutation
@@ -17,7 +19,7 @@ from kvcore.node.changes.feed import Feed
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.testing.samples import version
-from tests.support.fake_cluster import FakeCluster, make_settings
+from tests.support.fake_cluster import FakeCluster, make_settings, settings_with_deadline
 from tests.support.fakes import ChangeLogStore, loop_ms
 
 PACKET_BYTES = 32 << 10
@@ -26,14 +28,22 @@ ROW_BYTES = 1500
 
 
 class DistantStore(ChangeLogStore):
-    """A store whose calls share a link. The default is 20 Mbit/s."""
+    """A store whose calls share a link. The default is 20 Mbit/s.
+
+    Attributes:
+        latency_s: The time that a read or a commit takes, whatever its size.
+        transactions: All transactions so far.
+    """
 
     def __init__(self, bytes_per_s: float = 2_500_000) -> None:
         super().__init__()
         self.bytes_per_s = bytes_per_s
+        self.latency_s = 0.0
+        self.transactions: list[Transaction] = []
         self._link = asyncio.Lock()
 
     async def _transfer(self, entries: Iterable[Entry | None]) -> None:
+        await asyncio.sleep(self.latency_s)
         size_bytes = sum(ROW_BYTES + len((entry and entry.value) or b"") for entry in entries)
         for _ in range(size_bytes // PACKET_BYTES):
             async with self._link:
@@ -49,6 +59,7 @@ class DistantStore(ChangeLogStore):
         return await super().apply(mutations)
 
     async def transact(self, transaction: Any, decide: Any) -> None:
+        self.transactions.append(transaction)
         await self._transfer(
             self.entries.get(key) if key in transaction.value_keys else None for key in transaction.keys
         )
@@ -121,6 +132,7 @@ async def test_a_deletion_without_an_undo_keeps_large_versions() -> None:
         pages.append(await service.delete_prefix("a/", after=pages[-1].after, limit=1000, undo=False))
 
     assert [key for page in pages for key in page.keys] == keys
+    assert not any(store.entries[key].value for key in keys)
 
 
 async def test_the_values_of_a_listing_fail_no_small_read() -> None:
@@ -152,6 +164,7 @@ async def test_a_deletion_finishes_on_a_link_that_is_too_slow_for_its_first_page
         deleted += page.keys
         after = page.after
     assert deleted == keys
+    assert not any(store.entries[key].value for key in keys)
 
 
 async def test_the_feed_reads_fewer_keys_after_a_timeout() -> None:
@@ -165,3 +178,92 @@ async def test_the_feed_reads_fewer_keys_after_a_timeout() -> None:
         await feed.entries(keys)
 
     assert await feed.entries(keys)
+
+
+def make_cluster_with_history(store: DistantStore, deadline_s: float = 3) -> FakeCluster:
+    """Return a cluster in which the keys of `DistantStore.fill` have a history."""
+    settings = settings_with_deadline(deadline_s, history=HistorySettings(prefixes=("a/",)))
+    return FakeCluster(settings=settings, store=store)
+
+
+async def test_a_large_batch_of_patches_with_a_history_fails_no_small_write() -> None:
+    """A patch locks as many rows as a put."""
+    cluster = make_cluster_with_history(DistantStore(), deadline_s=0.8)
+
+    async with second_client(cluster):
+        results = await cluster.service.batch.patch([Patch(f"a/{number}", increment=1) for number in range(1000)])
+
+    unwrap(results[0])
+
+
+async def test_a_small_batch_with_a_history_does_not_wait_behind_a_large_batch() -> None:
+    """The large batch needs the link for several seconds."""
+    service = make_cluster_with_history(DistantStore()).service.batch
+    large = asyncio.create_task(service.write([Write(f"a/{number}", b"1") for number in range(1000)]))
+    await asyncio.sleep(0.1)
+
+    async with asyncio.timeout(0.5):
+        results = await service.write([Write(f"a/small-{number}", b"1") for number in range(10)])
+
+    assert all(unwrap(result).stored for result in results)
+    await large
+
+
+@pytest.mark.parametrize(("value_bytes", "deadline_s"), [(1000, 2), (900_000, 5)])
+async def test_only_a_value_above_the_size_of_a_page_may_keep_its_locks_longer(
+    value_bytes: int, deadline_s: float
+) -> None:
+    """PostgreSQL counts the transfer of the value as idle time."""
+    store = DistantStore()
+    (key,) = store.fill(1, value_bytes)
+
+    await FakeCluster(store=store).service.batch.delete_prefix("a/", limit=1000)
+
+    assert store.entries[key].value is None
+    assert store.transactions[-1].deadline_s == deadline_s
+
+
+@pytest.mark.parametrize(
+    ("deadline_s", "first_s", "later_s"), [(0.8, 1.2, 0.6), (3, 1.2, 0.6), (3, 9, 0.6), (3, 2.9, 2.9)]
+)
+async def test_batches_with_a_history_succeed_after_a_stall(deadline_s: float, first_s: float, later_s: float) -> None:
+    """Smaller commits would be no quicker, so a batch would need too many of them for its deadline."""
+    store = DistantStore(bytes_per_s=math.inf)
+    service = make_cluster_with_history(store, deadline_s).service.batch
+    writes = [Write(f"a/{number}", b"1") for number in range(100)]
+    store.latency_s = first_s
+    await service.write(writes)
+
+    store.latency_s = later_s
+    for _ in range(5):
+        assert all(unwrap(result).stored for result in await service.write(writes))
+
+
+@pytest.mark.parametrize("stall_s", [0, 4, 60])
+@pytest.mark.parametrize("latency_s", [0.6, 2.0])
+@pytest.mark.parametrize("work", ["deletion", "feed", "restore"])
+async def test_pages_regain_their_size_on_a_store_with_latency(work: str, latency_s: float, stall_s: float) -> None:
+    """In the end, a single page covers all 100 keys."""
+    store = DistantStore(bytes_per_s=math.inf)
+    cluster = make_cluster_with_history(store)
+    service = cluster.service.batch
+    feed = Feed(cluster.settings, Tier("store", store, cluster.settings.store), Metrics(), loop_ms)
+
+    async def fits_one_page() -> bool:
+        keys = store.fill(100, 9000)
+        if work == "deletion":
+            return (await service.delete_prefix("a/", limit=1000)).after is None
+        if work == "feed":
+            return len(await feed.entries(keys)) == len(keys)
+
+        store.transactions.clear()
+        await service.restore(dict.fromkeys(keys, Entry(version(2), b"1")))
+        return len(store.transactions) == 1
+
+    store.latency_s = latency_s + stall_s
+    with suppress(UnavailableError):
+        await fits_one_page()
+
+    store.latency_s = latency_s
+    results = [await fits_one_page() for _ in range(8)]
+    assert results[-2:] == [True, True]

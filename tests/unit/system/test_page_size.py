@@ -1,5 +1,6 @@
 """The size of pages follows the time that they take."""
 
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 import pytest
@@ -22,12 +23,43 @@ from kvcore.system.page_size import PageSize, count_fitting
 )
 def test_the_limit_follows_the_last_page(size: int, elapsed_s: float, fails: bool, limit: int) -> None:
     """The limit starts at 100, and the target is half a second."""
-    page_size = PageSize(start=100, minimum=10, maximum=1000, clock=iter([0.0, elapsed_s]).__next__)
+    page_size = PageSize(start=100, minimum=10, maximum=1000, max_latency_s=3, clock=iter([0.0, elapsed_s]).__next__)
     with suppress(TimeoutError), page_size.measure(size):
         if fails:
             raise TimeoutError
 
     assert page_size.limit == limit
+
+
+def run_pages(durations: Iterable[Callable[[int], float]], *, start: int = 100) -> list[int]:
+    """Handle full pages, whose seconds follow from their sizes. Return the limit after each page."""
+    now_s = 0.0
+    page_size = PageSize(start=start, minimum=1, maximum=1000, max_latency_s=3, clock=lambda: now_s)
+
+    limits = []
+    for duration in durations:
+        with page_size.measure(page_size.limit):
+            now_s += duration(page_size.limit)
+        limits.append(page_size.limit)
+    return limits
+
+
+@pytest.mark.parametrize("start", [1, 100])
+@pytest.mark.parametrize("stall_s", [0, 10])
+@pytest.mark.parametrize("latency_s", [0.001, 0.3, 0.6, 2.9])
+def test_pages_grow_to_the_maximum_if_their_size_costs_nothing(start: int, stall_s: float, latency_s: float) -> None:
+    """They also do so from the minimum, and after one stall."""
+    limits = run_pages([lambda _: stall_s + latency_s, *[lambda _: latency_s] * 15], start=start)
+
+    assert min(limits) >= start // 4
+    assert limits[-1] == 1000
+
+
+def test_pages_shrink_if_a_lack_of_bandwidth_follows_latency() -> None:
+    """A size of 20 fits into the target."""
+    limits = run_pages([*[lambda _: 2.0] * 10, *[lambda size: size / 40] * 20])
+
+    assert max(limits[-10:]) <= 21
 
 
 def test_the_first_item_always_fits() -> None:

@@ -279,7 +279,7 @@ def test_a_dry_run_refuses_what_a_node_would() -> None:
 @pytest.fixture
 def largest_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Send each batch in one request, however slow this machine is."""
-    size = PageSize(start=2 << 20, minimum=2 << 20, maximum=2 << 20)
+    size = PageSize(start=2 << 20, minimum=2 << 20, maximum=2 << 20, max_latency_s=0)
     monkeypatch.setattr(importer, "create_request_size", lambda: size)
 
 
@@ -389,3 +389,19 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
     for path in (tmp_path / "none", tmp_path, tmp_path / "cut.gz"):
         with pytest.raises(SettingsError, match=str(path)), Source(str(path)):
             pass
+
+
+@pytest.mark.parametrize("latency_s", [0.6, 3.0])
+def test_latency_does_not_keep_requests_small(
+    node: MemoryNode, latency_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each request takes the same time, whatever its size."""
+    requests: list[object] = []
+    node.on_request = requests.append
+    monkeypatch.setattr(request_size, "PageSize", partial(PageSize, clock=lambda: latency_s * len(requests)))
+    items = [ImportItem(f"k{number}", b'"%b"' % (b"x" * 5000), JSON) for number in range(1000)]
+
+    with make_client(node) as client:
+        assert ItemWriter(client, keep_versions=False)(items) == ["written"] * len(items)
+
+    assert len(requests) <= 8
