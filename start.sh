@@ -3,7 +3,7 @@
 # `./start.sh production` starts the whole production stack in Docker instead: docs/deploy/compose.md
 # `./start.sh local` runs the same stack without Docker: docs/deploy/local.md
 #
-# Creates .venv beside this file if it is missing, out of date or incomplete. Arguments are those of `kvctl serve`.
+# Installs into .venv beside this file if kvcore is missing, out of date or incomplete. Arguments are those of `kvctl serve`.
 # KVCORE_HTTP__PORT and KVCORE_STORE__SQLITE__PATH change the port and the database path, as does any other setting.
 set -eu
 
@@ -52,25 +52,16 @@ has_extras() {
     [ "$(cat "$stamp-$1" 2>/dev/null)" = "$fingerprint" ] && has_libraries "$venv" "kvcore[$1]"
 }
 
-# Succeed if .venv is an environment with a Python that is new enough. Add pip, which uv leaves out or removes.
-reuse_venv() {
-    "$venv/bin/python" -I -c 'import sys; sys.exit(sys.version_info < (3, 11) or sys.prefix == sys.base_prefix)' || return
-    "$venv/bin/python" -I -c 'import pip' || run_python "$venv/bin/python" -I -m ensurepip --default-pip
-}
-
 # Install kvcore with the extras $1, and say "installing $2". This is no subshell, because signals must reach run_python.
 install_extras() {
-    rm -f "$stamp-$1" 2>/dev/null || fail "cannot write to $here"
-    if ! reuse_venv >/dev/null 2>&1; then
-        python=$(find_python) || exit 1
-        create_venv "$venv" "$python"
-    fi
+    ensure_venv "$venv"
+    rm -f "$stamp-$1" 2>/dev/null || fail "cannot write to $venv"
 
     echo "start.sh: installing $2" >&2
     cd "$here"
     # has_libraries needs `packaging`.
     run_python "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[$1]" packaging >&2 ||
-        fail "the installation failed, see above"
+        fail "the installation failed, see above. $(advise_new_venv "$venv")"
     cd "$OLDPWD"
     echo "$fingerprint" >"$stamp-$1"
 }

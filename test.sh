@@ -63,7 +63,7 @@ esac
 [ "$(uname)" = Linux ] || downloads=${downloads#servers} # the tests with servers need Linux
 prepare_environment "$downloads" "$programs"
 case $downloads in
-*tools) install_libraries --group slow || echo "test.sh: going on without the dependency group slow" >&2 ;;
+*tools) install_slow_libraries || echo "test.sh: going on without the dependency group slow" >&2 ;;
 esac
 
 # Build the console's editor if its sources have changed, or if npm has been installed after kvcore.

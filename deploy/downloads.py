@@ -15,6 +15,7 @@ import shutil
 import signal
 import stat
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,8 @@ _ROOT: Final = Path(__file__).resolve().parents[1]
 _GROUPS: Final[dict[str, dict[str, str]]] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
 _OUTSIDE_CLONE: Final = Path("/var/tmp")  # noqa: S108 - `_is_own` refuses a folder that another user has put there
 _PLAIN_PATH: Final = re.compile(r"[A-Za-z0-9_./-]{1,100}")
+_CACHE: Final = "unfinished-download"
+"""The subfolder for the packages. It exists only during a download, which always starts in an empty folder."""
 _INDEX_TIMEOUT_S: Final = 90
 _DOWNLOAD_TIMEOUT_S: Final = 1800
 
@@ -123,7 +126,8 @@ def _create_link(link: Path, folder: Path) -> None:
     if link.exists():
         if link.stat().st_uid != os.geteuid():  # under sudo: the owner of the clone still needs these programs
             return
-        shutil.rmtree(link)  # left from before the clone was moved
+        _vacate(link)  # left from before the clone was moved
+        link.rmdir()
     link.symlink_to(folder)
 
 
@@ -133,14 +137,46 @@ def _install_unless_complete(group: str, folder: Path) -> None:
     if manifest.exists() and all(map(os.path.lexists, manifest.read_text().splitlines())):
         return
 
-    manifest.unlink(missing_ok=True)
-    _empty(folder)
+    _vacate(folder)
     try:
         asyncio.run(_install(group, folder))
     except BaseException:
         _empty(folder)
         raise
     manifest.write_text("\n".join(map(str, folder.rglob("*"))))
+
+
+def _vacate(folder: Path) -> None:
+    """Delete an earlier download, and move all other files to a new folder, because they may be the user's."""
+    if (folder / _CACHE).exists():
+        _empty(folder)
+    for manifest in list(folder.glob("installed-" + "[0-9a-f]" * 8)):
+        _delete_listed(manifest)
+
+    others = list(folder.iterdir())
+    if others:
+        kept = Path(tempfile.mkdtemp(prefix=f"{folder.name}-kept-", dir=folder.parent))
+        for path in others:
+            shutil.move(path, kept)
+        _say(f"Moved unknown files from {folder} to {kept}. Delete that folder if you do not need them.")
+
+
+def _delete_listed(manifest: Path) -> None:
+    """Delete a manifest and the files that it lists. Its paths start with another folder if the clone has moved."""
+    folder = manifest.parent
+    lines = manifest.read_text().splitlines()
+    original_folder = Path(min(lines, key=len, default="")).parent
+    listed = set(lines)
+
+    for path in sorted(folder.rglob("*"), reverse=True):  # each file comes before its folder
+        if str(original_folder / path.relative_to(folder)) not in listed:
+            continue
+        if path.is_symlink() or not path.is_dir():
+            path.unlink()
+        elif not any(path.iterdir()):
+            path.rmdir()
+
+    manifest.unlink()
 
 
 def _empty(folder: Path) -> None:
@@ -155,7 +191,7 @@ async def _install(group: str, folder: Path) -> None:
     import rattler  # noqa: PLC0415 - finding a program works without this library
 
     specs = [f"{name}={version}" for name, version in _GROUPS[group].items()]
-    cache = folder / "cache"
+    cache = folder / _CACHE
     _say(f"Looking up the {group} on conda-forge")
     async with asyncio.timeout(_INDEX_TIMEOUT_S):
         packages = await rattler.solve(

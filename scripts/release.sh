@@ -15,7 +15,6 @@ version=$(hatchling version)
 [ "$1" = "v$version" ] || fail "the tag is $1, but the version in kvcore/__init__.py needs the tag v$version"
 grep -Eq "^## $version( |\$)" CHANGELOG.md || fail "CHANGELOG.md needs the heading \"## $version\""
 
-rm -rf dist
 # Hatchling would build the editor too, but would go on without the editor after a failure.
 npm --prefix scripts/codemirror run build
 hatchling build --directory dist
@@ -26,7 +25,9 @@ archive=dist/kvcore-$version-image.tar
 docker build --file deploy/compose/Dockerfile --build-arg "REVISION=$(git rev-parse HEAD)" --tag "$image" .
 [ "$(docker run --rm "$image" --version)" = "kvcore $version" ] || fail "the image does not report version $version"
 docker save --output "$archive" "$image"
-gzip "$archive"
+gzip --force "$archive" # replaces the archive of an earlier run
 
 cd dist
-shasum --algorithm 256 kvcore-* >SHA256SUMS
+# The folder may also have other files, such as those of an earlier release.
+name=kvcore-$version
+shasum --algorithm 256 "$name-image.tar.gz" "$name-py3-none-any.whl" "$name.tar.gz" "$name.tgz" >SHA256SUMS

@@ -36,13 +36,13 @@ install_packages() (
     done
 )
 
-# Make sure that the Python named $1 can create virtual environments. Debian has that part in a separate package.
+# Make sure that the Python $1 can create virtual environments. Debian has that part in a separate package.
 require_venv_module() {
     "$1" -I -c 'import ensurepip' 2>/dev/null && return
     if can_install_packages; then
-        install_packages "$1-venv"
+        install_packages "${1##*/}-venv"
     fi
-    "$1" -I -c 'import ensurepip' 2>/dev/null || fail "Python's venv module is missing. Install it with: sudo apt install $1-venv"
+    "$1" -I -c 'import ensurepip' 2>/dev/null || fail "Python's venv module is missing. Install it with: sudo apt install ${1##*/}-venv"
 }
 
 # Print the first Python on PATH that is new enough.
@@ -81,10 +81,76 @@ stop_python() {
     exit 1 # process 1 of a container ignores the signal
 }
 
-# Create a virtual environment at $1 with the Python $2, in place of whatever is there.
+# Provide an environment with pip at $1. No environment is ever deleted, because even ours may have the user's plugins.
+ensure_venv() {
+    if is_vacant "$1"; then
+        create_venv "$1"
+    elif ! has_working_python "$1"; then
+        is_our_venv "$1" ||
+            fail "$1 is not a working environment with Python 3.11 or newer, and was left unchanged. $(advise_new_venv "$1")"
+        repair_venv "$1"
+    fi
+
+    if is_our_venv "$1"; then
+        remove_unfinished_pip "$1"
+    fi
+
+    # uv leaves pip out, or removes pip.
+    if ! "$1/bin/python" -I -m pip --version >/dev/null 2>&1; then
+        require_venv_module "$1/bin/python3"
+        run_python "$1/bin/python" -I -m ensurepip --default-pip >/dev/null ||
+            fail "cannot add pip to $1, see above. $(advise_new_venv "$1")"
+    fi
+}
+
+# After an interruption, ensurepip can take a part of pip for the whole. The file INSTALLER is written after all modules.
+remove_unfinished_pip() {
+    for record in "$1"/lib/python3*/site-packages/pip-[0-9]*.dist-info; do
+        if [ -d "$record" ] && [ ! -e "$record/INSTALLER" ]; then
+            rm -rf "${record%/*}/pip" "$record"
+        fi
+    done
+}
+
+advise_new_venv() {
+    echo "To get a new environment at the next start, run: mv -i '$1' '$1.old'"
+}
+
+# Succeed if $1 has a Python that is new enough and installs into $1, as in the environments of venv, uv and conda.
+has_working_python() {
+    "$1/bin/python" -I -c 'import os, sys
+sys.exit(sys.version_info < (3, 11) or not os.path.samefile(sys.prefix, sys.argv[1]))' "$1" >/dev/null 2>&1
+}
+
+# Succeed if $1 is missing or an empty folder. A link may lead to a disk that is not mounted.
+is_vacant() {
+    [ ! -L "$1" ] || return 1
+    [ ! -e "$1" ] || [ -z "$(ls -A "$1" 2>&1)" ]
+}
+
+is_our_venv() {
+    [ ! -L "$1" ] || return 1
+    [ ! -e "$1/created-by-kvcore" ] || return 0
+
+    # Releases up to 0.4.0 left only their stamps, which they also wrote into the environments of uv and conda.
+    grep -qs ' constraints\.txt$' "$1"/installed* && grep -qs '^command = .* -m venv ' "$1/pyvenv.cfg"
+}
+
+# Create a virtual environment at $1. The marker comes first, so that the next start can finish an interrupted creation.
 create_venv() {
-    rm -rf "$1"
-    run_python "$2" -I -m venv "$1" >&2 || fail "cannot create a virtual environment at $1, see above"
+    python=$(find_python) || exit 1
+    { mkdir -p "$1" && touch "$1/created-by-kvcore"; } 2>/dev/null || fail "cannot write to $1"
+
+    upgrade=
+    [ ! -e "$1/bin/activate" ] || upgrade=--upgrade # keeps what the user has added to that script
+    run_python "$python" -I -m venv --without-pip $upgrade "$1" >&2 || fail "cannot create a virtual environment at $1, see above"
+}
+
+# Link the environment $1 to a Python that works, for example after an upgrade of the system has removed its Python.
+repair_venv() {
+    echo "${0##*/}: the Python of $1 does not work, so it is replaced. If you have added plugins or libraries, install them again" >&2
+    rm -f "$1/bin/python" "$1/bin/python3" "$1"/bin/python3.[0-9][0-9]
+    create_venv "$1"
 }
 
 # Succeed if the environment $1 has kvcore from this clone, and all of $2: a requirement or a dependency group.

@@ -106,7 +106,8 @@ save_settings() {
         *[!A-Za-z0-9_.,:/-]*) value="'$value'" ;;
         esac
         ! printf '%s\n' "$name=$value" | grep -qsxF -f /dev/stdin .env || continue # no licence key in the arguments
-        others=$(grep -sv "^\(export \)\{0,1\}$name *=" .env || true)
+        # Without -a, grep would drop the lines that are not valid in the encoding of the locale.
+        others=$(grep -asv "^\(export \)\{0,1\}$name *=" .env || true)
         [ "$name" != COCKROACH_LICENSE ] || { touch .env && chmod 600 .env; }
         { [ -z "$others" ] || printf '%s\n' "$others"; printf '%s\n' "$name=$value"; } >.env
         say "saved $name in .env"

@@ -36,6 +36,7 @@ PAGES: Final = (
 ASSETS: Final = (".css", ".png", ".svg")
 
 _ZENSICAL: Final = (sys.executable, "-m", "zensical")
+_REPLACED_BY_BUILD: Final = ("mkdocs.yml", "pages", "site", ".cache")
 _CODE_OR_LINK: Final = re.compile(
     r"(?P<code>`+).+?(?P=code)"  # code, in which nothing is a link
     r"|(?<=\]\()[^)\s#:]+(?=[)#])"  # the path in [text](path#anchor)
@@ -52,6 +53,7 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, default=ROOT / "build", help="write the site to FOLDER/site")
     arguments = parser.parse_args()
 
+    _refuse_foreign_files(arguments.folder)
     shutil.rmtree(arguments.folder / "pages", ignore_errors=True)
     problems = _write_project(arguments.folder)
 
@@ -60,6 +62,18 @@ def main() -> None:
     else:
         status = subprocess.call([*_ZENSICAL, "build", "--clean", "--strict"], cwd=arguments.folder)
         sys.exit("\n".join(problems) or status)
+
+
+def _refuse_foreign_files(folder: Path) -> None:
+    """Exit if the build would replace files that no earlier build has written."""
+    configuration = folder / "mkdocs.yml"
+    is_copy = configuration.is_file() and not configuration.samefile(ROOT / "mkdocs.yml")
+    if is_copy and b"site_name: kvcore" in configuration.read_bytes().splitlines():
+        return
+
+    for name in _REPLACED_BY_BUILD:
+        if (folder / name).exists():
+            sys.exit(f"The build would replace {folder / name}. Move that away, or give --folder a new folder.")
 
 
 def _serve(folder: Path) -> None:

@@ -316,3 +316,15 @@ def test_no_printed_command_has_the_token_as_an_argument() -> None:
     calls = subprocess.check_output(["sh", "-c", "\n".join([programs, *commands])], text=True)
     assert calls.count("curl ") == 3
     assert "kvc_secret" not in calls
+
+
+def test_saving_a_setting_keeps_lines_in_another_encoding(tmp_path: Path) -> None:
+    """The user's .env may have a comment in Latin-1, which grep takes for binary data."""
+    (function,) = re.findall(r"(?ms)^save_settings\(\).*?^}$", (COMPOSE / "production.sh").read_text())
+    (tmp_path / "deploy").symlink_to(COMPOSE.parent)
+    (tmp_path / ".env").write_bytes(b"MINE=1 # caf\xe9\n")
+
+    script = f"{function}\nsay() {{ :; }}; project=shop; save_settings"
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, env={"PATH": os.defpath, "LC_ALL": "C.UTF-8"}, check=True)
+
+    assert (tmp_path / ".env").read_bytes() == b"MINE=1 # caf\xe9\nCOMPOSE_PROJECT_NAME=shop\n"

@@ -76,6 +76,37 @@ def test_an_incomplete_download_is_repeated(clone: Path, missing: str) -> None:
     assert not (folder / "leftover").exists()
 
 
+@pytest.mark.parametrize("name", ["moved", "with a space"])
+@pytest.mark.parametrize("has_download", [True, False])
+def test_a_download_keeps_the_files_of_the_user(
+    clone: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str, has_download: bool
+) -> None:
+    """Only the earlier download is deleted, and the message says where the other files are."""
+    if has_download:
+        download("servers")
+    (clone / ".test/servers/bin").mkdir(parents=True, exist_ok=True)
+    (clone / ".test/servers/bin/cockroach").touch()
+    moved = clone.rename(clone.with_name(name))
+    monkeypatch.setattr(downloads, "_ROOT", moved)
+
+    download("servers")
+
+    (kept,) = moved.glob(".test/servers-kept-*")
+    assert sorted(kept.rglob("*")) == [kept / "bin", kept / "bin/cockroach"]
+    assert str(kept) in capsys.readouterr().err
+    assert find_downloaded("servers")
+
+
+def test_an_interrupted_download_leaves_nothing_behind(clone: Path) -> None:
+    """The files of an interrupted download are in no manifest, but they are not the user's."""
+    for name in ("unfinished-download", "lib"):
+        (clone / ".test/servers" / name).mkdir(parents=True)
+
+    download("servers")
+
+    assert list(clone.rglob("lib")) == []
+
+
 def test_a_failed_download_falls_back(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """The message has the reason."""
 

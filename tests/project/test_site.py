@@ -35,6 +35,20 @@ def test_pages_load_nothing_from_other_servers(site: Path) -> None:
     assert [match for page in pages for match in re.findall(pattern, page)] == []
 
 
+@pytest.mark.parametrize("path", ["mkdocs.yml", "pages/mine.md", "site/index.html"])
+def test_the_build_replaces_no_other_site(tmp_path: Path, path: str) -> None:
+    """`--folder` may name a folder that has the user's own pages."""
+    file = tmp_path / path
+    file.parent.mkdir(exist_ok=True)
+    file.write_text("mine")
+
+    command = [sys.executable, "scripts/docs/build_site.py", "--folder", str(tmp_path)]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert file.read_text() == "mine"
+    assert "give --folder a new folder" in result.stderr
+
+
 @pytest.mark.parametrize(
     ("path", "text", "problem"),
     [

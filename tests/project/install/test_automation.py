@@ -95,7 +95,13 @@ def test_a_release_has_all_files(tmp_path: Path) -> None:
         (tmp_path / name).write_text(script)
         (tmp_path / name).chmod(0o755)
     shutil.rmtree(tmp_path / EDITOR, ignore_errors=True)
+    earlier_release = tmp_path / "dist/kvcore-0.0.1.tar.gz"
+    earlier_release.parent.mkdir()
+    earlier_release.touch()
+
     run(f"scripts/release.sh v{__version__}", tmp_path, PATH=f"{tmp_path}:{os.environ['PATH']}")
+    assert earlier_release.exists()
+
     checked = run("shasum --check SHA256SUMS", tmp_path / "dist")
     suffixes = ("-image.tar.gz", "-py3-none-any.whl", ".tar.gz", ".tgz")
     assert set(checked.splitlines()) == {f"kvcore-{__version__}{suffix}: OK" for suffix in suffixes}
