@@ -103,7 +103,7 @@ ensure_venv() {
     fi
 }
 
-# After an interruption, ensurepip can take a part of pip for the whole. The file INSTALLER is written after all modules.
+# After an interruption, ensurepip can mistake a half-installed pip for a complete pip. INSTALLER is written last.
 remove_unfinished_pip() {
     for record in "$1"/lib/python3*/site-packages/pip-[0-9]*.dist-info; do
         if [ -d "$record" ] && [ ! -e "$record/INSTALLER" ]; then
@@ -113,7 +113,7 @@ remove_unfinished_pip() {
 }
 
 advise_new_venv() {
-    echo "To get a new environment at the next start, run: mv -i '$1' '$1.old'"
+    echo "To get a new environment at the next start, without the plugins that you have added, run: mv -i '$1' '$1.old'"
 }
 
 # Succeed if $1 has a Python that is new enough and installs into $1, as in the environments of venv, uv and conda.
@@ -148,6 +148,7 @@ create_venv() {
 
 # Link the environment $1 to a Python that works, for example after an upgrade of the system has removed its Python.
 repair_venv() {
+    find_python >/dev/null # without a replacement, this stops the script before anything has changed
     echo "${0##*/}: the Python of $1 does not work, so it is replaced. If you have added plugins or libraries, install them again" >&2
     rm -f "$1/bin/python" "$1/bin/python3" "$1"/bin/python3.[0-9][0-9]
     create_venv "$1"
