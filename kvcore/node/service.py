@@ -233,7 +233,7 @@ class KeyValueService:
 
         `ack` says when a write counts as done, and defaults to `default_ack`. A write may be stored although `ack` is
         "accepted", for example if it has a condition or its key has a history. With `is_heavy`, such writes count as
-        heavy however few they are.
+        heavy however few they are. Only deletions by prefix need that.
 
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was
         changed), `UnavailableError` (`outcome` says whether the write may have happened).

@@ -45,6 +45,7 @@ class PageSize:
         maximum: The highest limit.
         target_s: How long a page should take, without the latency.
         max_latency_s: A longer time never counts as latency, because a larger page might then miss its deadline.
+            By default, the whole time of a page counts against the target.
         clock: Returns seconds.
 
     Attributes:
@@ -58,7 +59,7 @@ class PageSize:
         minimum: int,
         maximum: int,
         target_s: float = 0.5,
-        max_latency_s: float,
+        max_latency_s: float = 0.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.limit = start
@@ -69,7 +70,7 @@ class PageSize:
         self._clock = clock
 
         self._latency_s = 0.0
-        self._last_slow_page = TimedPage(size=0)
+        self._slow_page: TimedPage | None = None
 
     @contextmanager
     def measure(self, size: int) -> Iterator[TimedPage]:
@@ -99,15 +100,24 @@ class PageSize:
         self.limit = max(self.limit, min(fitting, 2 * self.limit, self._maximum))
 
     def _shows_latency(self, page: TimedPage) -> bool:
-        """Return True if a page was slow, and a smaller page would be no quicker."""
-        if not self._latency_s + self._target_s < page.elapsed_s <= self._max_latency_s:
+        """Return True if a smaller page than this one would be no quicker."""
+        if page.elapsed_s > self._max_latency_s:
             return False
 
-        was_halved = 2 * page.size <= self._last_slow_page.size
-        is_as_slow = page.elapsed_s >= _SAME_TIME * self._last_slow_page.elapsed_s
-        return (was_halved and is_as_slow) or page.size <= self._minimum
+        slow_page = self._slow_page
+        if slow_page is not None and 2 * page.size <= slow_page.size:
+            self._slow_page = None  # the link may have changed by the time of a later page
+            if page.elapsed_s >= _SAME_TIME * slow_page.elapsed_s:
+                return True
+
+        # The smallest page cannot be halved, so try a larger page. If one large value was the cause, that page takes
+        # twice as long, which must still be within its deadline.
+        return page.size <= self._minimum and self._target_s < page.elapsed_s <= 2 * self._target_s
 
     def _shrink(self, page: TimedPage, factor: float) -> None:
+        if page.size <= self._minimum:
+            return  # no limit would have made this page quicker
+
         self._latency_s = 0.0  # a wrong estimate may be the reason why the page was too large
-        self._last_slow_page = page
+        self._slow_page = page
         self.limit = max(self._minimum, min(self.limit, int(factor * page.size)))

@@ -187,7 +187,7 @@ async def _read_in_parts(service: KeyValueService, listed: Sequence[KeyMetadata]
     deadline_at = loop.time() + MAX_PAGE_S
     sizes = [metadata.size_bytes for metadata in listed]
     free_bytes = sum(sizes) + _MAX_GROWTH_BYTES
-    part_size = PageSize(start=_PART_BYTES, minimum=_PART_BYTES, maximum=free_bytes, max_latency_s=0, clock=loop.time)
+    part_size = PageSize(start=_PART_BYTES, minimum=_PART_BYTES, maximum=free_bytes, clock=loop.time)
 
     items: list[ListedKey] = []
     count = 0

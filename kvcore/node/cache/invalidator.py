@@ -37,7 +37,7 @@ two repairers cost one repeated step. With no repairer at all, the trust runs ou
 **When the store is down.** Requests then stop waiting for the store, and an untrusted cache is served. That suspends
 the staleness bound, so the store counts as down only if a *probe*, the read of one version, fails or gets no response
 within the whole of `store.deadline_s`. The probe runs beside the rounds. If it began only after a round had timed out,
-the two deadlines of 3 s would outlast the trust of 5 s, and cached reads would wait for a store that hangs.
+a node without a queue would need twice 3 s. The trust ends after 5 s, so cached reads would wait for the store.
 """
 
 import asyncio
@@ -152,7 +152,7 @@ class Invalidator:
     Attributes:
         is_shared: Other processes use the cache too, and repair it from the same log.
         started: Set at the first confirmation or failure, or at once if the invalidator begins asleep.
-        store_is_down: The last probe has failed, and the store has not responded to the invalidator since it began.
+        store_is_down: The last probe has failed, and the store has not responded since that probe began.
     """
 
     def __init__(self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics) -> None:
@@ -338,9 +338,10 @@ class Invalidator:
             has_responded = self._store_responded_at > started_at or isinstance(error, OverloadedError)
             self.store_is_down = not has_responded
             raise
-        self._record_store_response()
+        self.record_store_response()
 
-    def _record_store_response(self) -> None:
+    def record_store_response(self) -> None:
+        """Note that the store is not down."""
         self._store_responded_at = self._now_s()
         self.store_is_down = False
 
@@ -350,7 +351,7 @@ class Invalidator:
         started_at = self._now_s()
         distrust_count = self._distrust_count
         watermarks = await log.watermarks()
-        self._record_store_response()
+        self.record_store_response()
         return _LogSample(started_at, distrust_count, watermarks)
 
     async def _read_checkpoint(self) -> str:

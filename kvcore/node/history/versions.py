@@ -104,7 +104,11 @@ class Versions:
     async def _restore_page(self, author: str, page: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
         keys = [mutation.key for mutation in page]
         commit = partial(self._store.commit, partial(_apply, page), client_keys=keys, read_values=keys, author=author)
-        return await (commit(min_deadline_s=PAGE_DEADLINE_S) if len(page) == 1 else commit(max_bytes=self._max_bytes))
+        if len(page) == 1:
+            return await commit(min_deadline_s=PAGE_DEADLINE_S)
+        if len(page) == 2:  # `PageSize` tries two keys even if the value of one key has used up the time of a page
+            return await commit(min_deadline_s=PAGE_DEADLINE_S, max_bytes=self._max_bytes)
+        return await commit(max_bytes=self._max_bytes)
 
 
 async def _split_page(failure: FailedCall[Mutation]) -> Sequence[ApplyResult | KvcoreError] | Resend:

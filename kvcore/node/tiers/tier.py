@@ -7,7 +7,7 @@ There are two kinds of calls, and both have a deadline:
   `Tier.for_writes`), because a database whose commits are slow can still answer reads.
 * Background work, administration, listings and heavy writes use `Tier.without_breaker`. Their results say
   little about ordinary calls: a purge can time out while reads work, and a poll of the change log can succeed while
-  writes fail.
+  writes fail. Heavy writes use the breaker only while the store is known to be down.
 """
 
 from __future__ import annotations

@@ -115,6 +115,8 @@ class _BatchWriter:
     async def write_batch(self, mutations: Sequence[Mutation]) -> Sequence[StoreReply]:
         """Apply mutations, and refresh the cache."""
         results = await self._applier.apply(mutations)
+        if self._invalidator.store_is_down:
+            self._invalidator.record_store_response()
         await self._cache_refresher.refresh(mutations, results)
 
         self._written.value += len(mutations)

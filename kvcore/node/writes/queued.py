@@ -6,7 +6,6 @@ that was never accepted. If a tier fails:
 * The queue is down: the node stores the write itself, and responds with 200.
 * The queue is full: the node refuses the write.
 * The cache does not take the write: the node also stores it, so that the next read sees it. The response is still 202.
-* The store is down: the node does not try to store the write, because the queue keeps it.
 """
 
 import asyncio
@@ -28,6 +27,12 @@ from kvcore.node.writes.direct import DirectWriter, StoreReply
 
 _MIN_STORE_WAIT_S: Final = 0.5
 """How long the store gets for a write that the cache has not taken, even if the request's deadline has passed."""
+_DOWN_STORE_WAIT_S: Final = 0.15
+"""How long a store that counts as down gets for such a write: one round trip to a distant database.
+
+The write must not skip the store. A new primary can serve reads while the probe still waits for the old primary, and
+those reads would return the previous value. During an outage, the circuit breaker spares most writes even this wait.
+"""
 
 SendResult = WriteResult | ApplyResult | KvcoreError
 """`WriteResult`: the write is accepted. `ApplyResult`: the node has sent it to the store, and this is the reply."""
@@ -91,11 +96,14 @@ class QueuedWriter:
         now_s = asyncio.get_running_loop().time()
         cache_suffices = self._cache.invalidator.trusts_cache() and now_s < deadline_at
         hidden = {item: is_cached for item, is_cached in installs if not (is_cached is True and cache_suffices)}
-        if not hidden or self._cache.invalidator.store_is_down:
+        if not hidden:
             return {}
 
         self._metrics.uncached.inc(len(hidden))
         deadline_at = max(deadline_at, now_s + _MIN_STORE_WAIT_S)
+        if self._cache.invalidator.store_is_down:
+            deadline_at = now_s + _DOWN_STORE_WAIT_S
+
         replies = await self._direct_writer.store_mutations([item.mutation for item in hidden], deadline_at)
         return {item: _result_of_hidden(item, reply, hidden[item]) for item, reply in zip(hidden, replies, strict=True)}
 

@@ -66,7 +66,7 @@ _IDLE_TIMEOUT_S: Final = 10.0
 _DISTANT_S: Final = 0.05
 """If a round trip takes longer than this, the database is distant."""
 _DISTANT_IDLE_CONNECTIONS: Final = 3
-"""So many connections to a distant database are opened in advance, and stay open while they are idle.
+"""This many connections to a distant database are opened in advance, and stay open while they are idle.
 
 Opening a connection takes about 15 round trips, and a call cannot wait that long. Heavy writes make two calls at once,
 so a third connection serves small requests while the pool grows. More would keep other processes from connecting.

@@ -8,6 +8,7 @@ from statistics import median
 import httpx
 import pytest
 
+from kvcore.backends.factory import Kind
 from kvcore.model import Limits
 from kvcore.node.tuning import TUNING
 from tests.support.fake_plugins import FakePlugin, FakeStore
@@ -31,7 +32,7 @@ async def send_burst(client: httpx.AsyncClient, kind: RequestKind) -> list[tuple
     [(tiers, down) for tiers in ("cache queue store", "cache store", "queue store", "store") for down in tiers.split()],
 )
 async def test_no_request_that_works_waits_for_a_tier_that_is_down(
-    tiers: str, down: str, fault: Fault, monkeypatch: pytest.MonkeyPatch
+    tiers: str, down: Kind, fault: Fault, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writes that fail do not wait either, because they would keep the turns from the batches that work."""
     monkeypatch.setattr(FakeStore, "limits", Limits(max_key_bytes=65_536, max_value_bytes=64 << 20))
@@ -62,6 +63,9 @@ async def test_no_request_that_works_waits_for_a_tier_that_is_down(
                 assert max(times_s) < 0.35, name  # a write tries the cache briefly, because other nodes may read it
             elif down == "queue" or expected == 503:
                 assert median(times_s) == 0, name  # one request can be the trial call of the circuit breaker
+                assert max(times_s) < node.tiers[down].settings.deadline_s + 0.01, name
+            elif expected == 202:
+                assert max(times_s) < 0.16, name  # a trial call gets a moment, because the store may be back
             else:
                 assert max(times_s) == 0, name
 

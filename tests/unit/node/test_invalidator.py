@@ -93,6 +93,18 @@ async def test_cached_reads_never_wait_when_a_store_with_a_long_deadline_begins_
         await asyncio.sleep(0.1)
 
 
+async def test_an_accepted_write_is_visible_if_the_store_is_back_before_the_probe_ends() -> None:
+    """As in a failover, new calls work while the old calls still hang. The cache cannot show the write."""
+    cluster = await make_cached_cluster(deadline_s=3)
+    cluster.fail(store="hang")
+    await asyncio.sleep(5)
+
+    cluster.fail(store=None, cache="before")
+    await cluster.service.put("key", b"new", ack="accepted")
+
+    assert (await read(cluster.service))[0] == b"new"
+
+
 @pytest.mark.parametrize("failing_call", ["checkpoint", "log_watermarks", "log_records"])
 async def test_a_store_that_responds_within_its_deadline_is_never_down(
     failing_call: str, monkeypatch: pytest.MonkeyPatch

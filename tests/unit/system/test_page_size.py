@@ -18,6 +18,7 @@ from kvcore.system.page_size import PageSize, count_fitting
         pytest.param(100, 1.0, False, 50, id="a slow page lowers it"),
         pytest.param(100, 2.0, True, 25, id="a timeout lowers it"),
         pytest.param(1000, 1.0, False, 100, id="a slow item above the limit does not raise it"),
+        pytest.param(10, 60.0, True, 100, id="a stall of the smallest page says nothing"),
         pytest.param(100, 60.0, True, 10, id="it keeps its minimum"),
     ],
 )
@@ -44,9 +45,8 @@ def run_pages(durations: Iterable[Callable[[int], float]], *, start: int = 100) 
     return limits
 
 
-@pytest.mark.parametrize("start", [1, 100])
 @pytest.mark.parametrize("stall_s", [0, 10])
-@pytest.mark.parametrize("latency_s", [0.001, 0.3, 0.6, 2.9])
+@pytest.mark.parametrize(("start", "latency_s"), [(1, 0.001), (1, 0.3), (1, 0.9), (100, 0.3), (100, 0.6), (100, 2.9)])
 def test_pages_grow_to_the_maximum_if_their_size_costs_nothing(start: int, stall_s: float, latency_s: float) -> None:
     """They also do so from the minimum, and after one stall."""
     limits = run_pages([lambda _: stall_s + latency_s, *[lambda _: latency_s] * 15], start=start)
@@ -60,6 +60,11 @@ def test_pages_shrink_if_a_lack_of_bandwidth_follows_latency() -> None:
     limits = run_pages([*[lambda _: 2.0] * 10, *[lambda size: size / 40] * 20])
 
     assert max(limits[-10:]) <= 21
+
+
+def test_items_that_are_far_too_slow_stay_alone() -> None:
+    """Two of them might miss the deadline."""
+    assert run_pages([lambda size: 1.3 * size] * 3, start=1) == [1, 1, 1]
 
 
 def test_the_first_item_always_fits() -> None:

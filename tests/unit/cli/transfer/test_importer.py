@@ -279,7 +279,7 @@ def test_a_dry_run_refuses_what_a_node_would() -> None:
 @pytest.fixture
 def largest_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Send each batch in one request, however slow this machine is."""
-    size = PageSize(start=2 << 20, minimum=2 << 20, maximum=2 << 20, max_latency_s=0)
+    size = PageSize(start=2 << 20, minimum=2 << 20, maximum=2 << 20)
     monkeypatch.setattr(importer, "create_request_size", lambda: size)
 
 
