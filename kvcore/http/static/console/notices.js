@@ -52,8 +52,8 @@ function uncoverLastButtons() {
 
   for (const id of ["save", "tree-foot", "more-deletions", "more-tokens"]) {
     const { top, bottom } = byId(id).getBoundingClientRect();
-    const isCovered = bottom > bar.top && top < innerHeight;
-    if (isCovered) scrollBy(0, bottom - bar.top + BUTTON_GAP_PX);
+    const isCovered = bottom > bar.top && top < globalThis.innerHeight;
+    if (isCovered) globalThis.scrollBy(0, bottom - bar.top + BUTTON_GAP_PX);
   }
 }
 
