@@ -97,6 +97,10 @@ class PageSize:
 
         # Round up, or a limit of 1 would stay. A quick page that was far from full never lowers the limit.
         fitting = math.ceil(page.size * self._target_s / transfer_s)
+        if self._latency_s:
+            # The estimated latency can hide the whole transfer of a short page, and then any size would seem to fit.
+            fitting = min(fitting, 2 * page.size)
+
         self.limit = max(self.limit, min(fitting, 2 * self.limit, self._maximum))
 
     def _shows_latency(self, page: TimedPage) -> bool:

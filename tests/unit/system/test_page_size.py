@@ -62,6 +62,18 @@ def test_pages_shrink_if_a_lack_of_bandwidth_follows_latency() -> None:
     assert max(limits[-10:]) <= 21
 
 
+def test_short_pages_do_not_raise_the_limit_on_a_link_with_latency() -> None:
+    """They say nothing about the bandwidth, so the next full page could miss its deadline."""
+    now_s = 0.0
+    page_size = PageSize(start=100, minimum=1, maximum=1000, max_latency_s=3, clock=lambda: now_s)
+
+    for size in (100, 50, 2, 2, 2, 2):
+        with page_size.measure(size):
+            now_s += 0.75
+
+    assert page_size.limit == 100
+
+
 def test_items_that_are_far_too_slow_stay_alone() -> None:
     """Two of them might miss the deadline."""
     assert run_pages([lambda size: 1.3 * size] * 3, start=1) == [1, 1, 1]
