@@ -56,11 +56,13 @@ test("renewals outlast the TTL, despite a failed one and a busy client", async (
   const busy = new AbortController();
   const work = async (lock: Lock) => {
     for (let count = 0; count < 64; count++) proxy.client.get("k", { signal: busy.signal }).catch(() => {});
-    await sleep(3500); // longer than the TTL
+    await sleep(9500); // longer than the TTL
     await client.transaction([lock.check()]);
     return lock;
   };
-  const lock = await proxy.client.lock(name, work, { ttlSeconds: 3 }).finally(() => busy.abort());
+  // The proxy assigns its faults in order, so all reads must arrive before the first renewal, at a third of the TTL.
+  // With the default TTL, the reads would time out before the lock is lost, and the client would no longer be busy.
+  const lock = await proxy.client.lock(name, work, { ttlSeconds: 9 }).finally(() => busy.abort());
   expect([lock.lost.aborted, lock.remainingMs]).toEqual([false, 0]);
 });
 
