@@ -37,6 +37,8 @@ SEND_S = 2.0
 """Clients send for this long at most. A node stops reading from those that wait."""
 RECOVERY_S = 20.0
 """Shorter than `http.send_timeout_s`, so it is not that timeout which lets a small request through."""
+REFUSAL_S = 23.0
+"""During a flood, a long batch may wait 14 seconds for its turn and then 7.5 seconds for memory before it gets 503."""
 VALUE_BYTES = 1_000_000
 NESTED = b'{"a":[%s[]],"b":1}' % (b"[[[[[[[[]]]]]]]]," * (VALUE_BYTES // 20))
 """Decoded, it takes 40 times its size."""
@@ -268,10 +270,10 @@ def send_without_reading(node: NodeProcess, stack: ExitStack, payloads: list[byt
         time.sleep(0.02)  # leaves the processor to the node
 
 
-def is_served(node: NodeProcess, request: bytes) -> bool:
+def is_served(node: NodeProcess, request: bytes, timeout_s: float = RECOVERY_S) -> bool:
     """Send a request as an honest client. Return False if it has to try again."""
     with (
-        socket.create_connection(("127.0.0.1", node.port), timeout=RECOVERY_S) as connection,
+        socket.create_connection(("127.0.0.1", node.port), timeout=timeout_s) as connection,
         suppress(ConnectionError, HTTPException),
         HTTPResponse(connection) as response,
     ):
@@ -308,7 +310,7 @@ def check_flood(node: NodeProcess, name: str, floods: list[Flood]) -> None:
             what="small requests are served",
         )
         served_s = time.monotonic() - started_at
-        is_served(node, request)
+        is_served(node, request, REFUSAL_S)
     with make_client(node) as client:
         wait_until(lambda: is_idle(client), timeout_s=60, what="all memory is free")
     assert is_served(node, request)
