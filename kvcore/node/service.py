@@ -240,7 +240,7 @@ class KeyValueService:
         """
         items = list(map(WriteItem, writes))
         is_heavy = is_heavy or self._has_heavy_history(writes)
-        await self.serve_writes(items, ack, caller, is_heavy=is_heavy)
+        await self.serve_writes(items, ack, caller, is_bulk=len(items) > 1, is_heavy=is_heavy)
         return [item.result for item in items]
 
     def _has_heavy_history(self, batch: Sequence[Write | Patch]) -> bool:
@@ -249,9 +249,9 @@ class KeyValueService:
         return any(self._history.covers(operation.key) for operation in batch)
 
     def serve_writes(
-        self, items: Iterable[WriteItem], ack: Ack | None, caller: str, *, is_heavy: bool = False
+        self, items: Iterable[WriteItem], ack: Ack | None, caller: str, *, is_bulk: bool = False, is_heavy: bool = False
     ) -> Awaitable[object]:
-        """Like `write`, but finish each item once it has its result."""
+        """Like `write`, but finish each item once it has its result. `TransactionPath.run` explains `is_bulk`."""
         unconditional, transactional = [], []
         for item in items:
             has_history = self._history.prefixes and self._history.covers(item.write.key)
@@ -264,7 +264,7 @@ class KeyValueService:
         if not transactional:
             return self._write_path.write(unconditional, ack, caller)
 
-        transactions = self.transactions.run(transactional, caller, is_heavy=is_heavy)
+        transactions = self.transactions.run(transactional, caller, is_bulk=is_bulk, is_heavy=is_heavy)
         if not unconditional:
             return transactions
         return asyncio.gather(transactions, self._write_path.write(unconditional, ack, caller))

@@ -18,11 +18,12 @@ Heavy requests have their own calls to the store, which may take as long as the 
 Otherwise, on a slow link, small writes would wait behind them, and would fail with them. While the store is
 down, heavy requests share the circuit breaker of small writes instead, so that they do not all wait for their deadline.
 """
+HEAVY_HISTORY_BYTES: Final = 64 << 10
 HEAVY_HISTORY_WRITES: Final = 10
-"""A batch with more writes or patches than this is heavy if one of its keys has a history.
+"""A batch that puts more bytes, or has more writes or patches, than these is heavy if one of its keys has a history.
 
-Such a write locks a dozen rows, and reads the value that it replaces, which can have any size. A smaller batch is a
-small request, which must not wait behind an import.
+Such a write locks a dozen rows, stores its value twice, and reads the value that it replaces, which can have any size.
+So even a smaller batch of writes needs the deadlines of a heavy request. But it must not wait behind large batches.
 """
 HEAVY_TRANSACTION_DEADLINE_S: Final = 2.0
 """The lowest `Transaction.deadline_s` of a heavy request or a page.

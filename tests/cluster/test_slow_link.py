@@ -176,6 +176,16 @@ def test_the_feed_and_the_history_keep_up(node: NodeProcess, tmp_path: Path) -> 
         run(node, "delete", "--prefix", "history/large/", "--yes", "--no-undo")
 
 
+@pytest.mark.parametrize("node", ["with a queue"], indirect=True)
+def test_a_short_import_replaces_large_values_with_a_history(node: NodeProcess, tmp_path: Path) -> None:
+    """The second import is one small batch, but reads too much for the deadline of a small write."""
+    with second_client(node):
+        for value_bytes in (100_000, 50):
+            values = write_entries(tmp_path / "history.jsonl", "history/", 8, value_bytes)
+            run(node, "import", tmp_path / "history.jsonl")
+            assert export(node, "history/") == values
+
+
 def test_a_worker_fetches_its_backlog_once(settings: dict[str, str], rabbitmq_cluster: RabbitCluster) -> None:
     """The replies of RabbitMQ wait behind the prefetched messages. That must not look like a broker that hangs."""
     link = SlowLink(rabbitmq_cluster.hosts[0])

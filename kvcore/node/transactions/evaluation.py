@@ -115,7 +115,7 @@ class PendingTransaction:
         deferral: What the store must catch up with before the request runs again, if anything.
         may_defer: The request has not been deferred yet. One deferral is enough, because the store then has the
             accepted writes that the cache had when the request began.
-        is_heavy: The request is committed apart from small requests: see `HEAVY_BYTES`.
+        is_heavy: The request is committed apart from single small writes, with longer deadlines: see `HEAVY_BYTES`.
         in_doubt: An earlier attempt of this node may have been committed.
         may_have_run: An evaluation has reached the request: see `withdraw`.
         is_read_only: The request commits nothing, not even its result.

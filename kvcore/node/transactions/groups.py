@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from itertools import starmap, takewhile
 from typing import Any, Final
 
@@ -52,7 +53,7 @@ from kvcore.node.transactions.evaluation import (
 )
 from kvcore.node.transactions.json_values import COUNTER_RANGE
 from kvcore.node.transactions.operations import TransactionOperation, TransactionResult
-from kvcore.node.tuning import HEAVY_BYTES, HEAVY_TRANSACTION_DEADLINE_S
+from kvcore.node.tuning import HEAVY_BYTES, HEAVY_HISTORY_BYTES, HEAVY_TRANSACTION_DEADLINE_S
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import check_ttl, check_write
@@ -116,25 +117,30 @@ class TransactionPath:
                 in_flight=in_flight,
             )
 
+        def build_heavy_batcher() -> _GroupBatcher:
+            group_size = PageSize(
+                start=store.tuning.batch,
+                minimum=1,
+                maximum=store.tuning.batch,
+                target_s=self._heavy_deadline_s / 2,
+                max_latency_s=settings.store.deadline_s,
+                clock=asyncio.get_running_loop().time,
+            )
+            return build_batcher(partial(self._commit_heavy, group_size), in_flight=1)
+
         # Requests that only read have their own groups, so that they never wait for a lock.
         self._readers = build_batcher(self._commit_group)
         self._writers = build_batcher(self._commit_group)
-        # Heavy requests are committed apart, one group at a time, so that other writes do not wait behind them.
-        self._heavy_writers = build_batcher(self._commit_heavy, in_flight=1)
-        self._heavy_size = PageSize(
-            start=store.tuning.batch,
-            minimum=1,
-            maximum=store.tuning.batch,
-            target_s=self._heavy_deadline_s / 2,
-            max_latency_s=settings.store.deadline_s,
-            clock=asyncio.get_running_loop().time,
-        )
+        # Heavy requests are committed apart, so that other writes do not wait behind them.
+        self._heavy_writers = build_heavy_batcher()
+        self._small_history_batches = build_heavy_batcher()  # see `HEAVY_HISTORY_WRITES`
 
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._readers.aclose()
         await self._writers.aclose()
         await self._heavy_writers.aclose()
+        await self._small_history_batches.aclose()
 
     async def run(
         self,
@@ -142,6 +148,7 @@ class TransactionPath:
         caller: str = "",
         *,
         is_batch: bool = False,
+        is_bulk: bool = False,
         is_heavy: bool = False,
         max_bytes: float = math.inf,
     ) -> None:
@@ -151,6 +158,7 @@ class TransactionPath:
             items: A write or a patch becomes a transaction of one operation.
             caller: The author of those writes and patches.
             is_batch: Clients have sent the transactions as lists of operations.
+            is_bulk: The writes belong to one batch that is not atomic.
             is_heavy: Treat the writes as heavy even if they have few bytes.
             max_bytes: Once the results have more bytes of values than this, the remaining items get `OverloadedError`.
         """
@@ -181,19 +189,33 @@ class TransactionPath:
             else:
                 by_batcher[self._heavy_writers if pending.is_heavy else self._writers].append(pending)
 
-        # Each write of a batch is a request of its own here, so they can be light alone, but heavy together.
-        writers = by_batcher.get(self._writers)
-        if writers and (is_heavy or sum(pending.size_bytes for pending in writers) > HEAVY_BYTES):
-            for pending in by_batcher.pop(self._writers):
-                pending.is_heavy = True
-                by_batcher[self._heavy_writers].append(pending)
-
-        # In their own batcher, heavy requests would all wait behind each trial call of the circuit breaker.
-        if self._heavy_writers in by_batcher and self._cache.invalidator.store_is_down:
-            by_batcher[self._writers] += by_batcher.pop(self._heavy_writers)
+        self._reroute_heavy(by_batcher, is_bulk=is_bulk, is_heavy=is_heavy)
 
         runs = list(starmap(self._run_in, by_batcher.items()))
         await (runs[0] if len(runs) == 1 else asyncio.gather(*runs))  # `gather` would start a task
+
+    def _reroute_heavy(
+        self, by_batcher: dict[_GroupBatcher, list[PendingTransaction]], *, is_bulk: bool, is_heavy: bool
+    ) -> None:
+        # Each write of a batch is a request of its own here, so they can be light alone, but heavy together.
+        writers = by_batcher.get(self._writers)
+        if writers:
+            batcher = self._heavy_writers if is_heavy else self._choose_batcher(writers, is_bulk=is_bulk)
+            if batcher is not self._writers:
+                for pending in by_batcher.pop(self._writers):
+                    pending.is_heavy = True
+                    by_batcher[batcher].append(pending)
+
+        # In their own batchers, heavy requests would all wait behind each trial call of the circuit breaker.
+        for batcher in (self._heavy_writers, self._small_history_batches):
+            if batcher in by_batcher and self._cache.invalidator.store_is_down:
+                by_batcher[self._writers] += by_batcher.pop(batcher)
+
+    def _choose_batcher(self, writers: _Group, *, is_bulk: bool) -> _GroupBatcher:
+        size_bytes = sum(pending.size_bytes for pending in writers)
+        if is_bulk and any(pending.history_keys for pending in writers):
+            return self._heavy_writers if size_bytes > HEAVY_HISTORY_BYTES else self._small_history_batches
+        return self._heavy_writers if size_bytes > HEAVY_BYTES else self._writers
 
     async def _run_in(self, batcher: _GroupBatcher, requests: _Group) -> None:
         """Add requests to the next call of `_commit_group`, and finish them."""
@@ -322,10 +344,10 @@ class TransactionPath:
 
     # --- in the task of a batcher -------------------------------------------------------------------------------------
 
-    async def _commit_heavy(self, group: _Group) -> _GroupResults:
+    async def _commit_heavy(self, group_size: PageSize, group: _Group) -> _GroupResults:
         """Like `_commit_group`, but take fewer requests after a slow group. What a request reads can have any size."""
-        group = group[: self._heavy_size.limit]
-        with self._heavy_size.measure(len(group)):
+        group = group[: group_size.limit]
+        with group_size.measure(len(group)):
             return await self._commit_group(group)
 
     async def _commit_group(self, group: _Group) -> _GroupResults:

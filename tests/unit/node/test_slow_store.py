@@ -106,10 +106,11 @@ async def test_a_heavy_batch_fails_no_small_write(prefix: str, count: int, value
     assert all("raise store.deadline_s" in error for error in errors), errors
 
 
-async def test_a_batch_that_replaces_large_versions_succeeds_when_it_is_repeated() -> None:
+@pytest.mark.parametrize(("count", "value_bytes"), [(60, 130_000), (10, 130_000), (10, 600_000), (2, 600_000)])
+async def test_a_batch_that_replaces_large_versions_succeeds_when_it_is_repeated(count: int, value_bytes: int) -> None:
     """The batch is small, but reads the values that it replaces. The client repeats the writes that have failed."""
     store = DistantStore()
-    writes = [Write(key, b"1") for key in store.fill(60, 130_000)]
+    writes = [Write(key, b"1") for key in store.fill(count, value_bytes)]
     cluster = FakeCluster(settings=make_settings(history=HistorySettings(prefixes=("a/",))), store=store)
     store.bytes_per_s /= 2
 
@@ -196,10 +197,14 @@ async def test_a_large_batch_of_patches_with_a_history_fails_no_small_write() ->
     unwrap(results[0])
 
 
-async def test_a_small_batch_with_a_history_does_not_wait_behind_a_large_batch() -> None:
-    """The large batch needs the link for several seconds."""
-    service = make_cluster_with_history(DistantStore()).service.batch
-    large = asyncio.create_task(service.write([Write(f"a/{number}", b"1") for number in range(1000)]))
+@pytest.mark.parametrize(("count", "old_bytes", "new_bytes"), [(1000, 1, 1), (4, 1 << 20, 20_000)])
+async def test_a_small_batch_with_a_history_does_not_wait_behind_a_large_batch(
+    count: int, old_bytes: int, new_bytes: int
+) -> None:
+    """The large batch needs the link for more than a second."""
+    store = DistantStore()
+    service = make_cluster_with_history(store).service.batch
+    large = asyncio.create_task(service.write([Write(key, bytes(new_bytes)) for key in store.fill(count, old_bytes)]))
     await asyncio.sleep(0.1)
 
     async with asyncio.timeout(0.5):
