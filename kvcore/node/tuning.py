@@ -19,8 +19,9 @@ Otherwise, on a slow link, small writes would wait behind them, and would fail w
 down, heavy requests share the circuit breaker of small writes instead, so that they do not all wait for their deadline.
 """
 HEAVY_HISTORY_BYTES: Final = 64 << 10
+"""A batch of several writes with more bytes than this is heavy if one of its keys has a history."""
 HEAVY_HISTORY_WRITES: Final = 10
-"""A batch that puts more bytes, or has more writes or patches, than these is heavy if one of its keys has a history.
+"""A batch with more writes or patches than this is heavy if one of its keys has a history.
 
 Such a write locks a dozen rows, stores its value twice, and reads the value that it replaces, which can have any size.
 So even a smaller batch of writes needs the deadlines of a heavy request. But it must not wait behind large batches.
