@@ -133,6 +133,7 @@ class KeyValueService:
         committer = Committer(
             settings, clock=clock, cache=cache, store=store, size=size, metrics=metrics, observer=observer
         )
+        self._committer = committer
         history = HistoryStore(settings, store, committer)
         self._history = settings.history
         if self._history.prefixes and not history.is_supported:
@@ -243,10 +244,10 @@ class KeyValueService:
         await self.serve_writes(items, ack, caller, is_bulk=len(items) > 1, is_heavy=is_heavy)
         return [item.result for item in items]
 
-    def _has_heavy_history(self, batch: Sequence[Write | Patch]) -> bool:
-        if len(batch) <= HEAVY_HISTORY_WRITES or not self._history.prefixes:
+    def _has_heavy_history(self, writes: Sequence[Write]) -> bool:
+        if len(writes) <= HEAVY_HISTORY_WRITES or not self._history.prefixes:
             return False
-        return any(self._history.covers(operation.key) for operation in batch)
+        return any(self._history.covers(write.key) for write in writes)
 
     def serve_writes(
         self, items: Iterable[WriteItem], ack: Ack | None, caller: str, *, is_bulk: bool = False, is_heavy: bool = False
@@ -301,7 +302,13 @@ class KeyValueService:
         """
         patches = list(patches)
         items = list(map(PatchItem, patches))
-        await self.transactions.run(items, caller, is_heavy=self._has_heavy_history(patches), max_bytes=max_bytes)
+
+        # Clients combine concurrent increments into batches, which must not wait behind an import. So patches are heavy
+        # only if one commit cannot take all their keys with a history.
+        history_keys = self._committer.filter_history_keys({patch.key for patch in patches})
+        is_heavy = len(history_keys) > self._committer.max_history_keys
+
+        await self.transactions.run(items, caller, is_heavy=is_heavy, max_bytes=max_bytes)
         return [item.result for item in items]
 
     async def revert(

@@ -197,6 +197,22 @@ async def test_a_large_batch_of_patches_with_a_history_fails_no_small_write() ->
     unwrap(results[0])
 
 
+@pytest.mark.parametrize(("history_keys", "other_keys", "repeats"), [(1, 29, 1), (30, 0, 1), (1, 200, 1), (1, 0, 200)])
+async def test_increments_do_not_wait_behind_a_large_batch(history_keys: int, other_keys: int, repeats: int) -> None:
+    """A client combines concurrent increments into a batch, although the application sends none."""
+    store = DistantStore()
+    service = make_cluster_with_history(store).service.batch
+    keys = [f"a/counter-{number}" for number in range(history_keys)] + [f"b/{number}" for number in range(other_keys)]
+    large = asyncio.create_task(service.write([Write(key, b"1") for key in store.fill(500, 1)]))
+    await asyncio.sleep(0.1)
+
+    async with asyncio.timeout(1):
+        results = await service.patch([Patch(key, increment=1) for key in keys * repeats])
+
+    assert not any(isinstance(result, Exception) for result in results)
+    await large
+
+
 @pytest.mark.parametrize(("count", "old_bytes", "new_bytes"), [(1000, 1, 1), (4, 1 << 20, 20_000)])
 async def test_a_small_batch_with_a_history_does_not_wait_behind_a_large_batch(
     count: int, old_bytes: int, new_bytes: int
