@@ -91,6 +91,7 @@ class ReadPath:
         self._cache = cache.reader
         self._validator = validator
         self._invalidator = cache.invalidator
+        self._store_probe = cache.store_probe
         self._metrics = metrics
         self._reads = metrics.reads.results
         self._max_staleness_ms = 1000 * settings.cache.max_staleness_s
@@ -296,7 +297,7 @@ class ReadPath:
         cache has the accepted writes that are still in the queue.
         """
         stored_versions: dict[str, Version] = {}
-        if doubtful and not self._invalidator.store_is_down:
+        if doubtful and not self._store_probe.is_down:
             deadline_at = asyncio.get_running_loop().time() + self._deadline_s
             try:
                 stored_versions = await self.versions([item.key for item, _ in doubtful], deadline_at)

@@ -5,13 +5,14 @@ from kvcore.backends.capabilities import Capability
 from kvcore.backends.store import Store
 from kvcore.config.settings import Settings
 from kvcore.node.cache.calls import CacheCalls
-from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.cache.invalidator import Invalidator, round_interval_s
 from kvcore.node.cache.leases import LeaseIssuer
 from kvcore.node.cache.reader import CacheReader
 from kvcore.node.cache.refresher import CacheRefresher
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.cache.writer import CacheWriter
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.store_probe import StoreProbe
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import Tuning
 
@@ -20,6 +21,7 @@ class CacheCoordinator:
     """The parts through which a node or worker uses its cache. `tag` is unique to the process.
 
     Attributes:
+        store_probe: Knows whether the store is down. It works without a cache too.
         is_shared: Other processes use the cache too.
         shows_accepted_writes: The cache can have entries that are still queued.
     """
@@ -31,7 +33,8 @@ class CacheCoordinator:
         ttl_policy = TtlPolicy(settings, tuning=tuning)
         self._issuer = LeaseIssuer(cache, tag)
 
-        self.invalidator = Invalidator(settings.cache, cache, store, metrics)
+        self.store_probe = StoreProbe(store, interval_s=round_interval_s(settings.cache))
+        self.invalidator = Invalidator(settings.cache, cache, store, self.store_probe, metrics)
         self.reader = CacheReader(calls, self._issuer, ttl_policy, metrics)
         self.writer = CacheWriter(calls, self._issuer, ttl_policy, metrics)
         self.refresher = CacheRefresher(calls, self._issuer, ttl_policy, self.invalidator)

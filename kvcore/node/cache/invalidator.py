@@ -34,10 +34,10 @@ Nobody is elected, and a process that starts assumes that it is the repairer. If
 the next compare-and-set, and the others go back to waiting. A paused repairer that wakes up loses in the same way. So
 two repairers cost one repeated step. With no repairer at all, the trust runs out, and reads go to the store.
 
-**When the store is down.** Requests then stop waiting for the store, and an untrusted cache is served. That suspends
-the staleness bound, so the store counts as down only if a *probe*, the read of one version, fails or gets no response
-within the whole of `store.deadline_s`. The probe runs beside the rounds. If it began only after a round had timed out,
-a node without a queue would need twice 3 s. The trust ends after 5 s, so cached reads would wait for the store.
+**When the store is down.** An untrusted cache is then served: see `kvcore.node.tiers.store_probe`. The invalidator
+requests a probe if a round fails or is late, and the probe runs beside the rounds. If the probe began only after a
+round had timed out, a node without a queue would need twice 3 s. The trust ends after 5 s, so cached reads would wait
+for the store.
 """
 
 import asyncio
@@ -51,12 +51,12 @@ from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import HighWatermarks
 from kvcore.backends.store import MAX_READ_BYTES, Store
 from kvcore.config.settings import CacheSettings
-from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
+from kvcore.errors import CursorExpiredError, RequestError, UnavailableError
 from kvcore.model import ZERO, Version, just_above, version_stamp
 from kvcore.node.cache.calls import BACKGROUND_DEADLINE_S, background_refresh
 from kvcore.node.changes.log import ChangeLogReader, Position, ReadLimits
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.bisection import PROBE
+from kvcore.node.tiers.store_probe import StoreProbe
 from kvcore.node.tiers.tier import Tier
 
 logger = logging.getLogger(__name__)
@@ -78,6 +78,11 @@ _KEYS_PER_CALL: Final = 256
 _KEY_BYTES_PER_CALL: Final = 256 << 10
 _CONCURRENT_CALLS: Final = 8
 """A step refreshes its keys in small, concurrent calls. One large call to a distant cache would miss its deadline."""
+
+
+def round_interval_s(settings: CacheSettings) -> float:
+    """Return the pause between two rounds, which is also the pause between two probes of the store."""
+    return min(_INTERVAL_S, settings.max_staleness_s / 5)
 
 
 def refresh_version(stored: Version, purge_horizon: Version) -> Version:
@@ -152,12 +157,13 @@ class Invalidator:
     Attributes:
         is_shared: Other processes use the cache too, and repair it from the same log.
         started: Set at the first confirmation or failure, or at once if the invalidator begins asleep.
-        store_is_down: The last probe has failed, and the store has not responded since that probe began.
     """
 
-    def __init__(self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics) -> None:
+    def __init__(
+        self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], store_probe: StoreProbe, metrics: Metrics
+    ) -> None:
         self._max_staleness_s = settings.max_staleness_s
-        self._interval_s = min(_INTERVAL_S, settings.max_staleness_s / 5)
+        self._interval_s = round_interval_s(settings)
         self._metrics = metrics.invalidation
         self._now_s = asyncio.get_running_loop().time
 
@@ -166,7 +172,6 @@ class Invalidator:
             ChangeLogReader(store, BACKGROUND_DEADLINE_S) if Capability.CHANGES in store.backend.capabilities else None
         )
         self.is_shared = Capability.SHARED in cache.backend.capabilities and self._log is not None
-        self._probe_store = store.guarded("versions", store.backend.versions)
 
         backend = cache.backend
         self._refresh = background_refresh(cache)
@@ -188,13 +193,12 @@ class Invalidator:
         self._awake = asyncio.Event()
         self.started = asyncio.Event()
 
-        self.store_is_down = False
-        self._store_responded_at = -math.inf
-        self._needs_probe = asyncio.Event()
+        self._store_probe = store_probe
         # A healthy process also lags by up to `_PATIENCE_S`, and needs no probe.
         self._probe_lag_s = max(_PATIENCE_S, settings.max_staleness_s - store.settings.deadline_s - _PROBE_MARGIN_S)
 
         if self.is_shared:
+            store_probe.ignore_recorded_failures()  # the rounds notice an outage by themselves
             self.distrust_cache()
         else:
             self.started.set()
@@ -212,11 +216,6 @@ class Invalidator:
         self._trusted_until = -math.inf
         self._awake.set()
 
-    def record_store_failure(self) -> None:
-        """Probe the store after a write has failed. With a shared cache, the rounds notice an outage by themselves."""
-        if not self.is_shared:
-            self._needs_probe.set()
-
     async def read_purge_horizon(self) -> Version:
         """Return the store's purge horizon, or `ZERO` if it has no change log. May raise `UnavailableError`."""
         return ZERO if self._log is None else (await self._log.watermarks()).purge_horizon
@@ -233,7 +232,7 @@ class Invalidator:
             return ""
 
         reason = self._error or "the invalidator is behind"
-        consequence = "cached values may be outdated" if self.store_is_down else "reads need the store"
+        consequence = "cached values may be outdated" if self._store_probe.is_down else "reads need the store"
         return f"the cache was not confirmed for {lag_s:.0f} s, so {consequence}: {reason}"
 
     @property
@@ -246,7 +245,7 @@ class Invalidator:
     async def run(self) -> None:
         """Confirm the cache again and again, and probe the store if it may be down, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.run_probes())
+            tasks.create_task(self._store_probe.run())
             await self._run_rounds()
 
     # --- rounds -------------------------------------------------------------------------------------------------------
@@ -255,7 +254,7 @@ class Invalidator:
         loop = asyncio.get_running_loop()
         while True:
             await self._awake.wait()
-            probe_timer = loop.call_at(self._confirmed_at + self._probe_lag_s, self._needs_probe.set)
+            probe_timer = loop.call_at(self._confirmed_at + self._probe_lag_s, self._store_probe.request)
             try:
                 if self._log is None:
                     await self._run_round_without_log()
@@ -297,7 +296,7 @@ class Invalidator:
         started_at = self._now_s()
         distrust_count = self._distrust_count
 
-        await self._check_store()  # do not clear the cache while the store is down: readers have nothing else
+        await self._store_probe.check()  # do not clear the cache while the store is down: readers have nothing else
         await self._clear_cache("it may have missed a write")
 
         self._record_confirmation(started_at)
@@ -313,37 +312,8 @@ class Invalidator:
         self._caught_up = None  # the store may come back from a snapshot, and soon have the same watermarks again
         self.started.set()
 
-        self._needs_probe.set()
+        self._store_probe.request()
         await asyncio.sleep(self._interval_s)
-
-    # --- probing ------------------------------------------------------------------------------------------------------
-
-    async def run_probes(self) -> None:
-        """Keep `store_is_down` up to date, until cancelled. A process without a cache runs this instead of `run`."""
-        while True:
-            await self._needs_probe.wait()
-            self._needs_probe.clear()
-            try:
-                await self._check_store()
-            except UnavailableError:
-                self._needs_probe.set()
-            await asyncio.sleep(self._interval_s)
-
-    async def _check_store(self) -> None:
-        started_at = self._now_s()
-        try:
-            await self._probe_store([PROBE.key])
-        except UnavailableError as error:
-            # During a failover, the probe can wait for the old primary while a round reaches the new primary.
-            has_responded = self._store_responded_at > started_at or isinstance(error, OverloadedError)
-            self.store_is_down = not has_responded
-            raise
-        self.record_store_response()
-
-    def record_store_response(self) -> None:
-        """Note that the store is not down."""
-        self._store_responded_at = self._now_s()
-        self.store_is_down = False
 
     # --- confirming ---------------------------------------------------------------------------------------------------
 
@@ -351,7 +321,7 @@ class Invalidator:
         started_at = self._now_s()
         distrust_count = self._distrust_count
         watermarks = await log.watermarks()
-        self.record_store_response()
+        self._store_probe.record_response()
         return _LogSample(started_at, distrust_count, watermarks)
 
     async def _read_checkpoint(self) -> str:

@@ -103,7 +103,7 @@ class Committer:
         self.max_history_keys = _MAX_ROWS // (self._history.versions + 2)  # each also locks itself and its list
         self._clock = clock
         self._cache_refresher = cache.refresher
-        self._invalidator = cache.invalidator
+        self._store_probe = cache.store_probe
         self._size = size
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
@@ -153,14 +153,14 @@ class Committer:
         decision = _Decision(transaction, fill, self._clock.fork(), self._history, self._size)
 
         transact = self._transact_read_only if transaction.read_only else self._transact
-        if is_heavy and not self._invalidator.store_is_down:
+        if is_heavy and not self._store_probe.is_down:
             transact = self._transact_heavy
 
         try:
             await transact(transaction, decision.decide)
         except UnavailableError as error:
             decision.is_withdrawn = True
-            self._invalidator.record_store_failure()
+            self._store_probe.record_failure()
 
             # A bug of the store keeps its outcome, so that a request with an idempotency key still runs again.
             if transaction.read_only or not (decision.has_writes or isinstance(error, BackendError)):

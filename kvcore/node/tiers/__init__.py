@@ -1,1 +1,4 @@
-"""Calls to a backend: deadlines, circuit breakers, batching, sharing, and finding the item that fails a bulk call."""
+"""Calls to a backend: deadlines, circuit breakers, batching, sharing, and finding the item that fails a bulk call.
+
+`store_probe` knows whether the store is down.
+"""

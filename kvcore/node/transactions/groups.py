@@ -208,7 +208,7 @@ class TransactionPath:
 
         # In their own batchers, heavy requests would all wait behind each trial call of the circuit breaker.
         for batcher in (self._heavy_writers, self._small_history_batches):
-            if batcher in by_batcher and self._cache.invalidator.store_is_down:
+            if batcher in by_batcher and self._cache.store_probe.is_down:
                 by_batcher[self._writers] += by_batcher.pop(batcher)
 
     def _choose_batcher(self, writers: _Group, *, is_bulk: bool) -> _GroupBatcher:

@@ -57,7 +57,7 @@ class DirectWriter:
                 **options,
             )
 
-        self._invalidator = cache.invalidator
+        self._store_probe = cache.store_probe
         self._batcher = build_batcher(StoreApplier(store.for_writes()), size_of=attrgetter("size_bytes"))
 
         heavy_applier = StoreApplier(store.without_breaker(), deadline_s=limits.write_deadline_s)
@@ -79,7 +79,7 @@ class DirectWriter:
 
     def store(self, items: Sequence[ItemT], deadline_at: float) -> Awaitable[list[tuple[ItemT, StoreReply]]]:
         """Add writes to the next call of `_BatchWriter.write_batch`, and return each with the store's reply."""
-        if self._invalidator.store_is_down:
+        if self._store_probe.is_down:
             return self._batcher.send(items, deadline_at)  # only this batcher has a circuit breaker
 
         total_bytes = 0
@@ -108,15 +108,15 @@ class _BatchWriter:
     ) -> None:
         self._applier = applier
         self._cache_refresher = cache.refresher
-        self._invalidator = cache.invalidator
+        self._store_probe = cache.store_probe
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
 
     async def write_batch(self, mutations: Sequence[Mutation]) -> Sequence[StoreReply]:
         """Apply mutations, and refresh the cache."""
         results = await self._applier.apply(mutations)
-        if self._invalidator.store_is_down:
-            self._invalidator.record_store_response()
+        if self._store_probe.is_down:
+            self._store_probe.record_response()
         await self._cache_refresher.refresh(mutations, results)
 
         self._written.value += len(mutations)
@@ -128,7 +128,7 @@ class _BatchWriter:
         mutations, error, _ = failure
         if isinstance(error, UnavailableError):
             self._cache_refresher.record_failed_write(error)
-            self._invalidator.record_store_failure()
+            self._store_probe.record_failure()
 
         deletes = [mutation for mutation in mutations if mutation.entry.value is None]
         is_refused_for_space = isinstance(error, DiskFullError) and error.outcome != "unknown"

@@ -101,7 +101,7 @@ class QueuedWriter:
 
         self._metrics.uncached.inc(len(hidden))
         deadline_at = max(deadline_at, now_s + _MIN_STORE_WAIT_S)
-        if self._cache.invalidator.store_is_down:
+        if self._cache.store_probe.is_down:
             deadline_at = now_s + _DOWN_STORE_WAIT_S
 
         replies = await self._direct_writer.store_mutations([item.mutation for item in hidden], deadline_at)

@@ -14,9 +14,10 @@ import pytest
 from kvcore.backends.cache import RefreshRequest
 from kvcore.backends.changelog import ChangeRecord, RecordId
 from kvcore.model import version_at
-from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.cache.invalidator import Invalidator, round_interval_s
 from kvcore.node.changes.log import ReadLimits
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.store_probe import StoreProbe
 from kvcore.node.tiers.tier import Tier
 from kvcore_store_memory.store import MemoryStore
 from tests.support.fake_cluster import make_settings
@@ -66,7 +67,8 @@ class Cluster:
         settings = make_settings()
         cache = Tier[Any]("cache", Distant(self.cache, self.counts, cache_s), settings.cache)
         store = Tier[Any]("store", Distant(self.store, self.counts, store_s, bytes_per_s), settings.store)
-        invalidator = Invalidator(settings.cache, cache, store, Metrics())
+        store_probe = StoreProbe(store, interval_s=round_interval_s(settings.cache))
+        invalidator = Invalidator(settings.cache, cache, store, store_probe, Metrics())
         self.tasks[invalidator] = asyncio.create_task(invalidator.run())
         await invalidator.started.wait()
         self.counts.clear()
