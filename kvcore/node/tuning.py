@@ -30,7 +30,7 @@ HEAVY_TRANSACTION_DEADLINE_S: Final = 2.0
 """The lowest `Transaction.deadline_s` of a heavy request or a page.
 
 A store ends a transaction whose node is silent for most of that time, and the transfer of values counts as silence.
-So the transfer of a page should take half of its `Transaction.deadline_s`.
+So the transfer of a page should take at most half of its `Transaction.deadline_s`.
 """
 
 

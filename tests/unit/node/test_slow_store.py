@@ -33,6 +33,7 @@ class DistantStore(ChangeLogStore):
     Attributes:
         latency_s: The time that a read or a commit takes, whatever its size.
         transactions: All transactions so far.
+        durations_s: How long each finished transaction took.
     """
 
     def __init__(self, bytes_per_s: float = 2_500_000) -> None:
@@ -40,6 +41,7 @@ class DistantStore(ChangeLogStore):
         self.bytes_per_s = bytes_per_s
         self.latency_s = 0.0
         self.transactions: list[Transaction] = []
+        self.durations_s: list[float] = []
         self._link = asyncio.Lock()
 
     async def _transfer(self, entries: Iterable[Entry | None]) -> None:
@@ -60,10 +62,14 @@ class DistantStore(ChangeLogStore):
 
     async def transact(self, transaction: Any, decide: Any) -> None:
         self.transactions.append(transaction)
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+
         await self._transfer(
             self.entries.get(key) if key in transaction.value_keys else None for key in transaction.keys
         )
         await super().transact(transaction, decide)
+        self.durations_s.append(loop.time() - started_at)
 
     def fill(self, count: int, value_bytes: int) -> list[str]:
         """Store values without the link, and return their keys."""
@@ -228,6 +234,37 @@ async def test_a_small_batch_with_a_history_does_not_wait_behind_a_large_batch(
 
     assert all(unwrap(result).stored for result in results)
     await large
+
+
+@pytest.mark.parametrize("deadline_s", [0.8, 3])
+@pytest.mark.parametrize("work", ["deletion", "restore"])
+async def test_a_page_ends_within_the_deadline_of_a_small_write(work: str, deadline_s: float) -> None:
+    """A small write may have to wait for the locks of a page. A longer deadline allows larger pages."""
+    store = DistantStore(bytes_per_s=500_000)
+
+    if work == "deletion":
+        store.fill(400, 10_000)
+        service = FakeCluster(settings=settings_with_deadline(deadline_s), store=store).service.batch
+        page = await service.delete_prefix("a/", limit=1000)
+        while page.after:
+            page = await service.delete_prefix("a/", after=page.after, limit=1000)
+    else:
+        service = make_cluster_with_history(store, deadline_s).service.batch
+        await service.restore(dict.fromkeys(store.fill(400, 1), Entry(version(2), b"1")))
+
+    # The first pages find out how fast the link is.
+    assert deadline_s / 4 < max(store.durations_s[3:]) < deadline_s
+
+
+async def test_a_restore_keeps_large_pages_if_the_latency_exceeds_the_deadline() -> None:
+    """Pages of one key would release their locks no sooner."""
+    store = DistantStore(bytes_per_s=math.inf)
+    store.latency_s = 0.9
+    service = make_cluster_with_history(store, deadline_s=0.8).service.batch
+
+    await service.restore(dict.fromkeys(store.fill(400, 1), Entry(version(2), b"1")))
+
+    assert len(store.transactions) <= 4
 
 
 @pytest.mark.parametrize(("value_bytes", "deadline_s"), [(1000, 2), (900_000, 5)])
