@@ -134,6 +134,18 @@ export function isTemporary(status: number): boolean {
   return status >= 500 || status === 408 || status === 429;
 }
 
+/**
+ * Return true for an error with which Next.js stops rendering a page. For example, during a build its `fetch` sends
+ * nothing, and throws to mark the page as dynamic. Next.js must get such an error back unchanged, or the build fails.
+ */
+export function isNextJsInterruption(error: unknown): boolean {
+  const { digest, code } = Object(error) as { digest?: unknown; code?: unknown };
+  if (code === "NEXT_STATIC_GEN_BAILOUT") return true;
+
+  // Not every digest counts, because Next.js also gives ordinary errors a digest, which is a hash.
+  return typeof digest === "string" && /^(DYNAMIC_SERVER_USAGE|HANGING_PROMISE_REJECTION|NEXT_)/.test(digest);
+}
+
 /** Return a copy of an error with another outcome. */
 export function withOutcome(error: KvcoreError, outcome: Outcome): KvcoreError {
   if (error.outcome === outcome) return error;

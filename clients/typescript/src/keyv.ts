@@ -1,7 +1,7 @@
 /** A store for Keyv 5 and 6. It has the interface of Keyv 5, which Keyv 6 adapts by itself. */
 
 import { Client } from "./client.js";
-import { ConditionFailedError, KvcoreError, UnavailableError } from "./errors.js";
+import { ConditionFailedError, isNextJsInterruption, KvcoreError, UnavailableError } from "./errors.js";
 import { checkText, stringify } from "./json.js";
 import { resolveRetries } from "./retry.js";
 import type { ClientOptions, Operation } from "./types.js";
@@ -83,6 +83,8 @@ export class KeyvStore {
     try {
       return await this.#read(key);
     } catch (error) {
+      if (isNextJsInterruption(error)) throw error;
+
       // Keyv 5 emits the errors of writes, but turns this one into a miss without a trace.
       if (!this.#isKeyv6) for (const listener of this.#errorListeners) listener(error);
       throw error;
@@ -208,6 +210,8 @@ export class KeyvStore {
 
   /** If the delete fails too, the old value stays, so throw its error. In an outage, `error` says more. */
   async #deleteAndThrow(puts: { key: string }[], error: unknown, signal: AbortSignal): Promise<never> {
+    if (isNextJsInterruption(error)) throw error; // Next.js would interrupt the delete too
+
     const keys = puts.map(({ key }) => key);
     await this.#client.deleteMany(keys, { ...STORED, signal }).catch((failure) => {
       if (!(failure instanceof UnavailableError && error instanceof UnavailableError)) throw failure;

@@ -1,7 +1,14 @@
 /** Acquiring, renewing and releasing a lock. The requests and the rules are those of the Python client. */
 
 import { buildTransactionCall } from "./batch.js";
-import { ConditionFailedError, KvcoreError, LockLostError, LockTimeoutError, UnavailableError } from "./errors.js";
+import {
+  ConditionFailedError,
+  isNextJsInterruption,
+  KvcoreError,
+  LockLostError,
+  LockTimeoutError,
+  UnavailableError,
+} from "./errors.js";
 import { checkText } from "./json.js";
 import { checkOptions, SHORT_LIVED_PREFIX } from "./requests.js";
 import { type Effect, getDelayMs } from "./retry.js";
@@ -113,6 +120,7 @@ export class LockState implements Lock {
     try {
       await this.#create(this.#deadline, this.#signal);
     } catch (error) {
+      if (isNextJsInterruption(error)) this.#mayOwnKey = false; // Next.js would interrupt the release too
       if (error instanceof KvcoreError) this.#mayOwnKey = error.outcome === "unknown";
       if (error instanceof ConditionFailedError) return false;
       throw error;

@@ -1,4 +1,4 @@
-import { isSuccess, isTemporary, KvcoreError, RequestError, UnavailableError } from "./errors.js";
+import { isNextJsInterruption, isSuccess, isTemporary, KvcoreError, RequestError, UnavailableError } from "./errors.js";
 import { buildHeaders, checkOptions } from "./requests.js";
 import { getRetryAfterMs, type Reply } from "./responses.js";
 import { Attempts, coverAttempts, type Effect, isRetryable, resolveRetries } from "./retry.js";
@@ -144,6 +144,7 @@ export class Transport {
       });
     } catch (error) {
       signal?.throwIfAborted();
+      if (isNextJsInterruption(error)) throw error;
       if (controller.signal.aborted) {
         throw new UnavailableError(`${this.#url} did not respond in time`, { outcome: "unknown" });
       }

@@ -1,9 +1,11 @@
 import { gzipSync } from "node:zlib";
 import { Client, RequestError, UnavailableError } from "kvcore";
+import { KeyvStore } from "kvcore/keyv";
 import { describe, expect, onTestFinished, test, vi } from "vitest";
 import {
   buildProblem,
   client,
+  collect,
   type Fault,
   freeze,
   lose,
@@ -356,4 +358,48 @@ describe("update", () => {
     const hasty = new Client(url, { retries: { deadlineMs: 2000 } });
     await expect(hasty.update(key, () => client.put(key, 1, STORED))).rejects.toThrow("kept changing");
   });
+});
+
+describe.each([
+  { digest: "DYNAMIC_SERVER_USAGE" },
+  { digest: "HANGING_PROMISE_REJECTION" },
+  { digest: "NEXT_REDIRECT;replace;/login;307;" },
+  { code: "NEXT_STATIC_GEN_BAILOUT" },
+])("the error %j of Next.js", (members) => {
+  const calls: Record<string, (client: Client, store: KeyvStore) => Promise<unknown>> = {
+    get: (client) => client.get("a"),
+    head: (client) => client.head("a"),
+    getMany: (client) => client.getMany(["a", "b"]),
+    put: (client) => client.put("a", 1),
+    transaction: (client) => client.transaction([{ op: "increment", key: "a" }]),
+    update: (client) => client.update("a", () => 1),
+    keys: (client) => collect(client.keys("a")),
+    deletePrefix: (client) => client.deletePrefix("a"),
+    watch: (client) => collect(client.watch("a", { onRetry: () => expect.unreachable() })),
+    lock: (client) => client.lock("a", () => {}),
+    "Keyv's get": (_, store) => store.get("a"),
+    "Keyv's set": (_, store) => store.set("a", 1),
+    "Keyv's setMany": (_, store) => store.setMany([{ key: "a", value: 1 }]),
+    "Keyv's delete": (_, store) => store.delete("a"),
+  };
+
+  test.each(Object.entries(calls))("passes through %s, and is not taken for an outage", async (_, call) => {
+    const error = Object.assign(new Error("rendering was interrupted"), members);
+    const fetch = vi.fn(() => Promise.reject(error));
+    const onError = vi.fn();
+    const store = new KeyvStore(url, { fetch }).on("error", onError);
+
+    await expect(call(new Client(url, { fetch }), store)).rejects.toBe(error);
+    expect(fetch).toHaveBeenCalledOnce();
+    expect(onError).not.toHaveBeenCalled();
+  });
+});
+
+test("a network error is retried although Next.js has given it a digest", async () => {
+  const error = Object.assign(new TypeError("fetch failed"), { digest: "2471398563" });
+  const fetch = vi.fn(() => Promise.reject(error));
+  const failing = new Client(url, { fetch, retries: { initialDelayMs: 1 } });
+
+  await expect(failing.get("a")).rejects.toThrow(UnavailableError);
+  expect(fetch).toHaveBeenCalledTimes(4);
 });
