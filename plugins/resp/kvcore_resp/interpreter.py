@@ -1,7 +1,7 @@
 """One Lua interpreter, which runs `sandbox.lua`.
 
 This is Lua 5.4, because a script can crash the compilers of Lua 5.1 and 5.2, which nobody maintains. `dialect` gives a
-script the results of Redis's Lua 5.1.
+script the results of Redis's Lua 5.1. Lua 5.5 would change some of those results, such as the length of `{1, nil, 3}`.
 
 Python starts a script, and resumes it with the reply to each of its calls. Each time, Lua returns a `Yield`:
 

@@ -305,6 +305,10 @@ RARE_SCRIPTS = [
     "return (pcall(function() return {} .. redis.call('INCR', KEYS[2]) end))",
     "-- 1 .. \\x41 // ' \n return --[[ % ]] 1 .. [[\\z]]",
     "local s1, e = 1, 2 return s1..e..s1+e..0x1e+1 ..1e+1",
+    # Lua 5.5 finds another length for a table with a hole, and refuses an assignment to the variable of a loop.
+    "return #{1, nil, 3}",
+    "return select('#', unpack({1, nil, 3}))",
+    "local n = 0 for i = 1, 3 do i = i + 1 n = n + i end return n",
     *(
         f"for i = 1, 20000 do end local now = redis.call('TIME') local now_ms = now[1] * 1000 + math.floor(now[2] / 1000) {rest}"
         for rest in (
