@@ -60,7 +60,7 @@ install_extras() {
     echo "start.sh: installing $2" >&2
     cd "$here"
     # has_libraries needs `packaging`.
-    run_python "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[$1]" packaging >&2 ||
+    install_with_pip "$venv" -e ".[$1]" packaging ||
         fail "the installation failed, see above. $(advise_new_venv "$venv")"
     cd "$OLDPWD"
     echo "$fingerprint" >"$stamp-$1"

@@ -63,7 +63,7 @@ prepare_environment() {
 
     if [ ! -e .venv-test/installed ]; then
         echo "${0##*/}: installing the libraries into .venv-test, which takes about a minute" >&2
-        run_python .venv-test/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv >&2 ||
+        install_with_pip .venv-test uv ||
             fail "could not install uv, see above. $(advise_new_venv "$here/.venv-test")"
         # --reinstall, because programs such as pytest contain the path of the environment, and the clone may have moved.
         install_libraries --reinstall -e . --group dev ||

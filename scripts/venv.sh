@@ -3,6 +3,12 @@
 # Both define `fail`, which prints one line and exits.
 # Python gets -I, so that it imports nothing from the current folder, which other users may be able to write to.
 
+# A test compares these lines with the classifiers in pyproject.toml.
+tested_pythons="python3.15 python3.14 python3.13 python3.12 python3.11"
+tested_range="3.11 to 3.15"
+
+ensured_venv=
+
 can_install_packages() {
     command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]
 }
@@ -45,9 +51,27 @@ require_venv_module() {
     "$1" -I -c 'import ensurepip' 2>/dev/null || fail "Python's venv module is missing. Install it with: sudo apt install ${1##*/}-venv"
 }
 
-# Print the first Python on PATH that is new enough.
+is_tested_python() {
+    "$1" -I -c 'import sys
+sys.exit("python%d.%d" % sys.version_info[:2] not in sys.argv[1].split())' "$tested_pythons" 2>/dev/null
+}
+
+# Print the name of the Python to try first. A tested Python is preferred, because a newer Python may lack wheels.
+choose_preferred_python() {
+    if ! is_tested_python python3; then
+        for name in $tested_pythons; do
+            if "$name" -I -c 'import ensurepip' 2>/dev/null; then
+                echo "$name"
+                return
+            fi
+        done
+    fi
+    echo python3
+}
+
+# Print the path of the preferred Python, or else of any Python on PATH that is new enough.
 find_python() {
-    for name in python3 python3.14 python3.13 python3.12 python3.11; do
+    for name in "$(choose_preferred_python)" $tested_pythons python3.16 python3.17 python3.18 python3.19; do
         if "$name" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
             require_venv_module "$name"
             command -v "$name"
@@ -83,12 +107,28 @@ stop_python() {
 
 # Provide an environment with pip at $1. No environment is ever deleted, because even ours may have the user's plugins.
 ensure_venv() {
+    # start.sh may install twice in one run, and must not repeat the warnings.
+    [ "$ensured_venv" != "$1" ] || return 0
+    ensured_venv=$1
+
     if is_vacant "$1"; then
         create_venv "$1"
     elif ! has_working_python "$1"; then
         is_our_venv "$1" ||
             fail "$1 is not a working environment with Python 3.11 or newer, and was left unchanged. $(advise_new_venv "$1")"
         repair_venv "$1"
+    elif has_changed_version "$1"; then
+        echo "${0##*/}: the Python of $1 has changed its version. If you have added plugins or libraries, install them again" >&2
+    fi
+
+    if has_moved "$1"; then
+        echo "${0##*/}: $1 was moved or copied, so its activate script uses the old folder, and its pip may too." \
+            "$(advise_new_venv "$1")" >&2
+    fi
+
+    if ! is_tested_python "$1/bin/python"; then
+        echo "${0##*/}: $1 has $("$1/bin/python" -V), but kvcore is tested with $tested_range. If the installation fails," \
+            "put ${tested_pythons%% *} with its venv module on PATH, and replace the environment. $(advise_new_venv "$1")" >&2
     fi
 
     if is_our_venv "$1"; then
@@ -101,6 +141,13 @@ ensure_venv() {
         run_python "$1/bin/python" -I -m ensurepip --default-pip >/dev/null ||
             fail "cannot add pip to $1, see above. $(advise_new_venv "$1")"
     fi
+}
+
+# Install into the environment $1 with pip. --no-user overrides PIP_USER and pip.conf, with which pip would refuse.
+install_with_pip() {
+    target=$1
+    shift
+    run_python "$target/bin/python" -m pip install --no-user --quiet --disable-pip-version-check -c constraints.txt "$@" >&2
 }
 
 # After an interruption, ensurepip can mistake a half-installed pip for a complete pip. INSTALLER is written last.
@@ -120,6 +167,28 @@ advise_new_venv() {
 has_working_python() {
     "$1/bin/python" -I -c 'import os, sys
 sys.exit(sys.version_info < (3, 11) or not os.path.samefile(sys.prefix, sys.argv[1]))' "$1" >/dev/null 2>&1
+}
+
+# Succeed if $1 has libraries only for another version of Python, as after a system upgrade that has replaced python3.
+has_changed_version() {
+    "$1/bin/python" -I -c 'import pathlib, sys, sysconfig
+has_own_folder = pathlib.Path(sysconfig.get_path("purelib")).exists()
+has_any_folder = any(pathlib.Path(sys.prefix).glob("lib/python3*/site-packages"))
+sys.exit(has_own_folder or not has_any_folder)' 2>/dev/null
+}
+
+# Succeed if the activate script of $1 names another folder. pyvenv.cfg cannot tell, because a repair rewrites that file.
+# The script is read and not run, because the user may have added commands. Without a script or a path, the check fails.
+has_moved() {
+    "$1/bin/python" -I - "$1" 2>/dev/null <<'END'
+import os, pathlib, re, shlex, sys
+
+environment = pathlib.Path(sys.argv[1])
+script = (environment / "bin/activate").read_text()
+assignment = re.search(r"""^ *(?:export )?VIRTUAL_ENV=(['"]?/.*)""", script, re.MULTILINE)
+original = shlex.split(assignment[1])[0]
+sys.exit(os.path.exists(original) and environment.samefile(original))
+END
 }
 
 # Succeed if $1 is missing or an empty folder. A link may lead to a disk that is not mounted.

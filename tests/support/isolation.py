@@ -54,6 +54,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     _create_home(home)
     _remove_variables(patch)
     patch.setenv("HOME", str(home))
+    patch.setenv("PIP_USER", "no")  # with the user's `user = true`, pip refuses to install into a test's environment
     patch.setenv("PYTEST_DEBUG_TEMPROOT", folder.name)  # pytest would leave 500 MB of `tmp_path` behind
     patch.chdir(folder.name)
 

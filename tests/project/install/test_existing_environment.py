@@ -1,16 +1,18 @@
 """What start.sh, test.sh and bench.sh do with the files that they find in the place of their environment."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
+import tomllib
 import venv
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from tests.support.installation import ROOT
+from tests.support.installation import ROOT, run
 from tests.support.typescript import copy_sources
 
 STANDARD_LIBRARY = Path(os.__file__).parent
@@ -26,13 +28,30 @@ class Script:
     command: list[str]
     environment: Path
 
-    def run(self) -> str:
+    def run(self, **overrides: str) -> str:
         """Return the messages of the script."""
-        variables = {"PATH": f"{sys.base_prefix}/bin:{os.defpath}", "PIP_NO_INDEX": "1"}
+        variables = {"PATH": f"{sys.base_prefix}/bin:{os.defpath}", "PIP_NO_INDEX": "1"} | overrides
         clone = self.environment.parent
         result = subprocess.run(self.command, cwd=clone, env=variables, capture_output=True, text=True, check=False)
         assert result.returncode == 1
         return result.stderr
+
+    def read_warnings(self) -> list[str]:
+        """Return the lines that the script prints before it installs."""
+        before, installing, _ = self.run().partition(f"{Path(self.command[0]).name}: installing ")
+        assert installing, before
+        return before.splitlines()
+
+    def create_environment(self) -> None:
+        """Create an environment as the scripts do, but with the fake pip."""
+        venv.create(self.environment, symlinks=True)
+        (self.environment / "created-by-kvcore").touch()
+        self.add_pip()
+
+    def move_clone(self, name: str) -> None:
+        """Give the clone another name."""
+        clone = self.environment.parent
+        self.environment = clone.rename(clone.with_name(name)) / self.environment.name
 
     def add_pip(self) -> Path:
         """Add the fake pip, which also stands for a library of the user. Return its file."""
@@ -56,7 +75,7 @@ def script(request: pytest.FixtureRequest, tmp_path: Path) -> Script:
     for name in ("start.sh", "test.sh", "bench.sh", "constraints.txt", "pyproject.toml"):
         shutil.copy(ROOT / name, clone)
 
-    folder = ".venv" if request.param == "./start.sh" else ".venv-test"
+    folder = ".venv" if request.param.startswith("./start.sh") else ".venv-test"
     return Script(request.param.split(), clone / folder)
 
 
@@ -69,6 +88,7 @@ def test_an_environment_of_conda_is_used(script: Script) -> None:
         if path.name != "site-packages":
             (script.environment / "lib" / path.relative_to(STANDARD_LIBRARY.parent)).symlink_to(path)
 
+    assert script.read_warnings() == []
     assert f"pip installs into {script.environment}" in script.run()
     assert library.exists()
 
@@ -79,6 +99,7 @@ def test_a_link_to_an_environment_is_used(script: Script, tmp_path: Path) -> Non
     script.environment.symlink_to(tmp_path / "elsewhere")
     script.add_pip()
 
+    assert script.read_warnings() == []
     assert "pip installs into" in script.run()
     assert script.environment.is_symlink()
 
@@ -155,3 +176,129 @@ def test_only_the_environments_of_tox_are_removed(script: Script) -> None:
     script.run()
 
     assert list(tox.iterdir()) == [tox / "mine"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", ["./start.sh"], indirect=True)
+@pytest.mark.parametrize("kind", ["complete", "interrupted", "link at the old path", "uv", "uv --relocatable"])
+def test_a_healthy_environment_gets_no_warning(script: Script, kind: str) -> None:
+    """The path may have characters that the activate script must quote."""
+    script.move_clone("Zoë's [clone]")
+    clone = script.environment.parent
+    if kind.startswith("uv"):
+        run("uv", "venv", f"--python={sys.executable}", *kind.split()[1:], cwd=clone)
+        script.add_pip()
+    else:
+        script.create_environment()
+
+    if kind == "interrupted":
+        (script.environment / "bin/activate").unlink()
+    elif kind == "link at the old path":
+        script.move_clone("elsewhere")
+        clone.symlink_to("elsewhere")
+
+    assert script.read_warnings() == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", ["./start.sh"], indirect=True)
+@pytest.mark.parametrize("kind", ["moved", "copied", "moved and repaired"])
+def test_a_moved_environment_is_reported(script: Script, kind: str) -> None:
+    """The old folder may still exist, and a repair does not correct the activate script."""
+    script.create_environment()
+    original = script.environment
+    script.move_clone("my")
+    if kind == "copied":
+        shutil.copytree(script.environment, original, symlinks=True)
+    elif kind == "moved and repaired":
+        script.break_python()
+
+    assert "was moved or copied" in script.read_warnings()[-1]
+
+
+@pytest.mark.parametrize("script", ["./start.sh local"], indirect=True)
+def test_two_installations_give_one_warning(script: Script) -> None:
+    """The script installs kvcore, and then the drivers."""
+    script.create_environment()
+    script.add_pip().write_text("import sys\nsys.exit('.[local]' in sys.argv)\n")
+    script.move_clone("elsewhere")
+
+    messages = script.run()
+
+    assert "installing the drivers" in messages
+    assert messages.count("was moved or copied") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", ["./start.sh"], indirect=True)
+def test_another_version_of_python_is_reported(script: Script) -> None:
+    """After an upgrade of the system, the environment's Python works, but does not see the user's plugins."""
+    script.create_environment()
+    libraries = script.environment / "lib" / STANDARD_LIBRARY.name
+    libraries.rename(libraries.with_name("python3.10"))
+
+    (warning,) = script.read_warnings()
+
+    assert "plugins or libraries, install them again" in warning
+    assert script.read_warnings() == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", ["./start.sh", "./test.sh -e lint"], indirect=True)
+def test_the_user_setting_of_pip_is_overridden(script: Script, tmp_path: Path) -> None:
+    """With the setting in a variable and in a file, pip still gets as far as looking for packages."""
+    settings = tmp_path / "pip.conf"
+    settings.write_text("[install]\nuser = true\n")
+    script.environment.with_name("constraints.txt").write_text("")  # with a constraint, pip reports a conflict instead
+
+    assert "No matching distribution" in script.run(PIP_USER="yes", PIP_CONFIG_FILE=str(settings))
+
+
+@pytest.mark.parametrize("script", ["./start.sh"], indirect=True)
+def test_an_untested_python_is_reported(script: Script) -> None:
+    """The script goes on, and its remedy makes room for an environment with a tested Python."""
+    script.create_environment()
+    disguise = "import sys, sysconfig; sys.version_info = (3, 99, 0)"  # sysconfig keeps the real folder of libraries
+    script.add_pip().with_name("version.pth").write_text(disguise)
+
+    (warning,) = script.read_warnings()
+    assert "kvcore is tested with" in warning
+
+    subprocess.run(["sh", "-c", warning.partition("run: ")[2]], check=True)
+    assert not script.environment.exists()
+
+
+@pytest.mark.parametrize(
+    ("minor_versions", "without_venv", "expected"),
+    [
+        ({"python3": 11, "python3.15": 15}, None, "python3"),
+        ({"python3": 99, "python3.12": 12, "python3.15": 15}, None, "python3.15"),
+        ({"python3": 99, "python3.12": 12}, "python3.12", "python3"),
+        ({"python3": 10, "python3.11": 11, "python3.19": 19}, None, "python3.11"),
+        ({"python3": 10, "python3.19": 19}, None, "python3.19"),
+    ],
+)
+def test_a_tested_python_is_preferred(
+    tmp_path: Path, minor_versions: dict[str, int], without_venv: str | None, expected: str
+) -> None:
+    """A tested python3 comes first, and a newer Python comes last."""
+    for name, minor in minor_versions.items():
+        module = "None" if name == without_venv else "sys"  # None makes the import fail
+        disguise = f"import sys; sys.version_info = (3, {minor}); sys.modules['ensurepip'] = {module}"
+        (tmp_path / name).write_text(f'#!/bin/sh\nexec "{sys.executable}" -S -c "{disguise}; $3" "$4"\n')
+        (tmp_path / name).chmod(0o755)
+
+    found = run("/bin/sh", "-euc", ". scripts/venv.sh; find_python", cwd=ROOT, PATH=str(tmp_path))
+
+    assert found.strip() == str(tmp_path / expected)
+
+
+def test_the_scripts_and_the_guides_name_the_pythons_of_the_classifiers() -> None:
+    """A new version of Python is added everywhere at once."""
+    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
+    versions = re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))
+    names = " ".join(f"python{version}" for version in reversed(versions))
+
+    assert f'tested_pythons="{names}"' in (ROOT / "scripts/venv.sh").read_text()
+    for file in ("scripts/venv.sh", "README.md", "CONTRIBUTING.md", "docs/start/tutorial.md", "docs/start/install.md"):
+        assert f"{versions[0]} to {versions[-1]}" in (ROOT / file).read_text(), file
