@@ -22,7 +22,7 @@ from bench.context import BenchContext, temporary_folder
 from bench.data import make_value
 from bench.load import CONNECTIONS
 from bench.measure import HOT_KEYS, KEYS, Sample, Turn, compare, wait_until_idle
-from bench.systems import Embedded, Production, start_available
+from bench.systems import Embedded, WithQueue, start_available
 from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
 from deploy.servers import MissingServerError, NginxProxy, RedisServers, ServerError
@@ -43,8 +43,8 @@ def clients(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sa
     context.versions |= {servers.version, f"redis-py {redis.__version__}", f"Django {django.__version__}"}
     for node in start_available([Embedded(context, stack)]):
         yield from _embedded_cases(context, node, redis_url, runs)
-    for production in start_available([Production(context, stack)]):
-        yield from _proxy_cases(context, stack, production, redis_url, runs)
+    for queued_node in start_available([WithQueue(context, stack)]):
+        yield from _proxy_cases(context, stack, queued_node, redis_url, runs)
 
 
 def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs: range) -> Iterator[Sample]:
@@ -79,7 +79,7 @@ def _embedded_cases(context: BenchContext, node: Embedded, redis_url: str, runs:
 
 
 def _proxy_cases(
-    context: BenchContext, stack: ExitStack, node: Production, redis_url: str, runs: range
+    context: BenchContext, stack: ExitStack, node: WithQueue, redis_url: str, runs: range
 ) -> Iterator[Sample]:
     folder, port = temporary_folder(stack), free_port()
     settings = Proxy(

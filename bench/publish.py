@@ -18,11 +18,11 @@ from bench.data import VALUE_BYTES
 from bench.load import CONNECTIONS
 from bench.report import format_table
 from bench.results import Result, format_number, format_range
-from bench.systems import ROOT, Consul, Embedded, Etcd, FastApiService, Production, Webdis
+from bench.systems import ROOT, Consul, Embedded, Etcd, FastApiService, Webdis, WithQueue
 
 _FOLDER: Final = ROOT / "docs/reference/benchmark"
 _BLOCK: Final = re.compile(r"(<!-- begin benchmark ([\w-]+) -->\n).*?(<!-- end benchmark -->)", re.DOTALL)
-_PAIRS: Final = ((Production, FastApiService), (Production, Webdis), (Embedded, Etcd), (Embedded, Consul))
+_PAIRS: Final = ((WithQueue, FastApiService), (WithQueue, Webdis), (Embedded, Etcd), (Embedded, Consul))
 
 Results = Mapping[str, Result]
 
@@ -41,7 +41,7 @@ def publish(new_results: Iterable[Result]) -> None:
             page.write_text(text, "utf-8")
 
 
-def _figure(result: Result, case: str, name: str = "per_s", system: str = Production.name, x: int = 0) -> str:
+def _figure(result: Result, case: str, name: str = "per_s", system: str = WithQueue.name, x: int = 0) -> str:
     samples = {(sample.case, sample.system, sample.x): sample.figures for sample in result.medians()}
     return format_number(samples.get((case, system, x), {}).get(name))
 
@@ -96,7 +96,7 @@ def _bulk_cost(results: Results) -> str:
 
 def _capacity(results: Results) -> str:
     systems = results["systems"]
-    memory, embedded = (_figure(systems, "PUT", "memory_mb", kind.name) for kind in (Production, Embedded))
+    memory, embedded = (_figure(systems, "PUT", "memory_mb", kind.name) for kind in (WithQueue, Embedded))
     rows = [
         ["what", "result"],
         ["reads from the cache", f"{_figure(systems, 'GET')} requests/s per node"],

@@ -16,7 +16,7 @@ from anyio.from_thread import start_blocking_portal
 from bench.context import BenchContext, progress
 from bench.load import CONNECTIONS, Operation, percentile, run_load, send
 from bench.measure import HOT_KEYS, Method, Sample, full_load, wait_until_idle
-from bench.systems import Production, start_available
+from bench.systems import WithQueue, start_available
 from deploy.servers import MissingServerError, ReplicatedPostgres
 from deploy.servers.process import wait_until
 from deploy.servers.service import SettingValue
@@ -47,7 +47,7 @@ def queue(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Samp
         "store.postgres.password": database.password,
         "store.postgres.database": database.database,
     }
-    for node in start_available([Production(context, stack, settings=settings)]):
+    for node in start_available([WithQueue(context, stack, settings=settings)]):
         node.load(HOT_KEYS)
         wait_until_idle(node)
         methods: dict[str, Method] = {"accepted": node.put, "stored": node.put_stored}
@@ -62,7 +62,7 @@ def queue(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Samp
 
 
 def _outage(
-    node: Production, methods: dict[str, Method], link: Link, database: ReplicatedPostgres, run: int
+    node: WithQueue, methods: dict[str, Method], link: Link, database: ReplicatedPostgres, run: int
 ) -> dict[str, Sample]:
     """Write new keys while the database does not respond. Then wait until it has each write that was accepted."""
     seconds = 6 if node.context.quick else _OUTAGE_S

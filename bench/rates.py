@@ -8,7 +8,7 @@ from typing import Final
 
 from bench.context import BenchContext
 from bench.measure import HOT_KEYS, Sample, fixed_load, wait_until_idle
-from bench.systems import FastApiService, LocalStack, Production, start_available
+from bench.systems import FastApiService, LocalStack, WithQueue, start_available
 
 _HITS, _MISSES, _WRITES = 1000, 100, 200
 """Requests per second."""
@@ -20,11 +20,9 @@ REQUIREMENTS: Final = {_HIT: 10, _MISS: 50, _WRITE: 30}
 
 
 def rates(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    """Latency and CPU of one production node, FastAPI and the full stack at the required rates."""
+    """Latency and CPU of one node with a queue, FastAPI and the full stack at the required rates."""
     with ExitStack() as single_nodes:
-        yield from _take_turns(
-            context, [Production(context, single_nodes), FastApiService(context, single_nodes)], runs
-        )
+        yield from _take_turns(context, [WithQueue(context, single_nodes), FastApiService(context, single_nodes)], runs)
 
     # Idle servers use CPU time too, so the full stack never runs beside the other systems or their backends.
     context.stop_backends()
@@ -32,7 +30,7 @@ def rates(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Samp
 
 
 def _take_turns(
-    context: BenchContext, candidates: Sequence[Production | FastApiService | LocalStack], runs: range
+    context: BenchContext, candidates: Sequence[WithQueue | FastApiService | LocalStack], runs: range
 ) -> Iterator[Sample]:
     miss_keys = max(HOT_KEYS, _MISSES * context.seconds)  # each read needs a new key, because it fills the cache
     running = start_available(candidates)

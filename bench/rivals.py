@@ -9,7 +9,7 @@ from functools import partial
 from bench.context import BenchContext
 from bench.data import VALUE_BYTES
 from bench.measure import HOT_KEYS, Sample, closed_loop_load, compare, repeat, wait_until_idle
-from bench.systems import Consul, Embedded, Etcd, FastApiService, Production, System, start_available
+from bench.systems import Consul, Embedded, Etcd, FastApiService, System, WithQueue, start_available
 
 
 def rivals(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
@@ -20,7 +20,7 @@ def rivals(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sam
     large = {"reads of 1 MiB": "get", "writes of 1 MiB": "put"}
     yield from compare_with(Embedded, Consul, large, keys=32, size=1 << 20, connections=16)
     small = {"reads on one connection": "get", "writes on one connection": "put"}
-    yield from compare_with(Production, FastApiService, small)
+    yield from compare_with(WithQueue, FastApiService, small)
 
 
 def _compare_with(

@@ -11,7 +11,7 @@ from bench.context import BenchContext
 from bench.data import KEY_TEMPLATE
 from bench.load import wrk
 from bench.measure import Sample, full_load
-from bench.systems import Embedded, Kvcore, Production, start_available
+from bench.systems import Embedded, Kvcore, WithQueue, start_available
 from deploy.servers import ServerError
 
 _SIZES: Final = (1000, 10_000_000)
@@ -20,7 +20,7 @@ _SIZES: Final = (1000, 10_000_000)
 def stores(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """Stores with 1,000 and with 10 million keys."""
     sizes = (1000, 20_000) if context.quick else _SIZES
-    for kind in (Embedded, Production):
+    for kind in (Embedded, WithQueue):
         with stack.enter_context(ExitStack()) as nodes_stack:
             if not (nodes := start_available(kind(context, nodes_stack, keys, cold=True) for keys in sizes)):
                 continue

@@ -239,10 +239,10 @@ class PostgresOnly(PostgresBacked):
         self._start_with({"store": self.database_url})
 
 
-class Production(PostgresBacked):
-    """kvcore with Redis, RabbitMQ and a worker."""
+class WithQueue(PostgresBacked):
+    """One node with Redis, RabbitMQ and a worker."""
 
-    name = "kvcore production"
+    name = "kvcore with queue"
 
     def start(self) -> None:
         backends, name = self.context.backends, f"bench{secrets.token_hex(2)}"
@@ -372,7 +372,7 @@ SYSTEMS: Final[dict[str, type[System]]] = {
     "asgi": EmptyAsgi,
     "embedded": Embedded,
     "postgres": PostgresOnly,
-    "production": Production,
+    "production": WithQueue,  # the name of its profile, which `guard --against` also passes to older revisions
     "fastapi": FastApiService,
     "etcd": Etcd,
     "consul": Consul,

@@ -87,9 +87,9 @@ def test_the_full_stack_is_measured_alone() -> None:
             processes[sample.system] = list_servers() - unrelated
             errors[sample.system, sample.case] = sample.errors
 
-    assert errors == dict.fromkeys(product(("kvcore production", "kvcore full stack"), REQUIREMENTS), 0)
+    assert errors == dict.fromkeys(product(("kvcore with queue", "kvcore full stack"), REQUIREMENTS), 0)
     assert all(processes.values())
-    assert processes["kvcore production"] & processes["kvcore full stack"] == set()
+    assert processes["kvcore with queue"] & processes["kvcore full stack"] == set()
 
 
 def list_servers() -> set[psutil.Process]:
@@ -112,5 +112,5 @@ def test_every_part_has_results(tmp_path: Path) -> None:
     assert [part for part, result in report.load(tmp_path).items() if result.samples] == list(PARTS)
 
     rates = report.load(tmp_path)["rates"]
-    for system, case in product(("kvcore production", "FastAPI", "kvcore full stack"), REQUIREMENTS):
+    for system, case in product(("kvcore with queue", "FastAPI", "kvcore full stack"), REQUIREMENTS):
         assert rates.series(system, case, "cores")[0] > 0
