@@ -1,8 +1,9 @@
-"""Nodes with default settings, whose database or queue is behind a link of 100 ms and 20 Mbit/s."""
+"""Nodes whose database or queue is behind a link of 100 ms and 20 Mbit/s. Most have the default settings."""
 
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import subprocess
 import time
@@ -28,6 +29,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SMALL_KEYS = 20_000
 LARGE_KEYS = 100
 LARGE_BYTES = 500_000
+GUIDE = Path(__file__).parents[2] / "docs/start/growing.md"
+
+
+def read_advised_deadline() -> str:
+    """Return the `store.deadline_s` that the guide recommends for a queue with a distant database."""
+    section = GUIDE.read_text(encoding="utf-8").partition("### A queue with a distant database")[2]
+    advice = re.search(r"`store\.deadline_s = ([\d.]+)`", section)
+
+    assert advice is not None
+    return advice[1]
 
 
 @pytest.fixture
@@ -41,6 +52,8 @@ def node(request: pytest.FixtureRequest, settings: dict[str, str], database: Dat
     """A node whose database is behind the link. Without a queue, it has no cache either, as with `--store URL`."""
     if request.param == "with a queue":
         settings["worker.in_node"] = "true"
+    elif request.param == "with a queue and the advised deadline":
+        settings |= {"worker.in_node": "true", "store.deadline_s": read_advised_deadline()}
     else:
         settings = {path: value for path, value in settings.items() if path.startswith("store.")}
     settings["history.prefixes"] = '["history/"]'
@@ -184,6 +197,20 @@ def test_a_short_import_replaces_large_values_with_a_history(node: NodeProcess, 
             values = write_entries(tmp_path / "history.jsonl", "history/", 8, value_bytes)
             run(node, "import", tmp_path / "history.jsonl")
             assert export(node, "history/") == values
+
+
+@pytest.mark.parametrize("node", ["with a queue and the advised deadline"], indirect=True)
+def test_single_writes_succeed_with_the_advice_of_the_guide(node: NodeProcess) -> None:
+    """These writes are too small to be heavy, but replacing a value with a history exceeds the default deadline."""
+    with second_client(node), make_client(node) as http:
+        for number in range(3):
+            value = secrets.token_bytes(250_000)
+
+            replaced = http.put("/kv/history/key", content=value)
+            assert replaced.is_success, replaced.text
+
+            created = http.put(f"/kv/new/{number}", content=value, headers={"If-None-Match": "*"})
+            assert created.is_success, created.text
 
 
 def test_a_worker_fetches_its_backlog_once(settings: dict[str, str], rabbitmq_cluster: RabbitCluster) -> None:
