@@ -24,6 +24,7 @@ _MASKED_SECRET: Final = b'"**********"'  # what Pydantic writes instead of a sec
 _VISIBLE_ASCII: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
 _is_safe_in_query: Final = re.compile(r"[A-Za-z0-9/:_.~-]*").fullmatch
 _ALWAYS_JSON_TYPES: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
+_build_datetime: Final = datetime.combine  # bound now, because freezegun replaces the name `datetime` with a subclass
 
 
 # --- strings and numbers ----------------------------------------------------------------------------------------------
@@ -131,7 +132,7 @@ def to_expiry(argument: object) -> datetime | None:
         in_utc = argument.astimezone(UTC)
     except OverflowError:
         raise RequestError("expires_at is out of range. For a key that never expires, leave it out") from None
-    return datetime.combine(in_utc.date(), in_utc.time(), UTC)  # msgspec refuses subclasses, such as pandas.Timestamp
+    return _build_datetime(in_utc.date(), in_utc.time(), UTC)  # msgspec refuses subclasses, such as pandas.Timestamp
 
 
 # --- values -----------------------------------------------------------------------------------------------------------

@@ -39,6 +39,10 @@ _FOLLOWS_TIERS: Final = (
     " queue and the store."
 )
 
+# Since Python 3.14, annotations are evaluated on first use, when freezegun may have replaced the name `datetime`.
+# An alias is evaluated at once.
+_Timestamp = Annotated[datetime, Meta(tz=True)]
+
 
 class ClockSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The clock that stamps versions."""
@@ -242,9 +246,7 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     prefixes: Annotated[
         tuple[str, ...], Meta(min_length=1, description='Prefixes of allowed keys. "" allows all keys.')
     ] = ("",)
-    expires: Annotated[
-        Annotated[datetime, Meta(tz=True)] | None, Meta(description="Expiry time with a time zone. Default: never.")
-    ] = None
+    expires: Annotated[_Timestamp | None, Meta(description="Expiry time with a time zone. Default: never.")] = None
 
     def __post_init__(self) -> None:
         """Check the name and the digest. The message does not repeat the digest, since it could be the token itself."""

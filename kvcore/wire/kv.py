@@ -47,7 +47,8 @@ Ttl = Annotated[
     Meta(description="The number of seconds until the key expires. Default: it does not expire."),
 ]
 MediaType = Annotated[str | None, Meta(description="The media type of the bytes. Default: `application/octet-stream`.")]
-Timestamp = Annotated[datetime, Meta(tz=True)]
+# msgspec would derive the same schema, but does not recognize `datetime` while a test of an application uses freezegun.
+Timestamp = Annotated[datetime, Meta(tz=True, extra_json_schema={"type": "string", "format": "date-time"})]
 """A time in the format of RFC 3339."""
 ExpiresAt = Annotated[
     Timestamp | None,

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
+from importlib import import_module
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,6 +28,25 @@ NOT_TESTED: Final = "kvcore has not tested "
 """Begins the reason of a conformance test that is skipped because it does not apply to the backend."""
 SUITE_PROPERTY: Final = ("kvcore", "conformance")
 """Marks the reports of a backend's conformance tests, so that the runs of other tests get no summary."""
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """If a test needs the server, import the server and the client before any fixture can freeze the clock.
+
+    A module that is imported while freezegun is active declares its types with freezegun's subclass of `datetime`,
+    which msgspec refuses.
+    """
+    needs_server = any("_kvcore_server" in getattr(item, "fixturenames", ()) for item in session.items)
+    if not needs_server:
+        return
+
+    # An error here would stop the whole run. The fixtures import again, so only the tests that use them fail.
+    with suppress(Exception):
+        import_module("kvcore.client")
+        import_module("kvcore.testing.pytest_plugin._server")
+
+        # Litestar imports Pydantic when it builds its first application, and that import fails under freezegun.
+        import_module("litestar").Litestar(logging_config=None, openapi_config=None)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -8,6 +8,7 @@ from importlib.metadata import entry_points
 from typing import Any, Final, cast
 
 import uvicorn
+import uvloop
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from kvcore.asgi import Application
@@ -91,7 +92,12 @@ class _Config(uvicorn.Config):
 @contextmanager
 def run_server() -> Iterator[BackgroundServer]:
     """Start the server on a free loopback port, yield it, and stop it."""
-    with socket.create_server(("127.0.0.1", 0)) as listener, start_blocking_portal() as portal:
+    # The server runs on uvloop, which has its own clock. asyncio reads `time.monotonic`, which freezegun sets to the
+    # Unix time in all threads, so a timer that starts during a frozen test would be due decades after that test.
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        start_blocking_portal(backend_options={"loop_factory": uvloop.new_event_loop}) as portal,
+    ):
         # If a node refuses a request without reading its body, closing resets the connection and discards what is still
         # unsent. So the response must leave at once. asyncio sets this option only on sockets that name their protocol.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
