@@ -40,18 +40,18 @@ class HistoryStore:
         backend = self.tier.backend
         return Capability.LISTING in backend.capabilities and backend.limits.max_key_bytes >= MAX_NAME_BYTES
 
-    def create_page_size(self, *, start: int, minimum: int, maximum: int, max_latency_s: float = 0.0) -> PageSize:
+    def create_page_size(self, *, start: int, minimum: int, maximum: int) -> PageSize:
         """Return a `PageSize` for work that takes one `commit` for each page.
 
         The target follows `store.deadline_s`, although a page has a longer deadline, because a small write that meets
-        the locks of the page has only that long. `max_latency_s` applies if it is higher than that setting.
+        the locks of the page has only that long.
         """
         return PageSize(
             start=start,
             minimum=minimum,
             maximum=maximum,
             target_s=self._deadline_s / 2,
-            max_latency_s=max(self._deadline_s, max_latency_s),
+            max_latency_s=max(self._deadline_s, HEAVY_TRANSACTION_DEADLINE_S),
             clock=asyncio.get_running_loop().time,
         )
 

@@ -13,7 +13,7 @@ from kvcore.node.commits.history_rows import VersionRecord, list_name, read_reco
 from kvcore.node.history.store import HistoryStore
 from kvcore.node.memory import wait_for_memory
 from kvcore.node.tiers.bisection import FailedCall, Resend, bisect, split_on_damage
-from kvcore.node.tuning import HEAVY_TRANSACTION_DEADLINE_S, PAGE_DEADLINE_S
+from kvcore.node.tuning import PAGE_DEADLINE_S
 from kvcore.wire.validation.entries import EntryValidator
 
 
@@ -31,13 +31,7 @@ class Versions:
 
         # The size of the values that a restore replaces is not known, so only the number of keys can make it quicker.
         max_keys = store.committer.max_history_keys
-        self._page_size = store.create_page_size(
-            start=max_keys,
-            minimum=1,
-            maximum=max_keys,
-            # Otherwise, if every commit takes longer than `store.deadline_s`, each key would get a commit of its own.
-            max_latency_s=HEAVY_TRANSACTION_DEADLINE_S,
-        )
+        self._page_size = store.create_page_size(start=max_keys, minimum=1, maximum=max_keys)
 
     def are_kept(self, key: str) -> bool:
         """Return True if this node records the writes of a key."""
