@@ -1,7 +1,6 @@
 """Finds the prefix fences that cover a key. It uses an index, so it stays fast when there are many fences."""
 
 from collections.abc import Iterable, Iterator
-from os.path import commonprefix
 
 import apsw
 
@@ -40,4 +39,12 @@ def _find_fences(connection: apsw.Connection, key: str) -> Iterator[Version]:
             # `prefix` is the nearest fence before the key, but does not cover it. Any fence that covers the key sorts
             # even earlier, so it must be a prefix of both. For example, if the key "a/c" finds the fence "a/b", the
             # search continues with "a/".
-            key = commonprefix((key, prefix))  # noqa: RUF071 - keys are not paths
+            key = _common_prefix(key, prefix)
+
+
+def _common_prefix(first: str, second: str) -> str:
+    shorter, longer = sorted((first, second), key=len)
+    for position, character in enumerate(shorter):
+        if character != longer[position]:
+            return shorter[:position]
+    return shorter
