@@ -26,8 +26,8 @@ from kvcore.plugin import (
     slots,
 )
 
-# The memory of a slot in CPython 3.11 to 3.13, without its strings and value. A test compares this with real
-# allocations.
+# The memory of a slot in a full cache, without its strings and value. A test compares this with real allocations.
+# A small slot needs 32 bytes less from CPython 3.15 on, which shares the integers up to 1,024, such as its size.
 _SLOT_BYTES: Final = 250
 
 

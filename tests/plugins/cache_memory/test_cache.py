@@ -116,11 +116,15 @@ async def test_an_empty_cache_reports_no_memory() -> None:
 
 @pytest.mark.parametrize("value_bytes", [0, 1000])
 async def test_reports_the_memory_that_python_allocates(value_bytes: int) -> None:
-    """Reported memory is within 20% of what Python allocated."""
-    cache = MemoryCache(MemoryCacheSettings())
+    """Reported memory is within 20% of what Python allocated for a full cache.
+
+    The estimate must fit a full cache, because only then does it limit the memory. Evictions double the hash table, so
+    a cache that has evicted nothing needs less.
+    """
+    cache = MemoryCache(MemoryCacheSettings(max_keys=5_000))
     tracemalloc.start()
     try:
-        for n in range(5_000):
+        for n in range(10_000):
             await fill(cache, f"some/usual/key/{n}", bytes(value_bytes))
         allocated, _ = tracemalloc.get_traced_memory()
     finally:
