@@ -45,7 +45,7 @@ case "$* " in
 "run -e lint " | "run -e types " | "run -e audit ") downloads='' programs='' ;;
 "run -e unit "*) programs=zstd:zstd ;;
 "run -e speed ") programs="valgrind:valgrind cc:gcc" ;;
-*py314* | *"-m matrix"*) downloads=python ;;
+*py31[45]* | *"-m matrix"*) downloads="python314 python315" ;;
 "run -e py3"??" " | "run -e lowest " | "run -e newest ") downloads='' ;;
 *--slow*)
     programs="$programs promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck"
@@ -79,8 +79,10 @@ if command -v pyenv >/dev/null; then
 fi
 
 # The download may be in /var/tmp, where another user can take its name. find_downloaded checks the owner.
-downloaded=$(python -c 'from deploy.downloads import find_downloaded; print(find_downloaded("python") or "")')
-PATH=$PATH${downloaded:+:$downloaded}
+for group in python314 python315; do
+    downloaded=$(python -c "from deploy.downloads import find_downloaded; print(find_downloaded('$group') or '')")
+    PATH=$PATH${downloaded:+:$downloaded}
+done
 
 # The environments share the packages of .venv-test. Where CI is set, a missing Python is a failure.
 export SHARED_PYTHON="$here/.venv-test/bin/python"

@@ -17,9 +17,14 @@ jobs:
   short:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
+    # The oldest and the newest Python, because the job `matrix` runs neither the servers nor mypy and the linters.
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.15"]
     # As root on Debian 12, test.sh installs Chromium. Tests kill servers, so an init process must reap their children.
     container:
-      image: python:3.11-bookworm
+      image: python:${{ matrix.python }}-bookworm
       options: --init --shm-size 1g
     steps:
       - uses: actions/checkout@v6
@@ -54,6 +59,7 @@ jobs:
           - {environment: py312, python: "3.12"}
           - {environment: py313, python: "3.13"}
           - {environment: py314, python: "3.14"}
+          - {environment: py315, python: "3.15"}
           - {environment: lowest, python: "3.11"}
     steps:
       - uses: actions/checkout@v6

@@ -7,7 +7,7 @@ from typing import Literal
 from urllib.parse import unquote
 
 from key_value.aio.errors import SerializationError
-from key_value.aio.stores.base import (  # type: ignore[attr-defined]  # only 0.5 and later declare ManagedEntry here
+from key_value.aio.stores.base import (
     BaseDestroyCollectionStore,
     BaseDestroyStore,
     BaseEnumerateCollectionsStore,

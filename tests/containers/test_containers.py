@@ -11,6 +11,7 @@ import pytest
 
 from deploy.servers.process import wait_until
 from tests.containers.stack import Stack
+from tests.support.installation import read_versions
 
 pytestmark = [
     pytest.mark.slow,
@@ -20,8 +21,9 @@ pytestmark = [
 _RECOVERY_TIMEOUT_S = 60.0
 _REQUESTS = 5
 _LIST_DISTRIBUTIONS = """python -c "
-import importlib.metadata, json
-print(json.dumps({dist.name.lower().replace('_', '-'): dist.version for dist in importlib.metadata.distributions()}))
+import importlib.metadata
+for dist in importlib.metadata.distributions():
+    print(dist.name, dist.version, sep='==')
 " """
 
 
@@ -61,12 +63,10 @@ def test_the_servers_fit_the_settings(stack: Stack) -> None:
 
 def test_the_image_has_the_tested_versions(stack: Stack) -> None:
     """The image contains kvcore with its plugins, and all other distributions in the versions of constraints.txt."""
-    lines = (stack.folder / "constraints.txt").read_text().splitlines()
-    constraints = dict(line.lower().replace("_", "-").split("==") for line in lines if "==" in line)
-    versions: dict[str, str] = json.loads(stack.run_in("api-1", _LIST_DISTRIBUTIONS))
-    assert {"kvcore", "redis", "aio-pika", "psycopg", "jinja2"} <= versions.keys()
-    others = versions.keys() - {"kvcore", "async-timeout"}  # only Python 3.11 needs async-timeout
-    assert {name: versions[name] for name in others} == {name: constraints.get(name) for name in others}
+    tested = read_versions((stack.folder / "constraints.txt").read_text())
+    installed = read_versions(stack.run_in("api-1", _LIST_DISTRIBUTIONS))
+    assert {"kvcore", "redis", "aio-pika", "psycopg", "jinja2"} <= {name for name, _ in installed}
+    assert {name for name, _ in installed - tested} == {"kvcore"}
 
 
 def test_a_container_has_no_rights_and_no_tools(stack: Stack) -> None:

@@ -57,8 +57,9 @@ ROOT = Path(__file__).parents[2]
 )
 def test_an_invalid_option_is_refused(settings: dict[str, Any], expected_error: str) -> None:
     """The error message names an option that is invalid or would add directives to the configuration."""
+    defaults: dict[str, Any] = {"nodes": ("127.0.0.1:8000",)}
     with pytest.raises(SettingsError, match=expected_error):
-        Proxy(**({"nodes": ("127.0.0.1:8000",)} | settings))
+        Proxy(**defaults | settings)
 
 
 def test_nginx_leaves_a_node_before_it_stops() -> None:

@@ -1,8 +1,9 @@
 """The internals of the drivers on which the plugins rely. No server runs.
 
-pyproject.toml allows one minor version of each driver, and the tox environment `newest` tries the latest release. To
-allow a later version, raise it in pyproject.toml and constraints.txt, and run `./test.sh -e plugins -- --slow`. That
-run also covers psycopg's `generators.execute` and `error_from_result`, which need a server.
+pyproject.toml allows only tested minor versions of each driver, and the tox environment `newest` tries the latest
+release. To allow a later version, raise its cap in pyproject.toml, and run `scripts/update_constraints.sh` and
+`./test.sh -e plugins -- --slow`. That run also covers psycopg's `generators.execute` and `error_from_result`, which
+need a server.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 def make_settings(**overrides: Any) -> Settings:
     """Return the default settings of a node on fakes, with changes."""
-    defaults = {
+    defaults: dict[str, Any] = {
         "cache": CacheSettings(backend="fake"),
         "queue": QueueSettings(backend="fake"),
         "store": StoreSettings(backend="fake"),

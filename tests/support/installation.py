@@ -12,9 +12,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from packaging.utils import canonicalize_name
+
 from tests.support.fixtures import skip_or_fail
 
 ROOT = Path(__file__).parents[2]
+TESTED_PYTHONS = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 PINNED = f"--constraint={ROOT / 'constraints.txt'}"
 EDITOR = "kvcore/http/static/codemirror"
 
@@ -75,3 +78,9 @@ def running_node(*command: str) -> Iterator[str]:
         finally:
             node.send_signal(signal.SIGINT)
         assert node.wait(60) == 0
+
+
+def read_versions(text: str) -> set[tuple[str, str]]:
+    """Return the names and versions in the lines of a requirements file. pip has no tested version."""
+    pairs = re.findall(r"^(\S+)==(\S+)", text, re.MULTILINE)
+    return {(canonicalize_name(name), version) for name, version in pairs if name != "pip"}

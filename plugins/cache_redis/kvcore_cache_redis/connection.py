@@ -51,7 +51,8 @@ class Connector:
     def client(self, address: Address) -> Redis:
         """Return a client, which connects when it is used. Close it with `close`."""
         if address.is_unix_socket:
-            options = self._options | {"connection_class": UnixDomainSocketConnection, "path": address.host}
+            options = self._options.copy()
+            options.update(connection_class=UnixDomainSocketConnection, path=address.host)
             options.pop("tls", None)
             return Redis.from_pool(ConnectionPool(**options))
         return Redis.from_pool(ConnectionPool(host=address.host, port=address.port, **self._options))

@@ -146,12 +146,13 @@ class Publisher:
         """Publish a message and wait until it is confirmed."""
         await self.connection.check()
 
+        extra_properties.setdefault("message_id", secrets.token_hex(12))
         properties = spec.Basic.Properties(
             content_type=_CONTENT_TYPE,
             delivery_mode=DeliveryMode.PERSISTENT,
             priority=0,  # all releases send this priority, so that their messages stay in one order
             timestamp=datetime.now(UTC),
-            **{"message_id": secrets.token_hex(12)} | extra_properties,
+            **extra_properties,
         )
 
         delivery = in_background(self._deliver(queue, body, properties, mandatory))

@@ -729,10 +729,15 @@ def cluster_for(run: Run) -> type[SimulatedCluster]:
 
 def run_scenario(rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]) -> Run:
     """Run a scenario on a new cluster in virtual time, and return `run` with its results."""
-    loop, breaker = VirtualTimeLoop(), CircuitBreaker
+    loop = VirtualTimeLoop()
+
+    def create_breaker(name: str, **options: Any) -> CircuitBreaker:
+        options["clock"] = loop.time
+        return CircuitBreaker(name, **options)
+
     with (
         _capture_errors(run.violations),
-        patch.object(tier, "CircuitBreaker", lambda name, **options: breaker(name, **options | {"clock": loop.time})),
+        patch.object(tier, "CircuitBreaker", create_breaker),
         patch("time.time", lambda: EPOCH_MS / 1000 + loop.time()),
         patch("secrets.randbits", rng.getrandbits),
         asyncio.Runner(loop_factory=lambda: loop) as runner,

@@ -70,10 +70,12 @@ def private_server(start_redis: StartRedis) -> Iterator[ServerProcess]:
 @pytest.fixture(scope="session")
 def make_settings() -> Callable[..., RedisSettings]:
     """Return a function that makes the settings for a single server, with a timeout long enough for a busy machine."""
-    defaults: dict[str, Any] = {"connect_timeout_s": 10.0}
-    return lambda server, **overrides: RedisSettings(
-        **({"url": Secret(f"redis://{server.address}")} | defaults | overrides)
-    )
+
+    def make(server: ServerProcess, **overrides: Any) -> RedisSettings:
+        defaults: dict[str, Any] = {"url": Secret(f"redis://{server.address}"), "connect_timeout_s": 10.0}
+        return RedisSettings(**defaults | overrides)
+
+    return make
 
 
 @pytest.fixture

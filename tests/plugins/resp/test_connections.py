@@ -148,7 +148,8 @@ class Port:
 
         context = Mock(service=self.service, start_task=lambda job: self.tasks.append(asyncio.create_task(job())))
         refusal = KeyOperation((), lambda _: RefusedByPluginError("not today"))
-        commands = COMMANDS | {
+        commands: dict[bytes, KeyCommand | SessionCommand] = {
+            **COMMANDS,
             b"hold": SessionCommand(1, "listing", lambda *_: self._is_released.wait()),
             b"refuse": KeyCommand(1, "write", lambda _: refusal),
         }

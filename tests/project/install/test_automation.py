@@ -18,7 +18,7 @@ import yaml
 
 from kvcore import __version__
 from tests.support.fixtures import require_tool
-from tests.support.installation import EDITOR
+from tests.support.installation import EDITOR, TESTED_PYTHONS
 from tests.support.typescript import copy_sources, run
 
 ROOT = Path(__file__).parents[3]
@@ -49,6 +49,12 @@ def test_each_job_ends_and_only_the_release_can_write() -> None:
     assert [name for name, job in JOBS.items() if not job.keys() & {"timeout-minutes", "uses"}] == []
     assert all(workflow["permissions"] == {"contents": "read"} for workflow in WORKFLOWS.values())
     assert [name for name, job in JOBS.items() if "permissions" in job] == ["release.yml:publish", *REGISTRY_JOBS]
+
+
+def test_the_workflow_covers_the_tested_pythons() -> None:
+    """The whole short run takes the oldest and the newest Python, and the matrix takes all of them."""
+    assert JOBS["tests.yml:short"]["strategy"]["matrix"]["python"] == [TESTED_PYTHONS[0], TESTED_PYTHONS[-1]]
+    assert {job["python"] for job in JOBS["tests.yml:matrix"]["strategy"]["matrix"]["include"]} == set(TESTED_PYTHONS)
 
 
 @pytest.mark.parametrize("name", REGISTRY_JOBS)

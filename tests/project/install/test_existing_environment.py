@@ -1,18 +1,16 @@
 """What start.sh, test.sh and bench.sh do with the files that they find in the place of their environment."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
-import tomllib
 import venv
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from tests.support.installation import ROOT, run
+from tests.support.installation import ROOT, TESTED_PYTHONS, run
 from tests.support.typescript import copy_sources
 
 STANDARD_LIBRARY = Path(os.__file__).parent
@@ -295,10 +293,8 @@ def test_a_tested_python_is_preferred(
 
 def test_the_scripts_and_the_guides_name_the_pythons_of_the_classifiers() -> None:
     """A new version of Python is added everywhere at once."""
-    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
-    versions = re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))
-    names = " ".join(f"python{version}" for version in reversed(versions))
+    names = " ".join(f"python{version}" for version in reversed(TESTED_PYTHONS))
 
     assert f'tested_pythons="{names}"' in (ROOT / "scripts/venv.sh").read_text()
     for file in ("scripts/venv.sh", "README.md", "CONTRIBUTING.md", "docs/start/tutorial.md", "docs/start/install.md"):
-        assert f"{versions[0]} to {versions[-1]}" in (ROOT / file).read_text(), file
+        assert f"{TESTED_PYTHONS[0]} to {TESTED_PYTHONS[-1]}" in (ROOT / file).read_text(), file

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import httpx
 import pytest
-from packaging.utils import canonicalize_name
 
 from deploy.downloads import find_downloaded
 from deploy.local.topology import Topology
@@ -24,7 +23,16 @@ from deploy.servers.process_tree import is_alive, list_process_tree
 from kvcore.cli import main
 from tests.support.adapters import read_configuration
 from tests.support.fixtures import require_tool, required
-from tests.support.installation import PINNED, ROOT, copy_repository, install, run, running_node
+from tests.support.installation import (
+    PINNED,
+    ROOT,
+    TESTED_PYTHONS,
+    copy_repository,
+    install,
+    read_versions,
+    run,
+    running_node,
+)
 from tests.support.kvctl import KVCTL
 from tests.support.readme import read_examples
 from tests.support.typescript import copy_sources
@@ -143,6 +151,19 @@ def test_the_pinned_versions_fit_the_python_of_debian_12(tmp_path: Path) -> None
     (tmp_path / "kvcore.in").write_text("-e .")
     options = (f"--python={sys.executable}", "--python-version=3.11.2", PINNED, "--group=dev")
     assert "pytest==" in run("uv", "pip", "compile", *options, str(tmp_path / "kvcore.in"), cwd=ROOT)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("python", TESTED_PYTHONS)
+def test_each_tested_python_has_a_pinned_wheel_of_each_library(python: str) -> None:
+    """The commands of the README need no compiler, on x86-64 with the glibc of Debian 12."""
+    target = (f"--python={sys.executable}", f"--python-version={python}", "--python-platform=x86_64-manylinux_2_36")
+    libraries = ("pyproject.toml", "--all-extras", "--group=dev", PINNED)
+
+    resolved = read_versions(run("uv", "pip", "compile", "--only-binary=:all:", *target, *libraries, cwd=ROOT))
+
+    assert "lupa" in dict(resolved)
+    assert resolved - read_versions((ROOT / "constraints.txt").read_text()) == set()
 
 
 @pytest.mark.parametrize(
@@ -296,12 +317,6 @@ def test_uv_takes_kvcore_from_the_clone_for_the_group_dev(checkout: Path) -> Non
     requirements = run("uv", "pip", "compile", *options, cwd=checkout)
 
     assert f"-e {checkout.as_uri()}" in requirements.splitlines()
-
-
-def read_versions(text: str) -> set[tuple[str, str]]:
-    """Return the names and versions in the lines of a requirements file. pip has no tested version."""
-    pairs = re.findall(r"^(\S+)==(\S+)", text, re.MULTILINE)
-    return {(canonicalize_name(name), version) for name, version in pairs if name != "pip"}
 
 
 @pytest.mark.slow

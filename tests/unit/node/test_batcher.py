@@ -25,7 +25,8 @@ def make_batcher(call: Any, **options: Any) -> Batcher[Any, Any]:
     """Return a batcher that makes one call at a time. `options` are its limits and its other arguments."""
     limits = {name: options.pop(name) for name in TierTuning.__struct_fields__ if name in options}
     tuning = TierTuning(**{"in_flight": 1, "batch": 100, "waiting": 100} | limits)
-    return Batcher(call, "the test", tuning, **{"size_of": lambda item: 0} | options)
+    options.setdefault("size_of", lambda item: 0)
+    return Batcher(call, "the test", tuning, **options)
 
 
 class Echo:

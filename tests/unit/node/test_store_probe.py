@@ -93,8 +93,9 @@ async def test_heavy_writes_alone_show_a_node_without_a_cache_that_the_store_is_
     async with open_node(resolve(plugins, environment={}, flags=flags), plugins) as node:
         faults = node.tiers["store"].backend.faults
         faults.always = "hang"
-        for _ in range(10):
-            (result,) = await node.service.write([write])
+        for _ in range(9):
+            await node.service.write([write])
+        (result,) = await node.service.write([write])
         faults.heal()
 
     assert isinstance(result, CircuitOpenError)

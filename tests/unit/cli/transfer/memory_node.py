@@ -64,7 +64,7 @@ class MemoryNode:
 
     def put(self, key: str, data: bytes, media_type: str = JSON, **members: Any) -> None:
         """Store a value, under a new version unless one is given."""
-        defaults = {"version": f"{len(self.requests):012x}{len(self.entries):012x}"}
+        defaults: dict[str, Any] = {"version": f"{len(self.requests):012x}{len(self.entries):012x}"}
         self.entries[key] = Value(data=data, media_type=media_type, **defaults | members)
 
     def __call__(self, request: httpx.Request) -> httpx.Response:
