@@ -19,8 +19,8 @@ from kvcore import __version__
 from tests.support.installation import EDITOR, ROOT, install, run
 from tests.support.tokens import new_token
 
-PREVIOUS_VERSION: Final = "0.4.0"
-PREVIOUS_COMMIT: Final = "9c7f47991671105845140351a33e5ccc68c288ad"
+PREVIOUS_VERSION: Final = "0.4.1"
+PREVIOUS_COMMIT: Final = "f3da1bb9eec43bc4e8b67b7d20dbc3f7b16e29e8"
 
 FILE_TOKEN: Final = new_token()
 _APPLICATION: Final = str(Path(__file__).with_name("application.py"))
