@@ -518,10 +518,9 @@ async def _open_components(
 
     cache_tier = tiers.get("cache") or Tier[Any]("cache", NoCache(), settings.cache)
     cache = CacheCoordinator(settings, cache_tier, tiers["store"], metrics, clock.tag, tuning)
+    tasks.start("probe", cache.store_probe.run)
     if "cache" in tiers:
-        tasks.start("invalidator", cache.invalidator.run)  # also runs the probe
-    else:
-        tasks.start("probe", cache.store_probe.run)
+        tasks.start("invalidator", cache.invalidator.run)
     stack.push_async_callback(cache.aclose)
 
     with suppress(TimeoutError):

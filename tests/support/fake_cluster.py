@@ -14,9 +14,11 @@ from kvcore.config.settings import CacheSettings, LimitSettings, QueueSettings, 
 from kvcore.errors import KvcoreError, UnavailableError, unwrap
 from kvcore.model import Ack, Entry
 from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService
+from kvcore.node.tiers.store_probe import StoreProbe
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
@@ -35,6 +37,13 @@ def make_settings(**overrides: Any) -> Settings:
         "worker": WorkerSettings(deadline_s=1.0),
     }
     return Settings(**(defaults | overrides))
+
+
+async def run_with_probe(invalidator: Invalidator, probe: StoreProbe) -> None:
+    """Run an invalidator and the probe that it uses, until cancelled."""
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(probe.run())
+        await invalidator.run()
 
 
 def settings_with_deadline(deadline_s: float, **overrides: Any) -> Settings:
@@ -88,7 +97,7 @@ class FakeCluster:
         self.queue = FakeQueue()
         self.store = store or FakeStore()
         self.invalidators: list[asyncio.Task[None]] = []
-        """The invalidator task of each node. They end with the event loop."""
+        """The tasks that run the invalidator and the probe of each node. They end with the event loop."""
         self.with_queue = with_queue
         self.service = self.node()
 
@@ -100,7 +109,7 @@ class FakeCluster:
             tiers["queue"] = None
         metrics = metrics or Metrics()
         cache = tiers["cache"] = self._coordinator(tiers, metrics, clock.tag)
-        self.invalidators.append(asyncio.create_task(cache.invalidator.run()))
+        self.invalidators.append(asyncio.create_task(run_with_probe(cache.invalidator, cache.store_probe)))
         return SingleKeyService(KeyValueService(self.settings, clock=clock, metrics=metrics, **tiers))
 
     def worker(self, **overrides: Any) -> Worker:

@@ -243,14 +243,7 @@ class Invalidator:
         return ""
 
     async def run(self) -> None:
-        """Confirm the cache again and again, and probe the store if it may be down, until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._store_probe.run())
-            await self._run_rounds()
-
-    # --- rounds -------------------------------------------------------------------------------------------------------
-
-    async def _run_rounds(self) -> None:
+        """Confirm the cache again and again, and request a probe if the store may be down, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             await self._awake.wait()
@@ -264,6 +257,8 @@ class Invalidator:
                 await self._back_off(error)
             finally:
                 probe_timer.cancel()
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
 
     async def _run_round(self, log: ChangeLogReader) -> None:
         """Take a sample, and then either repair the cache up to that sample, or see how far the repairer has come."""

@@ -37,7 +37,7 @@ class StoreProbe:
         self._is_requested.set()
 
     def record_failure(self) -> None:
-        """Request a probe, because a write or a transaction has failed."""
+        """Request a probe after a failed write or transaction, unless `ignore_recorded_failures` was called."""
         if self._probes_after_failure:
             self.request()
 

@@ -20,7 +20,7 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.store_probe import StoreProbe
 from kvcore.node.tiers.tier import Tier
 from kvcore_store_memory.store import MemoryStore
-from tests.support.fake_cluster import make_settings
+from tests.support.fake_cluster import make_settings, run_with_probe
 from tests.support.fakes import FakeCache, loop_ms
 
 
@@ -69,7 +69,7 @@ class Cluster:
         store = Tier[Any]("store", Distant(self.store, self.counts, store_s, bytes_per_s), settings.store)
         store_probe = StoreProbe(store, interval_s=round_interval_s(settings.cache))
         invalidator = Invalidator(settings.cache, cache, store, store_probe, Metrics())
-        self.tasks[invalidator] = asyncio.create_task(invalidator.run())
+        self.tasks[invalidator] = asyncio.create_task(run_with_probe(invalidator, store_probe))
         await invalidator.started.wait()
         self.counts.clear()
 

@@ -17,7 +17,7 @@ from kvcore.node.runtime import open_node
 from kvcore.node.tiers.store_probe import StoreProbe
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import HEAVY_BYTES
-from tests.support.fake_cluster import FakeCluster, make_settings, settings_with_deadline
+from tests.support.fake_cluster import FakeCluster, make_settings, run_with_probe, settings_with_deadline
 from tests.support.fake_plugins import fake_plugins
 from tests.support.fakes import ChangeLogStore, FakeCache, FakeStore, Fault
 
@@ -199,7 +199,7 @@ async def run_invalidator(store: FakeStore, probe: StoreProbe, cache: FakeCache,
     invalidator.distrust_cache()
 
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(invalidator.run(), duration_s)
+        await asyncio.wait_for(run_with_probe(invalidator, probe), duration_s)
     return invalidator
 
 
