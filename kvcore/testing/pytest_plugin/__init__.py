@@ -37,16 +37,11 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     which msgspec refuses.
     """
     needs_server = any("_kvcore_server" in getattr(item, "fixturenames", ()) for item in session.items)
-    if not needs_server:
-        return
-
-    # An error here would stop the whole run. The fixtures import again, so only the tests that use them fail.
-    with suppress(Exception):
-        import_module("kvcore.client")
-        import_module("kvcore.testing.pytest_plugin._server")
-
-        # Litestar imports Pydantic when it builds its first application, and that import fails under freezegun.
-        import_module("litestar").Litestar(logging_config=None, openapi_config=None)
+    if needs_server:
+        # An error here would stop the whole run. The fixtures import again, so only the tests that use them fail.
+        with suppress(Exception):
+            import_module("kvcore.client")
+            import_module("kvcore.testing.pytest_plugin._server").finish_imports()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 import uvicorn
 import uvloop
 from anyio.from_thread import BlockingPortal, start_blocking_portal
+from litestar import Litestar
 
 from kvcore.asgi import Application
 from kvcore.backends.hook_arguments import PluginContext
@@ -87,6 +88,11 @@ class BackgroundServer:
 class _Config(uvicorn.Config):
     def configure_logging(self) -> None:
         """Leave logging to the application under test."""
+
+
+def finish_imports() -> None:
+    """Let Litestar import Pydantic now, and not for the first node, because that import fails under freezegun."""
+    Litestar(logging_config=None, openapi_config=None)
 
 
 @contextmanager

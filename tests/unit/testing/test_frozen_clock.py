@@ -103,8 +103,7 @@ async def test_with_the_real_clock_afterwards(kvcore_client, kvcore_async_client
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("year", ["2001", "2099"])
+@pytest.mark.parametrize("year", ["2001", pytest.param("2099", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_pytest_ends_after_frozen_tests(tmp_path: Path, library: str, year: str) -> None:
     """Both clients work with each way to freeze the clock, later tests pass, and the server stops."""
