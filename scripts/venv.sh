@@ -78,7 +78,7 @@ find_python() {
             return
         fi
     done
-    fail "needs Python 3.11 or newer; python3 is $(python3 -V 2>/dev/null || echo 'missing')"
+    fail "needs Python $tested_range; python3 is $(python3 -V 2>/dev/null || echo 'missing')"
 }
 
 # Run the Python $1 with the other arguments. A signal that ends this script also ends it and its children.
@@ -123,7 +123,7 @@ ensure_venv() {
 
     if has_moved "$1"; then
         echo "${0##*/}: $1 was moved or copied, so its activate script uses the old folder, and its pip may too." \
-            "$(advise_new_venv "$1")" >&2
+            "'$1/bin/python' -m pip still works. $(advise_new_venv "$1")" >&2
     fi
 
     if ! is_tested_python "$1/bin/python"; then

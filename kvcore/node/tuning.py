@@ -21,7 +21,7 @@ down, heavy requests share the circuit breaker of small writes instead, so that 
 HEAVY_HISTORY_BYTES: Final = 64 << 10
 """A batch of several writes with more bytes than this is heavy if one of its keys has a history."""
 HEAVY_HISTORY_WRITES: Final = 10
-"""A batch with more writes than this is heavy if one of its keys has a history. Patches do not count as writes here.
+"""A batch with more puts and deletes than this is heavy if one of its keys has a history.
 
 Such a write locks a dozen rows, stores its value twice, and reads the value that it replaces, which can have any size.
 So even a smaller batch of writes needs the deadlines of a heavy request. But it must not wait behind large batches.
