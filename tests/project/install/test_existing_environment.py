@@ -86,6 +86,11 @@ def test_an_environment_of_conda_is_used(script: Script) -> None:
         if path.name != "site-packages":
             (script.environment / "lib" / path.relative_to(STANDARD_LIBRARY.parent)).symlink_to(path)
 
+    # Unlike conda's Python, a copy of Debian's Python looks for its libraries here.
+    debian_libraries = script.environment / "local/lib" / STANDARD_LIBRARY.name / "dist-packages"
+    debian_libraries.parent.mkdir(parents=True)
+    debian_libraries.symlink_to(library.parent)
+
     assert script.read_warnings() == []
     assert f"pip installs into {script.environment}" in script.run()
     assert library.exists()
