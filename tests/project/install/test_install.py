@@ -159,8 +159,9 @@ def test_each_tested_python_has_a_pinned_wheel_of_each_library(python: str) -> N
     """The commands of the README need no compiler, on x86-64 with the glibc of Debian 12."""
     target = (f"--python={sys.executable}", f"--python-version={python}", "--python-platform=x86_64-manylinux_2_36")
     libraries = ("pyproject.toml", "--all-extras", "--group=dev", PINNED)
+    only_wheels = ("--only-binary=:all:", "--no-binary=kvcore")  # uv must build kvcore to read its version
 
-    resolved = read_versions(run("uv", "pip", "compile", "--only-binary=:all:", *target, *libraries, cwd=ROOT))
+    resolved = read_versions(run("uv", "pip", "compile", *only_wheels, *target, *libraries, cwd=ROOT))
 
     assert "lupa" in dict(resolved)
     assert resolved - read_versions((ROOT / "constraints.txt").read_text()) == set()
