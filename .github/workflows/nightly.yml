@@ -51,6 +51,7 @@ jobs:
           persist-credentials: false
       - run: apt-get update && apt-get install -y --no-install-recommends redis-server rabbitmq-server postgresql nginx-light libnginx-mod-stream
       - run: ./test.sh -e plugins,cluster,deploy -- --slow -m "not nightly"
+      - run: ./test.sh tests/load/test_slow_link.py
 
   compose:
     runs-on: ubuntu-24.04

@@ -1,4 +1,7 @@
-"""Nodes whose database or queue is behind a link of 100 ms and 20 Mbit/s. Most have the default settings."""
+"""Nodes whose database or queue is behind a link of 100 ms and 20 Mbit/s. Most have the default settings.
+
+The link uses up most of a request's deadline, so these tests need an idle machine.
+"""
 
 from __future__ import annotations
 
