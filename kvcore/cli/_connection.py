@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, get_type_hints
 
 import typer
 
@@ -31,6 +31,7 @@ from kvcore.system.environment import (
     complete_url,
     decode_text,
 )
+from kvcore.system.signatures import get_signature
 
 if TYPE_CHECKING:
     from kvcore.client import Client, Retries, TlsContext
@@ -124,12 +125,30 @@ class Connection:
 _OPTIONS: Final = inspect.signature(Connection, eval_str=True).parameters
 
 
+class _LateSignature(inspect.Signature):
+    """A signature whose annotations are evaluated when Typer builds the command, because they may name a later class.
+
+    Typer 0.29 does not evaluate the strings in a `__signature__`, and would ignore the options in them.
+    """
+
+    function: Callable[..., None]
+
+    @property
+    def parameters(self) -> Any:
+        parameters = dict(super().parameters)
+        for name, parameter in parameters.items():
+            if isinstance(parameter.annotation, str):
+                types = get_type_hints(self.function, include_extras=True)
+                parameters[name] = parameter.replace(annotation=types[name])
+        return parameters
+
+
 def connected(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command the options of `Connection`. The command gets their values as its parameter `connection`.
 
     If the command has its own parameter with the name of such an option, that parameter replaces the option.
     """
-    own = dict(inspect.signature(command, eval_str=True).parameters)
+    own = dict(get_signature(command, eval_str=True).parameters)
     connection_parameter = own.pop("connection", None)
     if connection_parameter is None:
         raise TypeError(f"the command {command.__name__} has @connected, so it needs a parameter named `connection`")
@@ -142,7 +161,9 @@ def connected(command: Callable[..., None]) -> Callable[..., None]:
 
     # Typer builds the options from the signature and the annotations.
     parameters = own | added
-    vars(run)["__signature__"] = inspect.Signature(list(parameters.values()))
+    signature = _LateSignature(list(parameters.values()))
+    signature.function = run
+    vars(run)["__signature__"] = signature
     run.__annotations__ = {name: parameter.annotation for name, parameter in parameters.items()}
     return run
 

@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import cached_property, update_wrapper
 from types import SimpleNamespace
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, get_type_hints, overload
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, get_args, get_type_hints, overload
 from urllib.parse import quote
 
 import msgspec
@@ -36,6 +36,7 @@ from kvcore.client._state import find_differences
 from kvcore.client._tracker import Tracker
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON, MAX_TTL_S
+from kvcore.system.signatures import get_signature
 from kvcore.wire.kv import Value
 
 P = ParamSpec("P")
@@ -127,9 +128,9 @@ def _find_signature(function: Callable[..., object]) -> tuple[inspect.Signature,
     A wrapper such as `(self, *args, **kwargs)` gets the signature of the function below it. That is a guess,
     because the wrapper may supply an argument or another default.
     """
-    inner = inspect.signature(function)
+    inner = get_signature(function)
     try:
-        own = inspect.signature(function, follow_wrapped=False)
+        own = get_signature(function, follow_wrapped=False)
     except ValueError:  # a wrapper that is written in C, such as `lru_cache`
         return inner, False
 
@@ -145,10 +146,23 @@ def _find_signature(function: Callable[..., object]) -> tuple[inspect.Signature,
 
 def _accepts(function: Callable[..., object], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     try:
-        inspect.signature(function).bind(*args, **kwargs)
+        get_signature(function).bind(*args, **kwargs)
     except (TypeError, ValueError):
         return False
     return True
+
+
+def _choose_remedy(error: Exception, result_type: object) -> str | None:
+    """Return what to do about a result that cannot be encoded or read back, if that is known."""
+    if _contains_self(result_type):
+        return "Replace `Self` with the name of the class, in quotes, and return exactly that class"
+    if isinstance(error, msgspec.ValidationError):
+        return "Return exactly the declared type. If that is a class such as Counter, declare and return a dict"
+    return None
+
+
+def _contains_self(type_: object) -> bool:
+    return type_ is Self or any(map(_contains_self, get_args(type_)))
 
 
 class Memo:
@@ -319,9 +333,8 @@ class Memo:
             copy = decode_result(data, self._result_type)
             differences = list(find_differences(result, copy, path="result"))
         except Exception as error:  # noqa: BLE001 - a cache must not fail a call that has succeeded
-            is_mismatch = isinstance(error, msgspec.ValidationError)
-            remedy = "Return exactly the declared type. If that is a class such as Counter, declare and return a dict"
-            self.warn(f"{error}. {remedy}" if is_mismatch else error)
+            remedy = _choose_remedy(error, self._result_type)
+            self.warn(f"{error}. {remedy}" if remedy else error)
             return None, result
 
         if loss := next((item for item in differences if not item.is_int_to_float), None):

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 import typer
 from litestar import Router
+from typer.testing import CliRunner
 
 from kvcore import plugin as public
 from kvcore.asgi import Application
@@ -27,6 +28,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
 from kvcore.registry import GROUP, PluginRegistry, load_plugins
+from tests.support.annotations import USUAL_HEADER
 from tests.support.fake_plugins import FakeSettings, fake_plugins
 
 
@@ -294,3 +296,45 @@ def test_the_table_of_a_broken_plugin_is_ignored(section: str, caplog: pytest.Lo
             resolve(plugins, environment={}, flags=flags | {typo: "1"})
     with pytest.raises(SettingsError, match="does not exist"):
         resolve(load_plugins(), environment={}, flags=flags)
+
+
+ANNOTATED_PLUGIN = """
+import enum, typer
+from typing import TYPE_CHECKING, Annotated
+from kvcore.plugin import connected, hookimpl
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from kvcore.plugin import Connection, Settings
+
+app = typer.Typer(name="paint")
+
+@hookimpl
+def kvcore_check_write(settings: Settings) -> Callable[..., None]:
+    return print
+
+@hookimpl
+def kvcore_commands() -> Commands:
+    return [app]
+
+@app.command()
+@connected
+def paint(connection: Connection, colour: Annotated[Colour, typer.Option("--in")]) -> None:
+    print(colour, connection.url)
+
+Colour = enum.Enum("Colour", {"RED": "red"})
+Commands = list[typer.Typer]
+"""
+
+
+def test_hooks_and_commands_can_have_unquoted_annotations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The annotations name later classes and imports for type checkers."""
+    (tmp_path / "kvcore_annotated.py").write_text(USUAL_HEADER + ANNOTATED_PLUGIN)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    plugins = load_plugins([EntryPoint("annotated", "kvcore_annotated", GROUP)])
+    assert plugins.broken == []
+    assert plugins.collect("kvcore_check_write") == [("annotated", print)]
+
+    ((_, app),) = plugins.collect("kvcore_commands")
+    assert CliRunner().invoke(app, ["--in", "red", "--url", "http://kv"]).output == "Colour.RED http://kv\n"

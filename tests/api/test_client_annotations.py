@@ -1,0 +1,137 @@
+"""`memoize` with annotations that cannot be evaluated where the function is defined.
+
+This module must not import `annotations` from `__future__`, because that import would hide the fault.
+"""
+
+import os
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+import pytest
+
+from deploy.servers.nodes import NodeProcess
+from kvcore.client import Client
+from tests.support.annotations import FUTURE_IMPORT, USUAL_HEADER
+
+APPLICATION = """
+import asyncio, functools, sys, xml
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+from kvcore.client import AsyncClient, Client, _memoize
+
+if TYPE_CHECKING:
+    import xml.dom
+    from sqlite3 import Connection
+
+_memoize.FALLBACK_WAIT_S = 10  # a busy machine must not count as an outage
+client = Client()
+async_client = AsyncClient()
+
+def select(database: Connection, name: str) -> str:
+    return name
+
+@client.memoize(ttl_s=600, key=select)
+def search(database: Connection, name: str) -> list[User] | None:
+    print("search")
+    return [User(name)]
+
+@client.memoize(ttl_s=600, name="shop.wrapped", key=select)
+@functools.lru_cache
+def wrapped(database: Connection, name: str) -> User:
+    print("wrapped")
+    return User(name)
+
+@client.memoize(ttl_s=600)
+def parse(document: xml.dom.Node | None) -> User:
+    print("parse")
+    return User("Ada")
+
+@async_client.memoize(ttl_s=600, key=select)
+async def fetch(database: Connection, name: str) -> User:
+    print("fetch")
+    return User(name)
+
+@dataclass
+class User:
+    name: str
+
+    @classmethod
+    @client.memoize(ttl_s=600)
+    def list(cls) -> list[User]:
+        print("list")
+        return [cls("Ada")]
+
+assert search(None, "Ada") == User.list() == [User("Ada")]
+assert wrapped(None, "Ada") == parse(None) == asyncio.run(fetch(None, "Ada")) == User("Ada")
+"""
+
+
+@dataclass
+class User:
+    """A result."""
+
+    name: str
+
+    def as_self(self) -> Self:
+        return self
+
+    def as_list_of_self(self) -> list[Self] | None:
+        return [self]
+
+    def as_user(self) -> "User":
+        return self
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, a slow response of the node must not count as an outage."""
+    monkeypatch.setattr("kvcore.client._memoize.FALLBACK_WAIT_S", 10)
+
+
+def test_unquoted_annotations_work_as_with_the_future_import(embedded: NodeProcess, tmp_path: Path) -> None:
+    """Both styles find the same results in the cache, and the results keep their class."""
+
+    def list_calls(header: str) -> list[str]:
+        program = tmp_path / "shop.py"
+        program.write_text(header + APPLICATION)
+        environment = os.environ | {"KVCORE_URL": embedded.url}
+        return subprocess.check_output([sys.executable, program], env=environment, text=True, timeout=100).split()
+
+    assert list_calls(USUAL_HEADER) == ["search", "list", "wrapped", "parse", "fetch"]
+    assert list_calls(USUAL_HEADER) == []
+    assert list_calls(FUTURE_IMPORT) == []
+
+
+def test_a_result_keeps_a_local_class(embedded: NodeProcess, key: str) -> None:
+    """Only the annotation names the class, so a string would not lead to that class."""
+
+    @dataclass
+    class Price:
+        cents: int
+
+    prices = [Price(400)]
+    with Client(embedded.url) as client:
+
+        @client.memoize(ttl_s=60, name=key)
+        def find_price() -> Price:
+            return prices.pop()
+
+        assert find_price() == find_price() == Price(400)
+
+
+@pytest.mark.parametrize("method", ["as_self", "as_list_of_self"])
+def test_the_remedy_for_self_works(
+    embedded: NodeProcess, key: str, caplog: pytest.LogCaptureFixture, method: str
+) -> None:
+    """With the name of the class, there is no second warning."""
+    with Client(embedded.url) as client:
+        memoize = client.memoize(ttl_s=60, prefix=key)
+        memoize(getattr(User, method))(User("Ada"))
+        assert "Replace `Self` with the name of the class, in quotes" in caplog.text
+
+        caplog.clear()
+        assert memoize(User.as_user)(User("Ada")) == User("Ada")
+        assert caplog.text == ""
