@@ -24,7 +24,8 @@ def main() -> None:
         sys.exit(f"kvcore is not installed from {ROOT}")
 
     groups = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"]
-    pending = [Requirement(text) for argument in sys.argv[1:] for text in groups.get(argument, [argument])]
+    named = [Requirement(text) for argument in sys.argv[1:] for text in groups.get(argument, [argument])]
+    pending = [requirement for requirement in named if applies(requirement, extras=set())]
     checked = set()
 
     while pending:

@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-import compose_spec
 import pytest
 import trustme
 import yaml
@@ -210,6 +209,7 @@ def test_a_certificate_is_checked(tmp_path: Path) -> None:
 @pytest.mark.parametrize("transport", ["plain", "tls", "open"])
 def test_a_compose_file_is_valid(stack: dict[str, Any], transport: str) -> None:
     """The files follow the Compose specification, and all networks, volumes and secrets that they use exist."""
+    compose_spec = pytest.importorskip("compose_spec", reason="compose-spec has no wheel for this Python and processor")
     compose_spec.PyCompose.from_json(json.dumps(merge(stack, read(f"docker-compose.{transport}.yml")))).validate()
 
 

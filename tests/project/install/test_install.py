@@ -155,9 +155,11 @@ def test_the_pinned_versions_fit_the_python_of_debian_12(tmp_path: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("python", TESTED_PYTHONS)
-def test_each_tested_python_has_a_pinned_wheel_of_each_library(python: str) -> None:
-    """The commands of the README need no compiler, on x86-64 with the glibc of Debian 12."""
-    target = (f"--python={sys.executable}", f"--python-version={python}", "--python-platform=x86_64-manylinux_2_36")
+@pytest.mark.parametrize("processor", ["x86_64", "aarch64"])
+def test_each_tested_python_has_a_pinned_wheel_of_each_library(python: str, processor: str) -> None:
+    """The commands of the README need no compiler, on x86-64 and Arm with the glibc of Debian 12."""
+    platform = f"{processor}-manylinux_2_36"
+    target = (f"--python={sys.executable}", f"--python-version={python}", f"--python-platform={platform}")
     libraries = ("pyproject.toml", "--all-extras", "--group=dev", PINNED)
     only_wheels = ("--only-binary=:all:", "--no-binary=kvcore")  # uv must build kvcore to read its version
 
@@ -443,3 +445,8 @@ def test_a_signal_stops_the_installation(start_script: Path, number: int) -> Non
         script.communicate(timeout=20)
     assert script.returncode == -number
     assert list(folder.glob(".venv/installed*")) == []
+
+
+def test_a_library_for_other_machines_does_not_count_as_missing() -> None:
+    """Otherwise, each ./test.sh on Arm with Python 3.15 would install all libraries again."""
+    run(sys.executable, "scripts/check_installation.py", "not-installed; platform_machine == 'other'", cwd=ROOT)
