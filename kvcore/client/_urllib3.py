@@ -18,8 +18,9 @@ import ssl
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from http.client import HTTPConnection as StandardConnection
 from time import monotonic
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection, ProxyConfig
@@ -39,6 +40,13 @@ from kvcore.client._endpoint import (
 )
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
+
+# The first `Client` imports this module. If a cassette of VCR.py is open then, the imports above give stubs without a
+# socket, which would stay here after the cassette. VCR.py has no public way from a stub to the real class.
+if not TYPE_CHECKING:
+    StandardConnection = getattr(StandardConnection, "_baseclass", StandardConnection)
+    HTTPConnection = getattr(HTTPConnection, "_baseclass", HTTPConnection)
+    HTTPSConnection = getattr(HTTPSConnection, "_baseclass", HTTPSConnection)
 
 _NETWORK_ERRORS: Final = (OSError, HTTPError, http.client.HTTPException)
 _METHODS_WITH_BODY: Final = ("PUT", "POST", "PATCH")
@@ -161,7 +169,7 @@ class Urllib3Transport:
         return _Connection(self._endpoint.base, connection.sock)
 
 
-class _Connection(http.client.HTTPConnection):
+class _Connection(StandardConnection):
     """HTTP on an open socket. It collects its output, so that the head and a small body can leave in one packet.
 
     `http.client` would send them separately, which takes another system call, and wakes the node twice.
