@@ -49,6 +49,14 @@ import { KeyvStore } from "kvcore/keyv";
 const wrong = (lock: Lock): number => lock.fencingToken;
 console.log(typeof Client, typeof KvcoreError, typeof KeyvStore);
 """
+AS_IN_JSDOM: Final = """
+for (const name of ["TextEncoder", "TextDecoder", "fetch", "Request", "Response", "ReadableStream", "structuredClone"]) {
+  delete globalThis[name];
+}
+const { Client } = require("kvcore");
+const { KeyvStore } = require("kvcore/keyv");
+console.log(typeof new Client("http://127.0.0.1:1"), typeof KeyvStore);
+"""
 REFUSED: Final = """
 import { Client } from "kvcore";
 const client = new Client(process.argv[2], { retries: { tries: 1 } });
@@ -126,6 +134,11 @@ def test_require_and_import_give_the_same_classes(application: Path) -> None:
     """With two copies, `instanceof` would miss the errors of a library that loads the other one."""
     program = 'import("kvcore").then(({ KvcoreError }) => console.log(KvcoreError === require("kvcore").KvcoreError))'
     assert run(f"node --input-type=commonjs --eval '{program}'", application) == "true\n"
+
+
+def test_it_can_be_imported_without_the_globals_that_jsdom_lacks(application: Path) -> None:
+    """Under Jest with jsdom, the test of a component may import and create a client that it never calls."""
+    assert run(f"node --input-type=commonjs --eval '{AS_IN_JSDOM}'", application) == "object function\n"
 
 
 def test_its_locks_and_those_of_python_exclude_each_other(application: Path, embedded: NodeProcess) -> None:

@@ -32,14 +32,17 @@ export interface Paged {
   cursor: string | undefined;
 }
 
-const encoder = new TextEncoder();
-const decoder = new TextDecoder();
+// These are created on first use, because Jest with jsdom lacks both classes, and an import must work there.
+let encoder: TextEncoder | undefined;
+let decoder: TextDecoder | undefined;
+
 const VERSION = /^(?:[0-9a-f]{24}){1,2}$/;
 /** A proxy that compresses a response puts `W/` before the ETag, or a suffix such as `-gzip` after the version. */
 const ETAG = /^(?:W\/)?"((?:[0-9a-f]{24}){1,2})(?:-[!#-~]+)?"$/;
 
 /** Return the JSON body, or throw the error in the response. */
 export function parseJson(reply: Reply): any {
+  decoder ??= new TextDecoder();
   const document = parseResponse(decoder.decode(reply.body));
   if (isSuccess(reply.status)) return document;
   expect(document.type.startsWith("/problems/") && document.status === reply.status);
@@ -188,6 +191,7 @@ function toWritten({ key, version, detail }: any): Written {
 
 function toValue(item: any): Value {
   expect(VERSION.test(item.version));
+  encoder ??= new TextEncoder();
   const bytes = "value" in item ? encoder.encode(item.value) : fromBase64(item.value_base64);
   return new Value(bytes, item.media_type, item.version, parseTime(item.expires_at));
 }

@@ -3,7 +3,7 @@ import { parseExactly } from "./json.js";
 /** `Uint8Array<ArrayBuffer>`, written so that TypeScript before 5.7 understands it. */
 export type Bytes = ReturnType<Uint8Array["slice"]>;
 
-const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+let decoder: TextDecoder | undefined; // created on first use, because Jest with jsdom lacks the class
 const INTEGER = /^-?\d+$/;
 
 /** The value of a key at one version. */
@@ -20,6 +20,7 @@ export class Value {
    * @throws TypeError if the value is not UTF-8.
    */
   text(): string {
+    decoder ??= new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
     return decoder.decode(this.bytes);
   }
 
