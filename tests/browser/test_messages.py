@@ -105,12 +105,10 @@ def test_other_errors_of_the_editor_go_with_their_cause(console: Console, client
 
 
 @pytest.mark.parametrize("height", [568, 664, 780])
-def test_a_result_does_not_cover_save(open_console: ConsoleFactory, node: PoisonNode, height: int) -> None:
+def test_a_result_does_not_cover_save(open_console: ConsoleFactory, node: PoisonNode, key: str, height: int) -> None:
     """On a phone, both the result and the button are visible, even if the button was at the edge of the screen."""
     console = open_console(node.url, viewport={"width": PHONE_WIDTH, "height": height}, is_mobile=True)
-
-    # The key is short, because in a wide font, the heading of a long key would push the button off the screen.
-    console.create(f"test/phone-{height}", "1")
+    console.create(key, "1")
 
     for _ in ("new key", "existing key"):
         console.button("Save").evaluate("(button) => button.scrollIntoView(false)")

@@ -344,7 +344,7 @@ async function save(
       current = metadata;
       ttlField.value = "";
       markValueSaved(edited);
-      showProperties();
+      showPropertiesKeepingSaveInView();
     }
     showResult(`Saved ${formatKey(metadata.key)}.`);
     onChange(metadata.key, metadata, current === metadata);
@@ -352,6 +352,15 @@ async function save(
     await showFailure(error, previous, entry.key, "Save anyway", save);
   }
   isBusy = false;
+}
+
+/** After the first save, the heading has the key. A long key takes several lines, which push the form down. */
+function showPropertiesKeepingSaveInView() {
+  const { top, bottom } = byId("save").getBoundingClientRect();
+  const wasInView = bottom > 0 && top < globalThis.innerHeight;
+
+  showProperties();
+  if (wasInView) byId("save").scrollIntoView({ block: "nearest" });
 }
 
 /**
