@@ -82,7 +82,7 @@ require_extra() {
 if [ "${1:-}" = local ]; then
     shift
     require_extra local
-    run_python "$venv/bin/python" -P -m deploy.downloads servers
+    download_group "$venv/bin/python" servers
     exec "$venv/bin/python" -P -m deploy.local "$@"
 fi
 

@@ -53,6 +53,9 @@ def main() -> None:
     os.umask(0o022)  # root runs PostgreSQL as another user
     download(group)
 
+    # Skip Python's finalisation, during which a thread of py-rattler can crash after a failed download.
+    os._exit(0)
+
 
 def download(group: str) -> None:
     """Install a group if necessary. A failure only prints a warning, because installed programs are the fallback."""

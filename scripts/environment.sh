@@ -73,7 +73,7 @@ prepare_environment() {
     PATH=$here/.venv-test/bin:$PATH
 
     for group in $1; do
-        run_python python -m deploy.downloads "$group"
+        download_group python "$group"
     done
     wait
 }

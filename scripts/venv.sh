@@ -105,6 +105,13 @@ stop_python() {
     exit 1 # process 1 of a container ignores the signal
 }
 
+# Download the group $2 of deploy/downloads.toml with the Python $1. The downloader reports its own failures, unless its
+# native library crashes. Ctrl-C is not mistaken for a crash, because run_python then ends the whole script.
+download_group() {
+    run_python "$1" -P -m deploy.downloads "$2" ||
+        echo "${0##*/}: the download of the $2 ended with status $?. Using what is installed on this machine instead" >&2
+}
+
 # Provide an environment with pip at $1. No environment is ever deleted, because even ours may have the user's plugins.
 ensure_venv() {
     # start.sh may install twice in one run, and must not repeat the warnings.

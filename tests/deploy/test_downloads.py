@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -118,6 +120,40 @@ def test_a_failed_download_falls_back(monkeypatch: pytest.MonkeyPatch, capsys: p
 
     assert find_downloaded("servers") is None
     assert "no route to host" in capsys.readouterr().err
+
+
+def run_download_script(clone: Path, rattler: str) -> subprocess.CompletedProcess[str]:
+    """Download as start.sh and test.sh do. `rattler` is the code of a stand-in for that library."""
+    (clone / "deploy").mkdir()
+    (clone / "deploy/__init__.py").touch()
+    for file in ROOT.glob("deploy/downloads.*"):
+        shutil.copy(file, clone / "deploy")
+    (clone / "rattler.py").write_text(f"import atexit, os, signal\n{rattler}")
+
+    script = '. "$0"; download_group "$1" servers; echo going on'
+    command = ["sh", "-euc", script, str(ROOT / "scripts/venv.sh"), sys.executable]
+    environment = os.environ | {"PYTHONPATH": str(clone)}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=60)
+
+
+@pytest.mark.parametrize(
+    "rattler",
+    ["atexit.register(signal.raise_signal, signal.SIGKILL); raise OSError", "signal.raise_signal(signal.SIGKILL)"],
+    ids=["at the exit", "during the download"],
+)
+def test_the_scripts_fall_back_after_a_crash(clone: Path, rattler: str) -> None:
+    """The user is told once."""
+    result = run_download_script(clone, rattler)
+
+    assert result.stdout == "going on\n"
+    assert result.stderr.count("Using what is installed") == 1
+
+
+def test_ctrl_c_during_a_download_stops_the_scripts(clone: Path) -> None:
+    """A terminal signals only the script, because the downloader has a process group of its own."""
+    result = run_download_script(clone, "os.kill(os.getppid(), signal.SIGINT); signal.pause()")
+
+    assert (result.returncode, result.stdout) == (-signal.SIGINT, "")
 
 
 def test_no_program_is_found_through_a_link(clone: Path) -> None:
